@@ -29,7 +29,8 @@ fn packet(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("codec/packet");
     for (count, bytes) in [(1, 256), (64, 256), (1024, 256), (64, 4096)] {
         let packet = append_entries(count, bytes);
-        let (encoded, shape) = (encode_packet(&packet), format!("{count}x{bytes}"));
+        let encoded = encode_packet(&packet);
+        let shape = format!("{count}x{bytes}");
         group.throughput(Throughput::Elements(count as u64));
         group.bench_function(BenchmarkId::new("encode", &shape), |bencher| {
             bencher.iter(|| encode_packet(black_box(&packet)));

@@ -54,8 +54,11 @@ impl Runtime for Inline {
 
 fn main() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (runtime, disk) = (Arc::new(Inline(ThreadRuntime::new())), Arc::new(StdFileSystem));
-    let (cluster, node, members) = (ClusterId(1), NodeId(1), Configuration::default);
+    let runtime = Arc::new(Inline(ThreadRuntime::new()));
+    let disk = Arc::new(StdFileSystem);
+    let cluster = ClusterId(1);
+    let node = NodeId(1);
+    let members = Configuration::default;
     let options = FileStorageOptions::new(dir.path().join("data"), cluster, node);
     let files =
         block_on(FileStorage::create(options.clone(), members(), disk.clone(), runtime.clone()))?;

@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn verdict_ignores_noise_that_both_series_share() {
-        let (fast, slow) = ([12.0, 121.0, 59.0], [10.0, 100.0, 50.0]);
+        let fast = [12.0, 121.0, 59.0];
+        let slow = [10.0, 100.0, 50.0];
         assert_eq!(Ratio::paired(&fast, &slow).verdict(), Some("ahead"));
         assert_eq!(Ratio::paired(&slow, &fast).verdict(), Some("behind"));
     }

@@ -86,7 +86,8 @@ async fn measure(arguments: &[OsString]) -> Outcome<()> {
 /// Writes one value after another until a write fails. After a failure, the measurement reports
 /// that no more writes are acknowledged.
 async fn write(client: Client<Store>, acknowledged: Acknowledged) {
-    let (clerk, mut version) = (Clerk::new(client), Version::ABSENT);
+    let clerk = Clerk::new(client);
+    let mut version = Version::ABSENT;
     loop {
         match clerk.put("key", Bytes::from_static(b"value"), version).await {
             Ok(written) => version = written,

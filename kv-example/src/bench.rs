@@ -370,7 +370,8 @@ mod tests {
         }
         assert_eq!((all.operations(), all.errors["conflict"]), (4, 4));
         assert!((all.per_second(4) - 2.0).abs() < 1e-9);
-        let (median, most) = (all.reads.percentile(50.0), all.reads.percentile(100.0));
+        let median = all.reads.percentile(50.0);
+        let most = all.reads.percentile(100.0);
         assert!(
             median.abs_diff(Duration::from_millis(2)) < Duration::from_micros(30),
             "{median:?}"

@@ -125,7 +125,8 @@ impl Clerk {
         limit: u32,
         consistency: Consistency,
     ) -> Result<Page, ClientError> {
-        let (prefix, after) = (prefix.to_owned(), after.map(str::to_owned));
+        let prefix = prefix.to_owned();
+        let after = after.map(str::to_owned);
         match self.client.query_with(&Query::Scan { prefix, after, limit }, consistency).await? {
             Answer::Page(page) => Ok(page),
             Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {

@@ -91,7 +91,8 @@ pub(crate) fn routes(
     };
     let routes = Routes::new().version(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
     let node = move |caller| Node { caller, limits, repeats: repeats.clone() };
-    let (reading, writing) = (node.clone(), node);
+    let reading = node.clone();
+    let writing = node;
     routes
         .merge(router)
         .shortcut(Method::GET, KEYS, move |caller, request| keys::get(reading(caller), request))
@@ -135,7 +136,8 @@ pub struct Options {
 impl From<&Options> for raft_service::http::Options {
     fn from(options: &Options) -> raft_service::http::Options {
         let mut all = raft_service::http::Options::new(&options.listen);
-        (all.advertise, all.connections_max) = (options.advertise.clone(), options.connections_max);
+        all.advertise = options.advertise.clone();
+        all.connections_max = options.connections_max;
         all
     }
 }

@@ -100,7 +100,8 @@ pub async fn run(options: Options) -> Result<(), Failure> {
 
 pub(crate) async fn serve(settings: Settings, limits: Limits) -> Result<(), Failure> {
     let Some(process) = Process::prepare(settings).await? else { return Ok(()) };
-    let (own_http, client) = (process.http_advertised(), process.client());
+    let own_http = process.http_advertised();
+    let client = process.client();
     let store = Store::new(limits).on_node(About { http: own_http.clone(), ..About::default() });
     let routes = http::routes(limits, Some(store.repeats()), client.clone(), own_http);
     process.run(store, routes, client, Vec::new()).await

@@ -263,7 +263,8 @@ impl Store {
                 (key.clone(), Some(before.modified), Arc::clone(stored))
             }
             None => {
-                let (key, versioned) = (Key::from(key), new(Version::ABSENT.next(), at));
+                let key = Key::from(key);
+                let versioned = new(Version::ABSENT.next(), at);
                 map.insert(key.clone(), Arc::clone(&versioned));
                 (key, None, versioned)
             }

@@ -236,7 +236,8 @@ impl<M> Clerks<M> {
 
     fn member<W: StoreWorkload>(&self, session: &mut Session<W>) -> Member {
         let briefly = || client_of(session, Some(SHORT_DEADLINE));
-        let (client, brief) = (client_of(session, None), briefly());
+        let client = client_of(session, None);
+        let brief = briefly();
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         let in_session = sessions
             .entry(session.number() % SESSIONS)
@@ -496,7 +497,8 @@ impl<M> Clerks<M> {
     /// Sends a command twice at the same time with one idempotency key. Both answers must be the
     /// same.
     async fn named(&self, member: &Member, name: u64, command: &Command) -> Ended<Reply> {
-        let (name, client) = (name.to_le_bytes(), member.brief.client());
+        let name = name.to_le_bytes();
+        let client = member.brief.client();
         let (one, other) = futures::join!(
             client.propose_once(&name, command),
             client.propose_once(&name, command)

@@ -62,11 +62,13 @@ fn kv_memory_of_sessions() {
 fn names_take_no_more_than_they_count_for(harness: &Harness) {
     let counted = || i64::try_from(harness.raft.status().remembered.names.bytes).unwrap();
     let client = harness.client();
-    let (before, counted_before) = (allocated(), counted());
+    let before = allocated();
+    let counted_before = counted();
     for wave in 0..NAMES / AT_A_TIME {
         let puts = (0..AT_A_TIME).map(|number| {
             let name = format!("{:032x}", u128::from(wave * AT_A_TIME + number));
-            let (key, value) = (format!("key-{number}"), "v".into());
+            let key = format!("key-{number}");
+            let value = "v".into();
             let command = Command::Put { key, value, version: Version::ABSENT };
             let client = client.clone();
             async move { client.propose_once(name.as_bytes(), &command).await }
@@ -76,7 +78,8 @@ fn names_take_no_more_than_they_count_for(harness: &Harness) {
         }
     }
     harness.compact();
-    let (taken, counted) = (allocated() - before, counted() - counted_before);
+    let taken = allocated() - before;
+    let counted = counted() - counted_before;
     let names = i64::try_from(NAMES).unwrap();
     println!("{} bytes a name, which counts for {}", taken / names, counted / names);
     assert!(counted >= names * 32, "{counted} bytes are counted");

@@ -151,7 +151,8 @@ async fn run_command(args: RunArgs) -> ExitCode {
         Err(failure) => run::failed(run::TROUBLE, failure),
     };
     if json {
-        let (name, token) = (options.name, token.map(|token| token.0.0));
+        let name = options.name;
+        let token = token.map(|token| token.0.0);
         let result = json!({ "name": name, "token": token, "lost": is_lost, "exit_code": code });
         stdio::say(&result.to_string());
     }

@@ -95,7 +95,8 @@ impl Stage {
         let (start, begins) = tokio::sync::watch::channel(false);
         let mut workers = Vec::new();
         for number in 1..=WORKERS {
-            let (locks, file) = (self.locks.clone(), self.file.clone());
+            let locks = self.locks.clone();
+            let file = self.file.clone();
             let worker = tokio::spawn(work(locks, file, number, begins.clone()));
             self.until_in_line("busy", number).await?;
             workers.push(worker);

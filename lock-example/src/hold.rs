@@ -31,7 +31,8 @@ pub async fn run(
     // Whether the reader is within a line that was refused as too long.
     let mut is_skipping = false;
     loop {
-        let (mut piece, mut limited) = (Vec::new(), (&mut stdin).take(LINE_BYTES_MAX as u64));
+        let mut piece = Vec::new();
+        let mut limited = (&mut stdin).take(LINE_BYTES_MAX as u64);
         if limited.read_until(b'\n', &mut piece).await.map_err(Failure::environment)? == 0 {
             break;
         }

@@ -138,7 +138,8 @@ async fn released(
         // time. Otherwise the next client would have to wait until the lease expires.
         tokio::time::sleep(LEAVE).await;
     };
-    let (mut release, mut told) = (pin!(release), pin!(told));
+    let mut release = pin!(release);
+    let mut told = pin!(told);
     tokio::select! {
         biased;
         released = &mut release => released.map_err(|error| error.to_string()),
@@ -238,7 +239,8 @@ impl Ending {
             Event::Told(signal) => self.was_told_to_end |= child.pass_on(signal),
             Event::GraceIsOver => {
                 child.kill();
-                (self.kill_at, self.is_killed) = (None, true);
+                self.kill_at = None;
+                self.is_killed = true;
             }
         }
     }
@@ -249,7 +251,8 @@ impl Ending {
     /// lease expires, and ends the command while it still holds the lock.
     async fn suspend(&mut self, guard: &Guard, signals: &mut Signals, child: &mut Child) {
         child.stop().await;
-        let (since, time) = (Instant::now(), guard.left() * 3 / 4);
+        let since = Instant::now();
+        let time = guard.left() * 3 / 4;
         signals.stop(Some(time)).await;
         let is_continued = since.elapsed() < time && guard.is_held();
         match is_continued || self.is_lost {
@@ -270,7 +273,8 @@ impl Ending {
         };
         told(LOST, problem);
         child.terminate();
-        (self.is_lost, self.was_told_to_end) = (true, true);
+        self.is_lost = true;
+        self.was_told_to_end = true;
         self.set_kill_at();
     }
 
@@ -290,7 +294,8 @@ async fn at(time: Option<Instant>) {
 }
 
 fn not_held(options: &Options, error: &AcquireError) -> Outcome {
-    let (name, wait) = (Quoted(&options.name), options.wait);
+    let name = Quoted(&options.name);
+    let wait = options.wait;
     match error {
         AcquireError::TimedOut if wait.is_zero() => failed(
             TIMED_OUT,

@@ -150,7 +150,8 @@ impl Locks {
             false => Fate::Releases,
         };
         let ttl = session.random().duration(&TTLS);
-        let (hold, pause) = (session.random().duration(&HOLDS), session.random().duration(&PAUSES));
+        let hold = session.random().duration(&HOLDS);
+        let pause = session.random().duration(&PAUSES);
         let waits = session.random().chance(0.7);
         let process = Process::start(session);
 
@@ -200,8 +201,9 @@ impl Locks {
         let token = guard.token();
         let lock = guard.name().to_owned();
         let request = Request::Write { lock: lock.clone(), token: token.0.0 };
-        let (waited, guard, cluster) =
-            (process.sleep(hold), Arc::clone(guard), session.cluster().clone());
+        let waited = process.sleep(hold);
+        let guard = Arc::clone(guard);
+        let cluster = session.cluster().clone();
         let waited = process.run(waited);
         let process = process.clone();
         let call = async move {
@@ -298,7 +300,8 @@ fn versioned_name(client: u64) -> String {
 fn versioned_lock(session: &Session<Locks>) -> Lock {
     let mut options = ClientOptions::default();
     options.deadline = REQUEST_WITHIN;
-    let (cluster, number) = (session.cluster(), session.number());
+    let cluster = session.cluster();
+    let number = session.number();
     let clerk = Clerk::new(cluster.client(number, options));
     Lock::new(clerk, cluster.world_runtime(number), &versioned_name(number))
 }
@@ -314,7 +317,8 @@ struct Process {
 
 impl Process {
     fn start(session: &mut Session<Locks>) -> Process {
-        let (number, begun) = (session.number(), session.begun());
+        let number = session.number();
+        let begun = session.begun();
         let drawn = session.random().within(0..CLOCK_DRIFT_PPM * 2 + 1);
         let drift_ppm =
             i32::try_from(drawn).unwrap_or(0) - i32::try_from(CLOCK_DRIFT_PPM).unwrap_or(0);
@@ -338,7 +342,8 @@ impl Process {
         ttl: Duration,
         waits: bool,
     ) -> BoxFuture<'static, Option<Result<Option<Guard>, fenced::AcquireError>>> {
-        let (locks, name) = (self.locks.clone(), name.to_owned());
+        let locks = self.locks.clone();
+        let name = name.to_owned();
         self.run(async move {
             match waits {
                 true => locks.acquire(&name, ttl, TIME_LIMIT).await.map(Some),

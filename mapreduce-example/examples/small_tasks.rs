@@ -74,7 +74,9 @@ async fn measure(arguments: &[OsString]) -> Outcome<f64> {
     let number = |at: usize, default: u32| -> Outcome<u32> {
         Ok(arguments.get(at).map_or(Ok(default), |text| text.to_string_lossy().parse())?)
     };
-    let (tasks, clients, rounds) = (number(0, 10_000)?, number(1, 32)?, number(2, 3)?);
+    let tasks = number(0, 10_000)?;
+    let clients = number(1, 32)?;
+    let rounds = number(2, 3)?;
     let mut ratios = Vec::new();
     for round in 0..rounds {
         let (handed_out, put) = match round % 2 {
@@ -107,9 +109,11 @@ async fn puts(count: u32, clients: u32) -> Outcome<f64> {
     store()?.put("ready", value.clone(), Version::ABSENT).await?;
     let begin = Instant::now();
     let clients = (0..clients).map(|number| {
-        let (store, value) = (store(), value.clone());
+        let store = store();
+        let value = value.clone();
         async move {
-            let (store, key) = (store?, format!("key {number}"));
+            let store = store?;
+            let key = format!("key {number}");
             for put in 0..count / clients {
                 store.put(&key, value.clone(), Version(put.into())).await?;
             }

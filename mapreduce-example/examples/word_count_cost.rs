@@ -139,7 +139,8 @@ fn measure(arguments: &Options) -> Outcome<Vec<String>> {
     let dir = arguments.dir.as_deref().unwrap_or(temporary.path());
     let text = dir.join("text");
     generate(&text, FILES, arguments.bytes / u64::from(FILES), SEED)?;
-    let (mut all_ours, mut all_plain) = (Vec::new(), Vec::new());
+    let mut all_ours = Vec::new();
+    let mut all_plain = Vec::new();
     for turn in 0..arguments.rounds.max(1) * 2 {
         // The order is: ours, plain, plain, ours.
         let is_ours = matches!(turn % 4, 0 | 3);

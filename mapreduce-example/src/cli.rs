@@ -351,7 +351,8 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
 
 async fn work(args: WorkerArgs, registry: Registry) -> Result<(), Failure> {
     let WorkerArgs { cluster, slots, hang: HangArgs { seconds }, json, with_parent } = args;
-    let (slots, hang_max) = (slots.unwrap_or_else(cores), Duration::from_secs(seconds));
+    let slots = slots.unwrap_or_else(cores);
+    let hang_max = Duration::from_secs(seconds);
     match process::work_for(cluster, slots, hang_max, registry, with_parent, json).await? {
         Ended::AllDone if with_parent => std::process::exit(process::ALL_IS_DONE.into()),
         Ended::AllDone | Ended::Stopped => Ok(()),

@@ -92,7 +92,8 @@ impl Dashboard {
     /// Samples the jobs from the local replica. Stale queries need no leader, so this works on
     /// every node.
     async fn sample_node(&mut self, raft: &Raft<Coordinator>) {
-        let (status, is_watched) = (raft.status(), self.page.is_watched());
+        let status = raft.status();
+        let is_watched = self.page.is_watched();
         let ask = |query| raft.query_with(query, Consistency::Stale);
         let Ok(Answer::Jobs(mut jobs)) = ask(Query::Jobs).await else {
             return self.publish_no_answer();
@@ -151,7 +152,8 @@ impl Dashboard {
             let growth = totals.iter().map(|(id, new)| new[at].saturating_sub(old(id)) as f64);
             growth.sum::<f64>() / seconds
         });
-        (self.totals, self.sampled_at) = (Some(totals), Instant::now());
+        self.totals = Some(totals);
+        self.sampled_at = Instant::now();
         rates
     }
 }

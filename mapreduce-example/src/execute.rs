@@ -86,7 +86,8 @@ impl DataExecutor {
         if !matches!(id.task, TaskId::Publish) {
             layout.claim()?;
         }
-        let (limits, catalogues) = (self.limits, &*self.catalogues);
+        let limits = self.limits;
+        let catalogues = &*self.catalogues;
         let task = Task { work, stores: &stores, layout, limits, catalogues, stop: &**stop };
         match id.task {
             TaskId::Map(number) => job.map_task(&task, number),

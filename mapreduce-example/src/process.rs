@@ -85,7 +85,8 @@ pub(crate) async fn coordinator(mut settings: Settings, with_parent: bool) -> Re
     log_to_stderr(filter, settings.logs_json);
     let mut told_to_stop = Box::pin(told_to_stop(with_parent)?);
     settings.ready_line = Some(ready_line(settings.id, settings.address()?));
-    let (readers, logs_json) = (server::configure(&mut settings), settings.logs_json);
+    let readers = server::configure(&mut settings);
+    let logs_json = settings.logs_json;
     let prepared = tokio::select! {
         prepared = Process::prepare(settings) => {
             prepared.map_err(|error| error.after("cannot serve the page of --http"))?
@@ -104,7 +105,8 @@ pub(crate) async fn coordinator(mut settings: Settings, with_parent: bool) -> Re
 
 async fn serve(process: Process, mut tasks: Vec<Task<Coordinator>>) -> Result<(), Failure> {
     let dashboard = Dashboard::of_node();
-    let (routes, client) = (dashboard.routes(), process.client());
+    let routes = dashboard.routes();
+    let client = process.client();
     if process.http_address().is_some() {
         // The page has a detached task, so that its panic does not stop the node.
         let follow = |raft| async { drop(tokio::spawn(dashboard.follow(raft))) }.boxed();
@@ -310,8 +312,8 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failur
         signal(kind)
             .map_err(|error| Failure::environment(format!("cannot listen for signals: {error}")))
     };
-    let (mut terminate, mut interrupt) =
-        (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
     let mut hangup = if may_ignore_hangup() { None } else { Some(listen(SignalKind::hangup())?) };
     Ok(async move {
         let hung_up = async {

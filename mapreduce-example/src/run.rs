@@ -89,7 +89,8 @@ impl Report {
     #[must_use]
     pub fn json(&self) -> Value {
         let Report { view, took, merged, died, used: [coordinators, workers] } = self;
-        let (maps, reduces) = (&view.summary.maps, &view.summary.reduces);
+        let maps = &view.summary.maps;
+        let reduces = &view.summary.reduces;
         json!({
             "job": view.summary.job,
             "maps": maps.tasks,
@@ -197,7 +198,9 @@ pub(crate) async fn run_with_page(
         Some(signal) => Err(unmerged(signal, &spec)),
         None => merge(registry, spec, stopped).await,
     }?;
-    let (took, died, used) = (begin.elapsed(), children.died(), children.used());
+    let took = begin.elapsed();
+    let died = children.died();
+    let used = children.used();
     Ok(Report { view, took, merged, died, used })
 }
 
@@ -207,9 +210,11 @@ async fn merge(
     spec: JobSpec,
     stopped: impl Future<Output = &'static str>,
 ) -> Result<String, Failure> {
-    let (stop_flag, spec) = (Arc::new(StopFlag::default()), Arc::new(spec));
+    let stop_flag = Arc::new(StopFlag::default());
+    let spec = Arc::new(spec);
     let work = {
-        let (stop_flag, spec) = (Arc::clone(&stop_flag), Arc::clone(&spec));
+        let stop_flag = Arc::clone(&stop_flag);
+        let spec = Arc::clone(&spec);
         let stores = Stores::new().with_watchdog(stop_flag.clone());
         let merge = move || merge_results(&registry, &spec, &stores, &*stop_flag);
         // The merge calls code of the job, which may panic.

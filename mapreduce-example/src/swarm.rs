@@ -206,7 +206,8 @@ impl Jobs {
 
     async fn submit(&self, session: &mut Session<Jobs>, waiting: &Waiting) -> Option<JobId> {
         let clerk = clerk(session.cluster(), session.number());
-        let (token, spec) = (waiting.token, waiting.spec.clone());
+        let token = waiting.token;
+        let spec = waiting.spec.clone();
         let submitting = async {
             let mut submitted = clerk.submit(token.into(), spec.clone()).await;
             while let Err(ClerkError::Refused(_)) = submitted {
@@ -283,7 +284,8 @@ impl Jobs {
         match state {
             JobState::Succeeded => {
                 self.count("jobs succeeded");
-                let (found, right) = (self.store.published(id), toy::sequentially(&waiting.spec));
+                let found = self.store.published(id);
+                let right = toy::sequentially(&waiting.spec);
                 if found.as_ref() != Some(&right) {
                     self.problem(format!("the result of job {id} is {found:?}, not {right:?}"));
                 }
@@ -341,7 +343,8 @@ fn luck(random: Random, is_calm: Arc<AtomicBool>) -> Luck {
     let random = Mutex::new(random);
     Arc::new(move |work| {
         let mut random = random.lock().unwrap_or_else(PoisonError::into_inner);
-        let (takes, hangs) = (random.duration(&TAKES), random.duration(&HANGS));
+        let takes = random.duration(&TAKES);
+        let hangs = random.duration(&HANGS);
         let drawn = *random.choose(&[
             Fate::Goes,
             Fate::Goes,
@@ -369,7 +372,8 @@ mod tests {
 
     #[test]
     fn simulated_jobs_end_with_correct_results() {
-        let (mut succeeded, mut lost) = (0, 0);
+        let mut succeeded = 0;
+        let mut lost = 0;
         for seed in test_support::seeds(0..20) {
             let run = Simulation::new(seed).machine(Coordinator::default).workload(Jobs::default());
             let report = run.run().unwrap_or_else(|failure| panic!("{failure}"));

@@ -273,7 +273,8 @@ impl Worker {
         &self,
         command: Command,
     ) -> impl Future<Output = Result<Response, ClientError>> + Send + use<> {
-        let (session, is_in_session) = (self.session.clone(), self.is_in_session);
+        let session = self.session.clone();
+        let is_in_session = self.is_in_session;
         async move {
             match is_in_session {
                 true => session.propose(&command).await,

@@ -157,7 +157,8 @@ impl Configuration {
         outgoing: impl IntoIterator<Item = Member>,
         learners: impl IntoIterator<Item = Member>,
     ) -> Configuration {
-        let (voters, outgoing) = (sorted(voters), sorted(outgoing));
+        let voters = sorted(voters);
+        let outgoing = sorted(outgoing);
         let mut learners = sorted(learners);
         let votes = |learner: &Member| {
             voters.iter().any(|v| v.id == learner.id && v.incarnation == learner.incarnation)
@@ -313,7 +314,8 @@ impl Configuration {
 
     /// Returns the configuration that follows this joint one (§6).
     pub(crate) fn after_joint(&self) -> Configuration {
-        let (voters, learners) = (self.voters(), self.learners());
+        let voters = self.voters();
+        let learners = self.learners();
         Configuration::of_members(voters.iter().cloned(), [], learners.iter().cloned())
     }
 
@@ -324,7 +326,8 @@ impl Configuration {
         let votes = |learner: &&Member| self.is_voter(learner.id);
         self.learners().iter().find(votes)?;
         let learners = self.learners().iter().filter(|learner| !votes(learner)).cloned();
-        let (voters, outgoing) = (self.voters().iter().cloned(), self.outgoing().iter().cloned());
+        let voters = self.voters().iter().cloned();
+        let outgoing = self.outgoing().iter().cloned();
         Some(Configuration::of_members(voters, outgoing, learners))
     }
 

@@ -153,7 +153,8 @@ impl Disk {
     pub(crate) fn canonicalize(&mut self, now: Duration) {
         self.next_id = WriteId(1);
         if let Some(out) = &mut self.out {
-            (out.id, out.since) = (WriteId(0), now);
+            out.id = WriteId(0);
+            out.since = now;
         }
     }
 
@@ -189,7 +190,8 @@ impl Node {
     #[inline(never)]
     fn begin_write(&mut self, effects: &mut Effects) {
         let mut state = self.hard_state();
-        let (first, last) = (self.disk.written().next(), self.log.last().index);
+        let first = self.disk.written().next();
+        let last = self.log.last().index;
         let mut entries = Entries::new();
         if first <= last {
             let bytes_max = self.options.limits.write_bytes_max;

@@ -51,7 +51,9 @@ impl Votes {
     /// sends the first requests. The node repeats them after `interval`.
     fn new(now: Duration, interval: Duration) -> Votes {
         let ask_again_at = now.saturating_add(interval);
-        let (answers, rivals, abstaining) = (Vec::new(), Vec::new(), Vec::new());
+        let answers = Vec::new();
+        let rivals = Vec::new();
+        let abstaining = Vec::new();
         Votes { answers, rivals, abstaining, since: now, transfer: false, ask: true, ask_again_at }
     }
 
@@ -168,7 +170,8 @@ impl Node {
     }
 
     fn as_sender(&self) -> Sender {
-        let (id, incarnation) = (self.options.id, self.incarnation);
+        let id = self.options.id;
+        let incarnation = self.incarnation;
         Sender { id, incarnation, is_meant: self.configurations.is_known() }
     }
 
@@ -269,7 +272,9 @@ impl Node {
     /// Counts the candidate's vote for itself, if that vote is durable.
     #[cold]
     pub(crate) fn own_vote_may_count(&mut self) {
-        let (term, own, own_vote) = (self.term, self.as_sender(), self.own_vote());
+        let term = self.term;
+        let own = self.as_sender();
+        let own_vote = self.own_vote();
         if let RoleState::Candidate(votes) = &mut self.role
             && self.disk.holds_vote(term, own_vote)
         {
@@ -315,7 +320,8 @@ impl Node {
     /// Sends vote requests to the voters that have not answered.
     #[cold]
     pub(crate) fn drain_election(&mut self, effects: &mut Effects) {
-        let (id, own_vote) = (self.options.id, self.own_vote());
+        let id = self.options.id;
+        let own_vote = self.own_vote();
         let campaign = self.term.next();
         let last = self.log.last();
         let (votes, message) = match &mut self.role {
@@ -359,7 +365,8 @@ impl Node {
         // events. In a cluster of five, reordered messages can still split the votes. The cluster
         // then elects a leader after the next election timeout.
         let is_rival = campaign == self.term.next() && self.configuration().is_voter(from);
-        let (now, interval) = (self.now(), self.options.heartbeat_interval);
+        let now = self.now();
+        let interval = self.options.heartbeat_interval;
         let mut yields = false;
         if let RoleState::PreCandidate(votes) = &mut self.role
             && is_rival

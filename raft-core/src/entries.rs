@@ -73,7 +73,8 @@ impl Entries {
 }
 
 fn plain_bytes(entries: &[Entry]) -> Option<NonZeroUsize> {
-    let (mut next, mut bytes) = (entries.first()?.id, 0);
+    let mut next = entries.first()?.id;
+    let mut bytes = 0;
     for entry in entries {
         let Payload::Command(command) = &entry.payload else { return None };
         if entry.id != next {

@@ -138,7 +138,8 @@ impl Restored {
         if terms.start() != start.last {
             return Err(RestoreError::TermsMismatch { terms: terms.start(), start: start.last });
         }
-        let (last, commit) = (terms.last(), hard_state.commit);
+        let last = terms.last();
+        let commit = hard_state.commit;
         let snapshot = snapshot.as_ref().map_or(EntryId::ZERO, |meta| meta.last);
         let end = last.index.max(snapshot.index);
         if end.0 >= u64::MAX / 2 {

@@ -99,7 +99,8 @@ impl Node {
 
     /// Becomes leader after this node has won the election of the current term (§5.2).
     pub(crate) fn lead(&mut self) {
-        let (now, id) = (self.now(), self.options.id);
+        let now = self.now();
+        let id = self.options.id;
         // A leader can commit entries of earlier terms only together with one of its own term
         // (§5.4.2, §8). So it starts its term with an empty entry.
         let first = self.log.push(self.term, Payload::Empty).index;
@@ -126,7 +127,8 @@ impl Node {
 
     pub(crate) fn tick_leader(&mut self) {
         let now = self.now();
-        let (timeout, interval) = (self.options.election_timeout, self.options.heartbeat_interval);
+        let timeout = self.options.election_timeout;
+        let interval = self.options.heartbeat_interval;
         let clock_may_stand_still = !self.clock_counts_suspension;
         let Some(leader) = self.leader_state() else { return };
         if clock_may_stand_still {
@@ -189,7 +191,9 @@ impl Node {
     #[inline(never)]
     pub(crate) fn receive_append_response(&mut self, from: Sender, outcome: AppendOutcome) {
         let may_be_member = self.may_be_member(from);
-        let (now, last, start) = (self.now(), self.log.last().index, self.log.start());
+        let now = self.now();
+        let last = self.log.last().index;
+        let start = self.log.start();
         let RoleState::Leader(leader) = &mut self.role else { return };
         let round = leader.round;
         let answered = Answered::Entry(match outcome {
@@ -285,7 +289,8 @@ impl Node {
     #[inline(never)]
     pub(crate) fn drain_leader(&mut self, effects: &mut Effects) {
         self.confirm_rounds(effects);
-        let (now, may_read) = (self.now(), self.own_term_is_committed());
+        let now = self.now();
+        let may_read = self.own_term_is_committed();
         let is_meant = self.configurations.is_known();
         let RoleState::Leader(leader) = &mut self.role else { return };
         let for_reads = may_read && leader.reads.want_a_round(now);
@@ -424,7 +429,8 @@ impl Replicator<'_> {
     }
 
     fn heartbeat_of_round(&mut self, peer: &mut Progress) {
-        (peer.has_heartbeat, peer.lacks_round) = (true, false);
+        peer.has_heartbeat = true;
+        peer.lacks_round = false;
         let incarnation = peer.incarnation.unwrap_or_default();
         self.heartbeat(peer, Some(notice::round_for(self.round, incarnation)));
     }
@@ -464,7 +470,8 @@ impl Replicator<'_> {
                 // This entry may occupy a slow link for a long time. A probe leaves it out, because a
                 // rejection would waste that time.
                 if peer.may_reject() {
-                    (entries, bytes) = (Entries::new(), 0);
+                    entries = Entries::new();
+                    bytes = 0;
                 } else {
                     self.heartbeat_before_bulk_data(peer);
                 }

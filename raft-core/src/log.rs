@@ -301,7 +301,8 @@ pub(crate) fn fitting<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     bytes_max: usize,
 ) -> (usize, usize) {
-    let (mut count, mut bytes) = (0, 0_usize);
+    let mut count = 0;
+    let mut bytes = 0_usize;
     for entry in entries {
         let cost = entry.cost_bytes();
         if count > 0 && bytes.saturating_add(cost) > bytes_max {

@@ -72,7 +72,8 @@ impl Progress {
             self.trust = Trust::Intact;
             return;
         }
-        (self.trust, self.matched) = (Trust::Readmitted(entry), LogIndex::ZERO);
+        self.trust = Trust::Readmitted(entry);
+        self.matched = LogIndex::ZERO;
         if !self.awaits_snapshot() {
             self.probe(entry);
         }
@@ -199,7 +200,8 @@ impl Node {
         if !self.follower.has_old_leader {
             return self.declare_abstention(leader);
         }
-        let (last, has_entries) = (self.log.last(), self.lost().is_none());
+        let last = self.log.last();
+        let has_entries = self.lost().is_none();
         if let Memory::Abstains { caught_up_at, .. } = &mut self.memory
             && has_entries
             && self.commit >= last.index.min(*caught_up_at.get_or_insert(last.index))

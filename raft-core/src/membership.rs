@@ -155,8 +155,10 @@ impl Node {
             return Err(ChangeError::Invalid(problem));
         }
         if let Some(leader) = self.leader_state() {
-            let (phase, check) = (Phase::Waiting, Check::default());
-            let (added, replaced) = (Vec::new(), Vec::new());
+            let phase = Phase::Waiting;
+            let check = Check::default();
+            let added = Vec::new();
+            let replaced = Vec::new();
             leader.change = Some(Box::new(Change { target, phase, check, added, replaced }));
         }
         self.has_news = true;
@@ -382,7 +384,8 @@ impl Node {
             round.is_done = true;
             return true;
         }
-        (round.round, round.began_at) = (round.round + 1, now);
+        round.round = round.round + 1;
+        round.began_at = now;
         round.until = self.log.last().index;
         round.round <= ROUNDS_MAX
     }
@@ -466,7 +469,8 @@ impl Node {
         let until = self
             .now()
             .saturating_add(self.options.election_timeout.saturating_mul(LEAVING_TIMEOUTS));
-        let (own, now) = (self.options.id, self.now());
+        let own = self.options.id;
+        let now = self.now();
         let window = SendWindow::new(self.options.election_timeout);
         let members = self.configurations.latest().members();
         if let RoleState::Leader(leader) = &mut self.role {

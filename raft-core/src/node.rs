@@ -209,7 +209,8 @@ impl Node {
         // written the term together with its vote.
         let seen = node.log.last().term;
         if seen > node.term {
-            (node.term, node.vote) = (seen, None);
+            node.term = seen;
+            node.vote = None;
         }
         node.follower.verified = node.commit;
         node.assert_invariants();
@@ -426,7 +427,8 @@ impl Node {
         }
         let limits = &self.options.limits;
         if command.len() > limits.command_bytes_max {
-            let (len, max) = (command.len(), limits.command_bytes_max);
+            let len = command.len();
+            let max = limits.command_bytes_max;
             return Err(ProposeError::TooLarge { len, max });
         }
         let payload = Payload::Command(command);
@@ -513,7 +515,8 @@ impl Node {
     }
 
     pub(crate) fn envelope(&self, to: NodeId, message: Message) -> Envelope {
-        let (from, incarnation) = (self.options.id, self.incarnation);
+        let from = self.options.id;
+        let incarnation = self.incarnation;
         let is_meant = self.configurations.is_known();
         Envelope { from, incarnation, is_meant, to, term: self.term, message }
     }

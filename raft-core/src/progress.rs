@@ -408,9 +408,11 @@ impl Progress {
         self.inflight.clear();
         self.inflight_bytes = 0;
         self.window.reset();
-        (self.timed, self.has_heartbeat) = (None, true);
+        self.timed = None;
+        self.has_heartbeat = true;
         if let Some(at) = &mut self.at_heartbeat {
-            (at.departure, at.read_rounds) = (Departure::default(), 0);
+            at.departure = Departure::default();
+            at.read_rounds = 0;
         }
         if may_forget_rounds {
             self.answered = None;
@@ -451,7 +453,8 @@ impl Progress {
     ) -> bool {
         let Some(earlier) = &mut self.at_heartbeat else {
             let departure = Departure { at: now, inflight_bytes: self.inflight_bytes };
-            let (matched, next) = (self.matched, self.next);
+            let matched = self.matched;
+            let next = self.next;
             self.at_heartbeat =
                 Some(AtHeartbeat { round, matched, next, departure, read_rounds: 0 });
             return true;

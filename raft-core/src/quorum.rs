@@ -15,7 +15,9 @@ pub(crate) enum Tally {
 fn majority_value<T: Ord + Copy>(voters: &[Member], value: impl Fn(&Member) -> T) -> Option<T> {
     match voters {
         [a, b, c] => {
-            let (a, b, c) = (value(a), value(b), value(c));
+            let a = value(a);
+            let b = value(b);
+            let c = value(c);
             Some(c.clamp(a.min(b), a.max(b)))
         }
         _ => sorted_majority_value(voters, value),

@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn timeout_is_one_to_two_times_the_base() {
-        let (mut random, base) = (Random::new(1), Duration::from_nanos(3));
+        let mut random = Random::new(1);
+        let base = Duration::from_nanos(3);
         let drawn: Vec<u128> = (0..100).map(|_| random.timeout(base).as_nanos()).collect();
         assert!((3..6).all(|nanos| drawn.contains(&nanos)));
         assert!(drawn.iter().all(|nanos| (3..6).contains(nanos)));

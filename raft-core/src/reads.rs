@@ -82,7 +82,8 @@ impl LeaderReads {
     pub(crate) fn canonicalize(&mut self, now: Duration) {
         self.confirming.iter_mut().for_each(|confirming| confirming.started_at = now);
         self.overlap_at = self.confirming.front().map(|_| now + pace::GAP_MIN);
-        (self.pace, self.answered) = (Pace::default(), None);
+        self.pace = Pace::default();
+        self.answered = None;
     }
 
     /// Whether the leader must start a heartbeat round for the waiting reads.
@@ -304,7 +305,8 @@ impl Node {
         outcome: ReadOutcome,
     ) {
         let pending = &mut self.reads.pending;
-        let (id, term) = (ReadId(context), self.term);
+        let id = ReadId(context);
+        let term = self.term;
         let asked = |read: &FollowerRead| (read.id, read.leader, read.term) == (id, from, term);
         if let Some(read) = pending.iter().position(asked).and_then(|at| pending.remove(at)) {
             let index = match outcome {
@@ -330,7 +332,8 @@ impl Node {
         let RoleState::Leader(leader) = &self.role else { return };
         let lease =
             self.options.lease.map(|lease| Lease::length(lease, self.options.election_timeout));
-        let (own, now) = (Some(leader.round), self.now());
+        let own = Some(leader.round);
+        let now = self.now();
         let answered = self.quorum_of(leader, own, None, |peer| peer.answered).flatten();
         let Some(leader) = self.leader_state() else { return };
         leader.reads.answered = answered;
@@ -361,7 +364,8 @@ impl Node {
     #[inline(never)]
     pub(crate) fn plan_overlap(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
-        let (reads, limits) = (&leader.reads, &self.options.limits);
+        let reads = &leader.reads;
+        let limits = &self.options.limits;
         let Some(gap) = reads.pace.gap() else { return };
         let keeps_pace = |peer: &Progress| peer.keeps_pace(reads.answered, limits);
         let may_overlap = (1..OVERLAPPING_ROUNDS_MAX).contains(&reads.confirming.len())
@@ -401,7 +405,8 @@ impl Node {
 
     #[inline(never)]
     fn drain_pending_reads(&mut self, effects: &mut Effects) {
-        let (term, leader) = (self.term, self.leader);
+        let term = self.term;
+        let leader = self.leader;
         let mut pending = core::mem::take(&mut self.reads.pending);
         pending.retain_mut(|read| {
             if (read.term, Some(read.leader)) != (term, leader) {

@@ -41,7 +41,8 @@ impl Node {
     /// A committed entry is always a valid limit, because each future leader has it (§5.4.3). A
     /// limit at an uncommitted entry can prevent all elections until the driver lowers the limit.
     pub fn set_vote_limit(&mut self, last: EntryId, index: LogIndex) {
-        (self.vote_limits.last, self.vote_limits.index) = (last, index);
+        self.vote_limits.last = last;
+        self.vote_limits.index = index;
         let campaigns = matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_));
         if campaigns && !self.vote_limits.allow_log(self.log.last()) {
             self.role = RoleState::Follower;

@@ -97,7 +97,8 @@ impl SendWindow {
         }
         // TCP's repetition of one packet can double the latency, although the link is as fast as
         // before. So the window shrinks only for a much later answer, or for a second late one.
-        let (was_least, used) = (self.bytes == BYTES_MIN, self.bytes.min(inflight_bytes));
+        let was_least = self.bytes == BYTES_MIN;
+        let used = self.bytes.min(inflight_bytes);
         let kept = if was_late { used - used / 4 } else { self.bytes };
         self.bytes = self.within_target(inflight_bytes, latency / 2).min(kept).max(BYTES_MIN);
         if was_least && inflight_bytes < BYTES_MIN + MESSAGE_BYTES_MIN {

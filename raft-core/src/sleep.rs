@@ -216,7 +216,8 @@ impl Sleeper {
         let mut has_changed = false;
         let mut has_returned = false;
         for peer in &mut self.peers {
-            let (before, session) = (peer.session, session_of(peer.id));
+            let before = peer.session;
+            let session = session_of(peer.id);
             peer.session = session;
             if self.is_asleep || was_throttled {
                 peer.answered_at = now;
@@ -437,7 +438,8 @@ impl Sleeper {
         let view = (node.term, node.leader);
         if core::mem::replace(&mut self.view, view) != view {
             self.peers.iter_mut().for_each(|peer| peer.withdraw(emit));
-            (self.repeat_at, self.settled) = (Duration::ZERO, None);
+            self.repeat_at = Duration::ZERO;
+            self.settled = None;
         }
         let members = || node.configuration().every_incarnation().map(|member| member.id);
         let wanted = || members().chain(node.leader).filter(|id| *id != node.id());
@@ -445,7 +447,8 @@ impl Sleeper {
         self.peers.extract_if(.., is_gone).for_each(|mut peer| peer.withdraw(emit));
         for id in wanted() {
             if self.peer(id).is_none() {
-                let (session, answered_at) = (session_of(id), node.now());
+                let session = session_of(id);
+                let answered_at = node.now();
                 self.peers.reserve_exact(1);
                 self.peers.push(Peer {
                     id,

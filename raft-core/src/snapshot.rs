@@ -107,7 +107,8 @@ impl Node {
     /// many entries up to that index as the limits for kept entries allow.
     fn compaction_point(&self, snapshot: LogIndex) -> LogIndex {
         let limits = &self.options.limits;
-        let (mut start, mut bytes) = (snapshot, 0);
+        let mut start = snapshot;
+        let mut bytes = 0;
         for entry in self.log.back_from(snapshot).take(limits.kept_entries_max) {
             bytes += entry.cost_bytes();
             if bytes > limits.kept_bytes_max {

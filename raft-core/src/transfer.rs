@@ -42,7 +42,8 @@ impl Node {
     /// # Errors
     /// Returns an error if no transfer was started.
     pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        let (now, timeout) = (self.now(), self.options.election_timeout);
+        let now = self.now();
+        let timeout = self.options.election_timeout;
         let RoleState::Leader(leader) = &self.role else {
             return Err(TransferError::NotLeader { leader: self.leader });
         };
@@ -123,7 +124,8 @@ impl Node {
         let last = self.log.last().index;
         let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
-        let (to, voters) = (transfer.to, self.configurations.latest().voters());
+        let to = transfer.to;
+        let voters = self.configurations.latest().voters();
         let target = leader.peers.iter().find(|peer| peer.id == to);
         match target.filter(|peer| voters.iter().any(|voter| peer.counts_as(voter))) {
             None => leader.transfer = None,

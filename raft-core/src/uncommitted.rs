@@ -37,7 +37,8 @@ impl Uncommitted {
     pub(crate) fn committed(&mut self, index: LogIndex) {
         if index.0.saturating_sub(self.before.0) == self.costs_bytes.len() as u64 {
             self.costs_bytes.clear();
-            (self.before, self.bytes) = (self.before.max(index), 0);
+            self.before = self.before.max(index);
+            self.bytes = 0;
         }
         while self.before < index {
             let Some(cost) = self.costs_bytes.pop_front() else { break };

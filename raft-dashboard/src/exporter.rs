@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn histogram_counts_durations_up_to_each_bound() {
-        let (mut exporter, mut latencies) = (Exporter::default(), Latencies::default());
+        let mut exporter = Exporter::default();
+        let mut latencies = Latencies::default();
         for millis in [1, 2, 30, 60_000] {
             latencies.add(Duration::from_millis(millis));
         }

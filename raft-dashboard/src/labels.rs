@@ -12,7 +12,8 @@ const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 /// these numbers do not grow.
 #[must_use]
 pub fn refused(status: &Status) -> [(&'static str, u64); 14] {
-    let (refused, counters) = (&status.refused, &status.counters);
+    let refused = &status.refused;
+    let counters = &status.counters;
     [
         ("packets", refused.packets),
         ("packets_senseless", refused.packets_senseless),

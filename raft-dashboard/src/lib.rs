@@ -46,7 +46,8 @@ pub fn router<M: StateMachine, S: Clone + Send + Sync + 'static>(
     raft: &Raft<M>,
     client: Client<M>,
 ) -> Router<S> {
-    let (page, raft) = (Page::of_cluster(raft, client), raft.clone());
+    let page = Page::of_cluster(raft, client);
+    let raft = raft.clone();
     page.router().route("/metrics", get(move || ready(Exporter::of_replica(&raft))))
 }
 
@@ -56,7 +57,9 @@ pub fn router<M: StateMachine, S: Clone + Send + Sync + 'static>(
 /// # Panics
 /// The caller is not on a tokio runtime.
 pub fn host_router<S: Clone + Send + Sync + 'static>(host: &Host) -> Router<S> {
-    let (page, client, host) = (Page::of_host(host), host.client(), host.clone());
+    let page = Page::of_host(host);
+    let client = host.client();
+    let host = host.clone();
     let group = |Path(id): Path<String>| async move {
         let (status, body) = match hosts::Group::get(&client, &id).await {
             Ok(group) => (StatusCode::OK, group),

@@ -139,14 +139,16 @@ impl Page {
                 samples.points.pop_front();
             }
             samples.points.push_back(point);
-            (samples.event, samples.has_ended) = (event.into(), is_last);
+            samples.event = event.into();
+            samples.has_ended = is_last;
         });
     }
 
     /// Returns the routes `/` and `/v1/status`.
     pub fn router<S: Clone + Send + Sync + 'static>(&self) -> Router<S> {
         let busy = (StatusCode::SERVICE_UNAVAILABLE, "too many pages are open; close one\n");
-        let (page, data) = (self.clone(), self.clone());
+        let page = self.clone();
+        let data = self.clone();
         Router::new()
             .route("/", get(move || ready(page.html())))
             .route("/v1/status", get(move || ready(data.events().ok_or(busy))))
@@ -183,7 +185,8 @@ mod tests {
         for number in 0..=POINTS_MAX {
             page.publish(&json!("a\n\ndata: b"), &json!(number), number == POINTS_MAX);
         }
-        let (slow, late) = (read_to_end(slow), read_to_end(page.events().unwrap()));
+        let slow = read_to_end(slow);
+        let late = read_to_end(page.events().unwrap());
         assert_eq!((slow.len(), &slow[1]["point"]["values"]), (2, &json!(POINTS_MAX)));
         assert_eq!(late[0]["history"][0]["values"], 1);
         assert_eq!(late[1]["state"], "a\n\ndata: b");

@@ -7,7 +7,8 @@ use tempfile::TempDir;
 
 /// Starts node 1 as a cluster of one node, and waits until it leads.
 pub(crate) fn leader() -> (Raft<Counter>, Cluster, TempDir) {
-    let (dir, cluster) = (tempfile::tempdir().unwrap(), "1=127.0.0.1:0".parse().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = "1=127.0.0.1:0".parse().unwrap();
     let raft =
         block_on(serve(&cluster, NodeId(1), dir.path(), Begin::Anew, Counter::default())).unwrap();
     let mut changes = raft.status_changes();

@@ -15,7 +15,8 @@ use crate::{Raft, Router, host_router, router};
 /// Mounts the router at `path` of a service with its own state, and opens the page for `test`.
 fn with_page(path: &str, test: impl FnOnce(&Browser, &Raft<Counter>)) {
     let Some(browser) = Browser::start() else { return };
-    let ((raft, cluster, _dir), runtime) = (leader(), Runtime::new().unwrap());
+    let (raft, cluster, _dir) = leader();
+    let runtime = Runtime::new().unwrap();
     let _entered = runtime.enter();
     let app = Router::new().nest(path, router(&raft, connect(&cluster))).with_state(7_u8);
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -60,8 +61,10 @@ fn narrow_page_has_readable_chart_labels() {
 
 #[test]
 fn router_of_a_host_serves_page_metrics_and_groups() {
-    let (dir, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
-    let (hosts, _entered) = (test_support::free_members(1).parse().unwrap(), runtime.enter());
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = Runtime::new().unwrap();
+    let hosts = test_support::free_members(1).parse().unwrap();
+    let _entered = runtime.enter();
     let host =
         block_on(HostOptions::new(ClusterId(1), &hosts, NodeId(1), dir.path()).serve()).unwrap();
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();

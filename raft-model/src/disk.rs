@@ -21,7 +21,8 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn empty() -> Disk {
-        let (entries, snapshot) = (Vec::new(), Vec::new());
+        let entries = Vec::new();
+        let snapshot = Vec::new();
         Disk { hard_state: HardState::default(), entries, snapshot, taken: None, start: None }
     }
 

@@ -218,8 +218,10 @@ where
 {
     let checker = checker.join_and_report(&mut Progress { name, began, said: began });
     let violated = checker.discoveries();
-    let (states, steps) = (checker.unique_state_count(), checker.state_count());
-    let (depth, took) = (checker.max_depth(), began.elapsed().as_secs());
+    let states = checker.unique_state_count();
+    let steps = checker.state_count();
+    let depth = checker.max_depth();
+    let took = began.elapsed().as_secs();
     for (claim, path) in &violated {
         println!("violated: {claim}");
         for (number, action) in path.clone().into_actions().iter().enumerate() {
@@ -252,8 +254,11 @@ impl<M: Model> Reporter<M> for Progress<'_> {
     fn report_checking(&mut self, data: ReportData) {
         if !data.done && self.said.elapsed() >= PROGRESS_INTERVAL {
             self.said = Instant::now();
-            let (name, took) = (self.name, self.began.elapsed().as_secs());
-            let (states, steps, depth) = (data.unique_states, data.total_states, data.max_depth);
+            let name = self.name;
+            let took = self.began.elapsed().as_secs();
+            let states = data.unique_states;
+            let steps = data.total_states;
+            let depth = data.max_depth;
             eprintln!("{name}: {states} states, {steps} steps, depth {depth}, {took} s");
         }
     }

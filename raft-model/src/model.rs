@@ -85,7 +85,9 @@ impl fmt::Debug for Action {
 
 impl Cluster {
     fn server_actions(&self, state: &State, server: &Server, actions: &mut Vec<Action>) {
-        let (id, node, left) = (server.node.id(), &server.node, state.left);
+        let id = server.node.id();
+        let node = &server.node;
+        let left = state.left;
         let may_campaign = node.term() < Term(self.bounds.term_max);
         if node.role() == Role::Leader {
             let starts_rounds = self.bounds.round_starters.contains(&id.0);

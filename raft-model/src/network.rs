@@ -89,7 +89,8 @@ fn server(servers: &[Arc<Server>], id: NodeId) -> Option<&Server> {
 fn relevance(envelope: &Envelope, servers: &[Arc<Server>], bounds: &Bounds) -> Relevance {
     let Some(to) = server(servers, envelope.to) else { return Relevance::None };
     let Some(from) = server(servers, envelope.from) else { return Relevance::None };
-    let (term, durable) = (envelope.term, to.disk.term());
+    let term = envelope.term;
+    let durable = to.disk.term();
     let none_unless = |open| if open { Relevance::Open } else { Relevance::None };
     if !bounds.refusals && is_refusal(envelope, to) {
         return Relevance::None;
@@ -118,7 +119,8 @@ fn relevance(envelope: &Envelope, servers: &[Arc<Server>], bounds: &Bounds) -> R
 /// Returns the effect that a request can still have. If its term is lower than the durable term of
 /// the receiver, the only possible effect is a refusal, which tells the sender the current term.
 fn request(envelope: &Envelope, to: &Server, from: &Server, bounds: &Bounds) -> Relevance {
-    let (term, durable) = (envelope.term, to.disk.term());
+    let term = envelope.term;
+    let durable = to.disk.term();
     let asks_for_vote = matches!(envelope.message, Message::RequestVote { .. });
     let is_decided = asks_for_vote && term == durable && is_decided(envelope, to, from, bounds);
     if term >= durable && !is_decided {

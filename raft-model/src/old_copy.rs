@@ -34,7 +34,8 @@ impl Cluster {
             state.left.proposals = 1;
             self.settle_after(state, &Action::Propose(LEADER))?;
         }
-        (state.left, state.left.changes) = (left, 0);
+        state.left = left;
+        state.left.changes = 0;
         state.copy = Some(Arc::new(copy));
         Some(())
     }

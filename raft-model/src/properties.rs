@@ -148,7 +148,8 @@ fn has_forgotten(state: &State, id: NodeId) -> bool {
 }
 
 fn judge_leader(state: &mut State, server: &Server, before: &Server, broken: &mut Broken) {
-    let (id, term) = (server.node.id(), server.node.term());
+    let id = server.node.id();
+    let term = server.node.term();
     let is_second = |(led, leader): &(Term, NodeId)| *led == term && *leader != id;
     broken.expect(Claim::ElectionSafety, !state.past.leaders.iter().any(is_second));
     if !state.past.leaders.contains(&(term, id)) {
@@ -190,10 +191,12 @@ fn applies_are_sound(state: &State, before: &Server, done: &Done) -> bool {
 /// Returns whether the logs of one server, in memory and on disk, match each other and the logs of
 /// all other servers.
 fn logs_match(state: &State, id: NodeId, server: &Server) -> bool {
-    let (memory, disk) = (server.terms(), server.disk.terms());
+    let memory = server.terms();
+    let disk = server.disk.terms();
     let mut all = match_up(memory, &disk);
     for other in state.servers.iter().filter(|other| other.node.id() != id) {
-        let (theirs, stored) = (other.terms(), other.disk.terms());
+        let theirs = other.terms();
+        let stored = other.disk.terms();
         all &= match_up(memory, theirs) && match_up(memory, &stored);
         all &= match_up(&disk, theirs) && match_up(&disk, &stored);
         // Entries with the same id must have the same content.

@@ -138,7 +138,8 @@ impl Server {
 
     /// Updates the result of [`Server::terms`].
     pub(crate) fn record_terms(&mut self) {
-        let (terms, last) = (self.node.terms(), self.node.last().index.0);
+        let terms = self.node.terms();
+        let last = self.node.last().index.0;
         let covered = self.disk.snapshot.iter().map(|entry| entry.id);
         let covered = covered.take_while(|entry| entry.index < terms.start().index);
         let kept = (1..=last).filter_map(|index| terms.term(LogIndex(index)));
@@ -172,7 +173,8 @@ impl Server {
         let meta = SnapshotMeta::new(last, self.node.committed_configuration().clone());
         self.node.step(Input::SnapshotTaken(meta.clone()));
         (is_careless || self.node.status().snapshot == last).then_some(())?;
-        (self.disk.snapshot, self.disk.taken) = (self.disk.entries_to(index), Some(meta));
+        self.disk.snapshot = self.disk.entries_to(index);
+        self.disk.taken = Some(meta);
         Some(())
     }
 

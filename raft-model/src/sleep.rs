@@ -179,7 +179,8 @@ impl Model for Hosts {
                 state.proceed();
             }
             assert!(liveness::has_leader(&state) && liveness::sleeps(&state));
-            (state.calm, state.idle) = (0, 0);
+            state.calm = 0;
+            state.idle = 0;
         }
         state.fault = self.fault;
         vec![state]

@@ -78,7 +78,9 @@ impl State {
             compactions: bounds.compactions,
             reads: bounds.reads,
         };
-        let (network, past, broken) = (Network::default(), Past::default(), Broken::default());
+        let network = Network::default();
+        let past = Past::default();
+        let broken = Broken::default();
         State { servers, network, past, left, broken, copy: None }
     }
 

@@ -73,7 +73,8 @@ fn checker_finds_no_violation_with_overlapping_reads() {
 /// The second read waits behind the round of the first one, until the leader's timer starts another.
 #[test]
 fn bounds_reach_overlapping_read_rounds() {
-    let (cluster, leader) = (Cluster { bounds: bounds("reads"), fault: None }, NodeId(1));
+    let cluster = Cluster { bounds: bounds("reads"), fault: None };
+    let leader = NodeId(1);
     let round_of = |(action, _): (Action, _)| {
         let Action::Deliver(envelope) = action else { return None };
         if let Message::Heartbeat { round, .. } = envelope.message { round } else { None }
@@ -104,7 +105,8 @@ fn bounds_reach_the_end_of_the_readmission() {
         ))
     };
     let cluster = Cluster { bounds: bounds("readmission"), fault: None };
-    let (mut open, mut seen) = (cluster.init_states(), HashSet::new());
+    let mut open = cluster.init_states();
+    let mut seen = HashSet::new();
     let hasher = RandomState::new();
     while let Some(state) = open.pop() {
         for (action, next) in cluster.next_steps(&state) {
@@ -194,7 +196,8 @@ fn walk(
     hosts: &sleep::Hosts,
     mut choose: impl FnMut(&[sleep::Action]) -> Option<sleep::Action>,
 ) -> Option<(&'static str, Vec<sleep::Action>)> {
-    let (mut state, properties) = (hosts.init_states().remove(0), hosts.properties());
+    let mut state = hosts.init_states().remove(0);
+    let properties = hosts.properties();
     let mut story = Vec::new();
     loop {
         if let Some(violated) = properties.iter().find(|it| !(it.condition)(hosts, &state)) {
@@ -269,7 +272,8 @@ fn checker_finds_missing_wake_at_the_start_of_a_session() {
 fn checker_finds_missing_wake_between_two_open_sessions() {
     for (fault, violated) in [(None, None), (Some(sleep::Fault::IgnoresRenewal), Some(HAS_LEADER))]
     {
-        let (mut hosts, leader) = (sleep::Hosts::new(2), NodeId(3));
+        let mut hosts = sleep::Hosts::new(2);
+        let leader = NodeId(3);
         hosts.fault = fault;
         let mut story =
             [sleep::Action::Stop(leader), sleep::Action::Disconnect(leader)].into_iter();

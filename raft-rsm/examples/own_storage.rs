@@ -112,7 +112,8 @@ impl Storage for OwnStorage {
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        let (dir, shared) = (self.dir.clone(), Arc::clone(&self.state));
+        let dir = self.dir.clone();
+        let shared = Arc::clone(&self.state);
         let work = move || {
             let mut guard = lock(&shared);
             // The state is taken out here, and put back only after the write has succeeded. So all
@@ -136,7 +137,8 @@ impl Storage for OwnStorage {
     ) -> Result<Option<Vec<Entry>>, StorageError> {
         let guard = lock(&self.state);
         let state = guard.as_ref().ok_or(StorageError::Stopped)?;
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for entry in state.entries.iter().filter(|entry| (first..=last).contains(&entry.id.index)) {
             bytes += entry.cost_bytes();
             if found.is_empty() && entry.id.index != first || !found.is_empty() && bytes > bytes_max
@@ -164,7 +166,8 @@ impl Storage for OwnStorage {
             Ok(file)
         };
         let file = begin().map_err(self.error("create"))?;
-        let (dir, turn) = (self.dir.clone(), Arc::clone(&self.state));
+        let dir = self.dir.clone();
+        let turn = Arc::clone(&self.state);
         Ok(Box::new(OwnSnapshotWriter { dir, temporary, file, meta, turn }))
     }
 
@@ -346,8 +349,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             _ => OwnStorage::open(&dir, Arc::clone(&runtime))?,
         };
         let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
-        let (storage, transport) = (Arc::new(storage), network.transport(NodeId(1)));
-        let (options, machine) = (Options::new(NodeId(1)), Counter(0));
+        let storage = Arc::new(storage);
+        let transport = network.transport(NodeId(1));
+        let options = Options::new(NodeId(1));
+        let machine = Counter(0);
         let raft = Raft::start(options, machine, storage, transport, Arc::clone(&runtime));
         let raft = block_on(raft)?;
         // The replica leads as soon as its own vote is durable.

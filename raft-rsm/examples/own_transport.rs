@@ -211,7 +211,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for id in ids {
         let storage = Arc::new(MemoryStorage::new(Configuration::new(ids, [])));
         let transport = OwnTransport::new(id, Arc::clone(&hub));
-        let (options, runtime) = (Options::new(id), Arc::clone(&runtime));
+        let options = Options::new(id);
+        let runtime = Arc::clone(&runtime);
         replicas.push(block_on(Raft::start(options, Counter(0), storage, transport, runtime))?);
     }
     let connector = OwnConnector::new(Arc::clone(&hub));

@@ -37,7 +37,8 @@ pub fn wire(input: &[u8]) {
 
     // The stream has the input as the body of a frame, and then in place of the next frame.
     let header = frame::header(FrameKind::Packet, 0, input.len().try_into().unwrap(), &[input]);
-    let (mut decoder, mut bodies) = (FrameDecoder::new(input.len()), Vec::new());
+    let mut decoder = FrameDecoder::new(input.len());
+    let mut bodies = Vec::new();
     for piece in [&header, input, input].concat().chunks(1 + input.len() / 3) {
         let (buffer, wanted) = decoder.buffer();
         buffer.extend_from_slice(piece);

@@ -138,7 +138,9 @@ impl Host {
         id: GroupId,
         backup: &Path,
     ) -> Result<(), GroupError> {
-        let (groups, machine, backup) = (Arc::clone(&self.0), name_of::<M>()?, backup.to_owned());
+        let groups = Arc::clone(&self.0);
+        let machine = name_of::<M>()?;
+        let backup = backup.to_owned();
         let lane = self.0.parts.lane(id);
         self.client().refuse_used_id(id, &[]).await?;
         // The caller may drop this future, but a change must not end halfway.

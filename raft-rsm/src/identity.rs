@@ -161,7 +161,8 @@ pub struct ParseClusterError {
 
 impl fmt::Display for ParseClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (part, problem) = (Quoted(&self.part), self.problem);
+        let part = Quoted(&self.part);
+        let problem = self.problem;
         match self.text.as_deref().map(Quoted) {
             Some(text) => write!(
                 f,

@@ -173,7 +173,8 @@ impl<A> Clone for Subscriber<A> {
 
 impl<A: Serialize> Subscriber<A> {
     async fn next(&mut self) -> Item<A> {
-        let (mut pause, mut confirmed_at) = (PAUSE_MIN, self.runtime.now());
+        let mut pause = PAUSE_MIN;
+        let mut confirmed_at = self.runtime.now();
         loop {
             let began_at = self.runtime.now();
             let failure = match (self.source)(self.position).await {
@@ -229,7 +230,8 @@ impl<A> Subscription<A> {
     where
         F: Future<Output = Result<Polled<A>, SubscriptionError>> + Send + 'static,
     {
-        let (source, position) = (Arc::new(move |seen| poll(seen).boxed()), Position::default());
+        let source = Arc::new(move |seen| poll(seen).boxed());
+        let position = Position::default();
         let subscriber = Subscriber { source, runtime, patience, position, delivered: None };
         Subscription { subscriber: Some(subscriber), next: None }
     }
@@ -243,7 +245,8 @@ impl<A> Subscription<A> {
         if let Some(subscriber) = &mut self.subscriber
             && index > subscriber.position.index
         {
-            (subscriber.position, subscriber.delivered) = (Position { index, digest: None }, None);
+            subscriber.position = Position { index, digest: None };
+            subscriber.delivered = None;
             self.next = None;
         }
         self
@@ -265,7 +268,8 @@ impl<A: Serialize + Send + 'static> Stream for Subscription<A> {
         });
         let (subscriber, item) = ready!(next.poll_unpin(cx));
         let ends = item.as_ref().is_err_and(SubscriptionError::ends_stream);
-        (this.subscriber, this.next) = ((!ends).then_some(subscriber), None);
+        this.subscriber = (!ends).then_some(subscriber);
+        this.next = None;
         Poll::Ready(Some(item))
     }
 }

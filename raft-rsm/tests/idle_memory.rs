@@ -46,7 +46,8 @@ impl Runtime for OneTask {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let (key, (fire, fired)) = ((self.now() + duration, self.random()), oneshot::channel());
+        let key = (self.now() + duration, self.random());
+        let (fire, fired) = oneshot::channel();
         self.0.lock().unwrap().timers.insert(key, fire);
         fired.map(drop).boxed()
     }
@@ -106,7 +107,9 @@ impl Transport for Direct {
 
 /// Starts three replicas. Their leader handles a command, and each of them a query.
 async fn used_group(runtime: &Arc<OneTask>) -> Vec<Raft<Counter>> {
-    let (ids, receivers, mut group) = ([1, 2, 3].map(NodeId), Arc::default(), Vec::new());
+    let ids = [1, 2, 3].map(NodeId);
+    let receivers = Arc::default();
+    let mut group = Vec::new();
     for id in ids {
         let storage = Arc::new(MemoryStorage::new(Configuration::new(ids, [])));
         let transport = Arc::new(Direct(id, Arc::clone(&receivers)));
@@ -129,7 +132,8 @@ async fn used_group(runtime: &Arc<OneTask>) -> Vec<Raft<Counter>> {
 
 #[test]
 fn idle_replica_takes_at_most_13_kib() {
-    let (runtime, mut tasks) = (Arc::<OneTask>::default(), FuturesUnordered::new());
+    let runtime = Arc::<OneTask>::default();
+    let mut tasks = FuturesUnordered::new();
     let before = ALLOCATOR.current_usage();
     let groups = runtime.run(&mut tasks, join_all((0..GROUPS).map(|_| used_group(&runtime))));
     let replicas = groups.iter().flatten().count();

@@ -185,7 +185,8 @@ fn service() -> Service {
         let client = Client::builder().redirect(Policy::none()).build();
         let client = client.map_err(Failure::environment)?;
         Ok(Node::new(Queue::default()).while_leading(move |raft, leadership| {
-            let (client, url) = (client.clone(), webhook.clone());
+            let client = client.clone();
+            let url = webhook.clone();
             async move {
                 let call = |job, number| post(&client, url.clone(), job, number);
                 outbox(&raft, leadership, call, |it| raft.propose(it), tokio::time::sleep).await;

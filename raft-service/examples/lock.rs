@@ -96,7 +96,8 @@ impl StateMachine for Locks {
         match command {
             Command::Acquire { .. } if self.0.len() >= LEASES_MAX => Response::TooManyLeases,
             Command::Acquire { lock, ttl_ms } => {
-                let (token, ttl) = (context.index.0, Duration::from_millis(ttl_ms));
+                let token = context.index.0;
+                let ttl = Duration::from_millis(ttl_ms);
                 self.0.insert((lock.clone(), token), Lease { ttl, deadline: context.time + ttl });
                 self.state(&lock, token)
             }

@@ -113,12 +113,15 @@ fn settings(
         }
         given => given?,
     };
-    let (mut path, mut chosen, mut given) = (Vec::new(), command, &given);
+    let mut path = Vec::new();
+    let mut chosen = command;
+    let mut given = &given;
     while let Some((name, inner)) = given.subcommand()
         && let Some(subcommand) = chosen.find_subcommand(name)
     {
         path.push(name.to_owned());
-        (chosen, given) = (subcommand, inner);
+        chosen = subcommand;
+        given = inner;
     }
     let settings = sources::settings(command, chosen, &path, given, environment);
     Ok((path, settings.map_err(|problem| clap::Error::raw(ErrorKind::ValueValidation, problem))?))

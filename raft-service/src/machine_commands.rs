@@ -78,7 +78,8 @@ impl MachineCommand {
 }
 
 async fn propose<M: StateMachine>(request: Request, key: Option<String>) -> Result<(), Failure> {
-    let (command, client) = (read(request.value, "command")?, request.client.connect::<M>()?);
+    let command = read(request.value, "command")?;
+    let client = request.client.connect::<M>()?;
     let response: Result<_, ClientError> = match key {
         Some(key) => client.propose_once(key.as_bytes(), &command).await,
         None => {
@@ -94,7 +95,8 @@ async fn propose<M: StateMachine>(request: Request, key: Option<String>) -> Resu
 async fn subscribe<M: StateMachine>(request: Request, count: Option<u64>) -> Result<(), Failure> {
     let query = read(request.value, "query")?;
     let mut updates = request.client.connect::<M>()?.subscribe(&query);
-    let (mut left, mut has_answered) = (count.unwrap_or(u64::MAX), false);
+    let mut left = count.unwrap_or(u64::MAX);
+    let mut has_answered = false;
     while left > 0
         && let Some(update) = updates.next().await
     {
@@ -104,7 +106,8 @@ async fn subscribe<M: StateMachine>(request: Request, count: Option<u64>) -> Res
                 if let Err(error) = write(format!("{line}\n").as_bytes()) {
                     return stdout_outcome(error);
                 }
-                (left, has_answered) = (left - 1, true);
+                left = left - 1;
+                has_answered = true;
             }
             // Without any answer, the list is more likely wrong than the cluster down.
             Err(error) if error.ends_stream() || !has_answered => {

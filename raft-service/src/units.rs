@@ -90,7 +90,8 @@ fn with_units(mut text: &str) -> Option<Duration> {
         let (number, rest) = text.split_at(text.find(['m', 's', 'h'])?);
         let (unit, seconds) = TIME_UNITS.into_iter().find(|(unit, _)| rest.starts_with(unit))?;
         let part = Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?;
-        (sum, text) = (sum.checked_add(part)?, &rest[unit.len()..]);
+        sum = sum.checked_add(part)?;
+        text = &rest[unit.len()..];
         if text.is_empty() {
             return Some(sum);
         }

@@ -90,7 +90,8 @@ fn one<W: Workload>(
     arguments: &Arguments,
     seed: u64,
 ) -> Outcome {
-    let (bounds, file) = (arguments.bounds()?, arguments.html()?);
+    let bounds = arguments.bounds()?;
+    let file = arguments.html()?;
     let plan = Plan::draw(seed, &bounds).map_err(|error| error.to_string())?;
     if let Some(keep) = &bounds.keep {
         let missing =
@@ -138,7 +139,8 @@ fn shrunk<W: Workload>(
     let bar = bar(None);
     let progress = |tries: usize, best: &Bounds| {
         let faults = best.keep.as_ref().map_or(0, Vec::len);
-        let (nodes, operations) = (best.nodes.unwrap_or(0), best.operations.unwrap_or(0));
+        let nodes = best.nodes.unwrap_or(0);
+        let operations = best.operations.unwrap_or(0);
         bar.set_message(format!(
             "shrinking: {tries} runs; {faults} faults, {nodes} nodes, {operations} operations"
         ));
@@ -162,7 +164,8 @@ fn many<W: Workload>(
     seeds: std::ops::Range<u64>,
     folder: &Path,
 ) -> Outcome {
-    let (bounds, file) = (arguments.bounds()?, arguments.html()?);
+    let bounds = arguments.bounds()?;
+    let file = arguments.html()?;
     let total = seeds.end - seeds.start;
     let bar = bar(Some(total));
     let is_terminal = std::io::stderr().is_terminal();

@@ -211,7 +211,8 @@ impl<M: StateMachine> Cluster<M> {
         });
         let nodes = Mutex::new(nodes.collect());
         let ledger = Arc::default();
-        let (in_force, bits_rot) = (AtomicU32::new(0), AtomicBool::new(false));
+        let in_force = AtomicU32::new(0);
+        let bits_rot = AtomicBool::new(false);
         let shared = Shared {
             executor,
             network,
@@ -567,8 +568,10 @@ impl<M: StateMachine> Cluster<M> {
 /// The work `apply` and `query` calls the machine, and its time is drawn from [`NodeSetup::apply_time`]. The
 /// time of all other work depends on the disk.
 fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Random) -> WorkTime {
-    let (disk, now) = (node.disk.clone(), executor.clone());
-    let (apply_time, random) = (node.setup.apply_time.clone(), Mutex::new(random));
+    let disk = node.disk.clone();
+    let now = executor.clone();
+    let apply_time = node.setup.apply_time.clone();
+    let random = Mutex::new(random);
     Arc::new(move |name| match name {
         "apply" | "query" => {
             random.lock().unwrap_or_else(PoisonError::into_inner).duration(&apply_time)

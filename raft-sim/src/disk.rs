@@ -322,7 +322,8 @@ impl State {
         self.is_mounted = false;
         self.locks.clear();
         self.inodes.values_mut().for_each(|inode| inode.handles = 0);
-        (self.faults.cut_after, self.faults.names_are_hidden) = (None, false);
+        self.faults.cut_after = None;
+        self.faults.names_are_hidden = false;
         self.faults.files_are_replaced = false;
         let cut = self.faults.cut.take();
         if cut == Some(Crash::PowerLost) || crash == Crash::PowerLost {
@@ -416,7 +417,8 @@ impl State {
             Some(last) if self.random.chance(0.9) => last + 1,
             _ => inode.bytes().len(),
         };
-        let (byte, bit) = (self.random.index(end), self.random.index(8));
+        let byte = self.random.index(end);
+        let bit = self.random.index(8);
         inode.flip(byte, bit);
         self.counters.rotten_bits += 1;
         Some(Flip { path: path.clone(), inode: *id, byte, bit, content: inode.bytes().to_vec() })

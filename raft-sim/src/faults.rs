@@ -484,7 +484,8 @@ impl fmt::Display for Moment {
 impl fmt::Display for Planned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Planned { number, at, lasts, fault } = self;
-        let (at, lasts) = (at.as_secs_f64(), lasts.as_secs_f64());
+        let at = at.as_secs_f64();
+        let lasts = lasts.as_secs_f64();
         write!(f, "fault {number} at {at:.3} s for {lasts:.3} s: {}: ", fault.kind())?;
         fault.fmt(f)
     }

@@ -216,8 +216,11 @@ impl World {
 
     /// Starts a host that does not run.
     pub fn start(&self, id: NodeId) {
-        let (process, disk) = (self.executor.process(), self.disks[&id].clone());
-        let (fs, executor, name) = (disk.mount(), self.executor.clone(), format!("{process:?}"));
+        let process = self.executor.process();
+        let disk = self.disks[&id].clone();
+        let fs = disk.mount();
+        let executor = self.executor.clone();
+        let name = format!("{process:?}");
         let machines_hang_until = Arc::<Mutex<Duration>>::default();
         let until = Arc::clone(&machines_hang_until);
         let work_time = move |name: &str| match name {
@@ -279,16 +282,19 @@ impl World {
             .turns_max(self.setup.turns_max)
             .probe(Arc::new(self.probe(id)))
             .options(move |group, options| {
-                (options.snapshot_log_bytes, options.snapshot_chunk_bytes) = (log_bytes, 256);
+                options.snapshot_log_bytes = log_bytes;
+                options.snapshot_chunk_bytes = 256;
                 options.core.limits.kept_entries_max = 2;
                 options.core.lease = (group.0 >= 2).then_some(Lease { clock_drift_ppm: 1000 });
                 options.version_max = if is_old { 1 } else { u32::MAX };
-                (options.verify_start, options.batch_delay_max) = (verifies, batch_delay_max);
+                options.verify_start = verifies;
+                options.batch_delay_max = batch_delay_max;
             })
     }
 
     fn probe(&self, host: NodeId) -> HostProbe {
-        let (watch, backups) = (Arc::clone(&self.watch), Arc::clone(&self.backups));
+        let watch = Arc::clone(&self.watch);
+        let backups = Arc::clone(&self.backups);
         HostProbe { watch, host, disk: self.disks[&host].clone(), backups }
     }
 
@@ -361,7 +367,8 @@ impl World {
 
     fn client_with(&self, number: u64, deadline: Duration) -> HostClient {
         let mut options = ClientOptions::default();
-        (options.deadline, options.call_timeout) = (deadline, Duration::from_millis(300));
+        options.deadline = deadline;
+        options.call_timeout = Duration::from_millis(300);
         let runtime = self.client_runtime(&format!("client {number}"));
         let connector = self.network.connector_to(number, &self.ids);
         HostClient::new(Dialer::new(connector, &self.directory, None), runtime, options)

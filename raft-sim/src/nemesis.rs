@@ -94,7 +94,8 @@ impl<M: StateMachine> Nemesis<M> {
     ) -> impl Future<Output = ()> + Send + use<M> {
         let mut ends = Vec::new();
         for planned in planned.iter().filter(|planned| planned.at < until) {
-            let (nemesis, planned) = (self.clone(), planned.clone());
+            let nemesis = self.clone();
+            let planned = planned.clone();
             let (sender, ended) = oneshot::channel();
             ends.push(ended);
             let task = async move {
@@ -175,7 +176,8 @@ impl<M: StateMachine> Nemesis<M> {
                 }
             }
             Fault::Close { one, other } => {
-                let (one, other) = (Site::Node(self.pick(*one)), Site::Node(*other));
+                let one = Site::Node(self.pick(*one));
+                let other = Site::Node(*other);
                 cluster.network().close_connection(one, other);
             }
             Fault::Network { conditions } => {

@@ -203,7 +203,8 @@ fn draw_faults(
     while at < bounds.duration {
         let kind = *random.choose(&shuffled);
         let lasts = random.duration(&(10 * MS..(gap * 2).max(500 * MS)));
-        let (number, fault) = (planned.len(), kind.draw(random, ids, clients));
+        let number = planned.len();
+        let fault = kind.draw(random, ids, clients);
         planned.push(Planned { number, at, lasts, fault });
         at += random.duration(&(MS..gap * 2));
     }

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn random_repeats_for_same_seed_despite_forks() {
-        let (mut one, mut other) = (Random::new(7), Random::new(7));
+        let mut one = Random::new(7);
+        let mut other = Random::new(7);
         let mut fork = one.fork("disk");
         assert_ne!(fork.next(), one.clone().next());
         for _ in 0..100 {

@@ -157,8 +157,8 @@ impl Workload for ReadsAndWrites {
         // These 16 bytes make each value unique.
         value.extend_from_slice(&session.number().to_le_bytes());
         value.extend_from_slice(&session.begun().to_le_bytes());
-        let (command, is_sent_once) =
-            (Write { register, version, value }, session.random().chance(0.5));
+        let command = Write { register, version, value };
+        let is_sent_once = session.random().chance(0.5);
         if forwarded::try_write(session, &command).await {
             return;
         }

@@ -234,7 +234,8 @@ impl Counts {
             Event::Readmitted { .. } => self.membership.readmitted += 1,
             Event::HandingOver { why: HandOver::SickDisk, .. } => self.transfers.by_sick_disks += 1,
             Event::Operated { operation, outcome, .. } => {
-                let (membership, transfers) = (&mut self.membership, &mut self.transfers);
+                let membership = &mut self.membership;
+                let transfers = &mut self.transfers;
                 let count = match (operation, outcome) {
                     (Operation::Membership, OperationOutcome::Done) => &mut membership.done,
                     (Operation::Membership, OperationOutcome::Refused) => &mut membership.refused,

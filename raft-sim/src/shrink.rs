@@ -170,7 +170,8 @@ impl<W: Workload> Search<'_, W> {
     /// If more than half of the faults remain, tries random selections of at most half of them. A
     /// violation can disappear by chance without any one fault, and still occur without many of them.
     fn any_half_of(&mut self, mut all: Vec<usize>) {
-        let (half, mut random) = (all.len() / 2, Random::new(self.seed));
+        let half = all.len() / 2;
+        let mut random = Random::new(self.seed);
         let mut tried = BTreeSet::new();
         for _ in 0..SELECTIONS_MAX {
             if half == 0 || self.size().0 <= half {

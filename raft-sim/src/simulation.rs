@@ -468,7 +468,8 @@ impl<M: StateMachine> Run<M> {
     /// are any.
     fn differing<W: Workload<Machine = M>>(&self, workload: &W) -> Option<String> {
         let leader = self.cluster.leader()?;
-        let (status, cluster) = (self.cluster.status(leader)?, &self.cluster);
+        let status = self.cluster.status(leader)?;
+        let cluster = &self.cluster;
         let state = |id| cluster.inspect(id, |machine| workload.state(machine)).flatten();
         let own = state(leader)?;
         let members = status.configuration.members();

@@ -154,8 +154,8 @@ impl<W: Workload> Subject<W> {
                         let mut collected =
                             collected.lock().unwrap_or_else(PoisonError::into_inner);
                         collected.add(seed, outcome);
-                        let (done, bad) =
-                            (collected.summary.seeds, collected.summary.violations.len());
+                        let done = collected.summary.seeds;
+                        let bad = collected.summary.violations.len();
                         is_enough.fetch_or(bad >= violations_max, Ordering::Relaxed);
                         progress(done, bad);
                     }

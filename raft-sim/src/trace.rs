@@ -80,7 +80,8 @@ pub fn line(event: &Event) -> String {
         }
         Event::StateSaving { node, last } => format!("node {node}: saves its state up to {last}"),
         Event::Sent { parcel, packet, bytes, .. } => {
-            let (from, to) = (packet.from(), packet.to());
+            let from = packet.from();
+            let to = packet.to();
             format!("node {from} -> node {to} #{}: {} ({bytes} bytes)", parcel.0, describe(packet))
         }
         Event::Delivered { parcel, to } => format!("node {to} <- #{}", parcel.0),

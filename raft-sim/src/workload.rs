@@ -215,7 +215,8 @@ impl<W: Workload> Session<W> {
         // A stale read must go to one known node, because the checker of stale reads compares it
         // with earlier answers of the same node.
         let asks_one = self.random.chance(0.5) || consistency == Consistency::Stale;
-        let (cluster, client) = (self.cluster.clone(), self.client.clone());
+        let cluster = self.cluster.clone();
+        let client = self.client.clone();
         let mut options = ClientOptions::default();
         options.deadline = ONE_NODE_WITHIN;
         let one = cluster.client_of(self.number, &[node], options);

@@ -43,7 +43,8 @@ impl WalLength {
     pub(crate) fn wait_if_long(&self) {
         // The other new queries wait for this lock.
         let mut waited_at = lock(&self.waited_at_pages);
-        let (pages, began) = (|| self.pages.load(Ordering::Relaxed), Instant::now());
+        let pages = || self.pages.load(Ordering::Relaxed);
+        let began = Instant::now();
         if pages() < *waited_at {
             *waited_at = 0;
         }

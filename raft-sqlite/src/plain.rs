@@ -176,7 +176,8 @@ async fn start_alone<M: SqlMachine>(dir: &Path) -> io::Result<Raft<Sqlite<M>>> {
     let storage = Arc::new(storage.await.map_err(failure)?);
     let transport = MemoryNetwork::new(runtime.clone(), MemoryOptions::default()).transport(id);
     let mut options = Options::new(id);
-    (options.request_timeout, options.snapshot_timeout) = (WAIT_MAX, WAIT_MAX);
+    options.request_timeout = WAIT_MAX;
+    options.snapshot_timeout = WAIT_MAX;
     Raft::start(options, Sqlite::default(), storage, transport, runtime).await.map_err(failure)
 }
 

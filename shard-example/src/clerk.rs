@@ -55,7 +55,8 @@ impl Clerk {
 
     async fn write(&mut self, key: &str, text: &str, appends: bool) -> Result<usize, Error> {
         self.sequence += 1;
-        let (clerk, sequence) = (self.id, self.sequence);
+        let clerk = self.id;
+        let sequence = self.sequence;
         let write = Write { clerk, sequence, key: key.to_owned(), text: text.to_owned(), appends };
         if key.len() + text.len() <= ROW_BYTES_MAX
             && let Reply::Written(Some(bytes)) =
@@ -68,7 +69,8 @@ impl Clerk {
 
     /// A repeated write keeps its sequence number, so it takes effect once even if the shard moves.
     async fn send(&mut self, key: &str, request: &Request) -> Result<Reply, Error> {
-        let (shard, ends_at) = (shard_of(key), self.runtime.now() + DEADLINE);
+        let shard = shard_of(key);
+        let ends_at = self.runtime.now() + DEADLINE;
         let mut was_sent = false;
         loop {
             let problem = match self.attempt(shard, request, was_sent).await {

@@ -31,7 +31,9 @@ impl Drop for Host {
 
 pub(crate) async fn run() -> Result<()> {
     let cluster = ClusterId(ThreadRuntime::new().random());
-    let (dir, mut ports, mut list) = (tempfile::tempdir()?, BTreeMap::new(), Vec::new());
+    let dir = tempfile::tempdir()?;
+    let mut ports = BTreeMap::new();
+    let mut list = Vec::new();
     for id in 1..=4_u64 {
         let port = TcpListener::bind("127.0.0.1:0")?;
         list.push(format!("{id}={}", port.local_addr()?));
@@ -51,15 +53,19 @@ pub(crate) async fn run() -> Result<()> {
     };
     let options = ConnectOptions::new(&list).cluster_id(cluster).deadline(Duration::from_secs(30));
     let hosts = options.connect_hosts();
-    let (store, runtime) = (Store::new(hosts.clone()), Arc::new(ThreadRuntime::new()));
+    let store = Store::new(hosts.clone());
+    let runtime = Arc::new(ThreadRuntime::new());
     let clerk = || Clerk::new(store.clone(), Arc::clone(&runtime) as _);
 
     say("starting hosts 1, 2 and 3, with the controller and groups 1 and 2")?;
-    let (first, mut others, on) = (start(1)?, vec![start(2)?, start(3)?], [1, 2, 3].map(NodeId));
+    let first = start(1)?;
+    let mut others = vec![start(2)?, start(3)?];
+    let on = [1, 2, 3].map(NodeId);
     store.init(&on).await?;
     try_join(store.join(GroupId(1), &on), store.join(GroupId(2), &on)).await?;
 
-    let (writes, is_over) = (Cell::new(0), Cell::new(false));
+    let writes = Cell::new(0);
+    let is_over = Cell::new(false);
     let more_writes = async || {
         let goal = writes.get() + WRITERS * KEYS_OF_A_WRITER;
         while writes.get() < goal {
@@ -74,7 +80,8 @@ pub(crate) async fn run() -> Result<()> {
         let on = [2, 3, 4].map(NodeId);
         let moves_begin =
             async { while !store.distribution().await.is_ok_and(|(_, is_moving)| is_moving) {} };
-        let (joins, moves_begin) = (pin!(store.join(GroupId(3), &on)), pin!(moves_begin));
+        let joins = pin!(store.join(GroupId(3), &on));
+        let moves_begin = pin!(moves_begin);
         let earlier = select(joins, moves_begin).await;
         drop(first);
         match earlier {
@@ -97,7 +104,8 @@ pub(crate) async fn run() -> Result<()> {
     let (written, ()) = try_join(writers, operator).await?;
 
     status(&store, false).await?;
-    let (mut reader, written) = (clerk(), Vec::from_iter(written.into_iter().flatten()));
+    let mut reader = clerk();
+    let written = Vec::from_iter(written.into_iter().flatten());
     for (key, expected) in &written {
         let found = reader.get(key).await?;
         if found.as_ref() != Some(expected) {
@@ -120,7 +128,8 @@ async fn write(
 ) -> Result<BTreeMap<String, String>> {
     let mut values = BTreeMap::<_, String>::new();
     for number in (0..).take_while(|_| !is_over.get()) {
-        let (key, text) = (format!("{writer}/{}", number % KEYS_OF_A_WRITER), format!("{number},"));
+        let key = format!("{writer}/{}", number % KEYS_OF_A_WRITER);
+        let text = format!("{number},");
         clerk.append(&key, &text).await?;
         values.entry(key).or_default().push_str(&text);
         writes.set(writes.get() + 1);

@@ -127,7 +127,8 @@ impl Shard {
     }
 
     fn take_step(&mut self, number: u64, step: Step) {
-        let (is_new, phase) = (number > self.number, (number == self.number).then_some(self.phase));
+        let is_new = number > self.number;
+        let phase = (number == self.number).then_some(self.phase);
         self.phase = match step {
             Step::Freeze if is_new => Phase::Frozen,
             // Each mover sends all chunks in order, so the shard is complete after a last chunk.
@@ -146,7 +147,8 @@ impl Shard {
 
     fn export(&self, from: Option<RowKey>) -> Chunk {
         const OVERHEAD_BYTES: usize = 32;
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         for (key, row) in
             self.rows.range((from.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded))
         {

@@ -70,7 +70,8 @@ impl Store {
 
     async fn finish_moves(&self) -> Result<(), Error> {
         while let Controller { current, next: Some(next), .. } = self.state().await? {
-            let (old, number) = (|shard: usize| current.owners.get(shard).copied(), next.number);
+            let old = |shard: usize| current.owners.get(shard).copied();
+            let number = next.number;
             let moves = stream::iter(next.owners).enumerate();
             let moves = moves.map(|(shard, to)| self.move_shard(shard, number, old(shard), to));
             moves.buffer_unordered(MOVES_MAX).try_collect::<()>().await?;

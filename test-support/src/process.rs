@@ -38,7 +38,8 @@ impl Process {
             }
         }
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        let (stdout, stderr) = (Stream::of(child.stdout.take()), Stream::of(child.stderr.take()));
+        let stdout = Stream::of(child.stdout.take());
+        let stderr = Stream::of(child.stderr.take());
         Process { child, command: format!("{command:?}"), stdout, stderr }
     }
 

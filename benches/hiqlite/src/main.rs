@@ -62,7 +62,8 @@ async fn connect(nodes: Vec<Node>, count: usize) -> Result<Vec<Client>> {
         client.execute(TABLE, Vec::new()).await?;
         Ok(client)
     };
-    let (began, mut clients) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut clients = Vec::new();
     while clients.len() < count {
         match connect().await {
             Ok(client) => clients.push(client),
@@ -80,10 +81,12 @@ async fn load(
     bytes: usize,
     window: Duration,
 ) -> Result<f64> {
-    let (begin, mut tasks) = (Instant::now() + window / 4, JoinSet::new());
+    let begin = Instant::now() + window / 4;
+    let mut tasks = JoinSet::new();
     for client in connections.iter().cycle().take(clients).cloned() {
         tasks.spawn(async move {
-            let (mut all, mut measured) = (0_i64, 0_u32);
+            let mut all = 0_i64;
+            let mut measured = 0_u32;
             while Instant::now() < begin + window {
                 let text = vec![Param::from("x".repeat(bytes))];
                 client.execute("INSERT INTO texts (text) VALUES ($1)", text).await?;

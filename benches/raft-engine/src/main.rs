@@ -89,8 +89,10 @@ fn main() -> Result<()> {
         batch_compression_threshold: ReadableSize(0),
         ..Default::default()
     })?;
-    let ((sender, events), (writes, queued)) = (channel(), channel());
-    let (listener, synced) = (TcpListener::bind(addresses[own])?, sender.clone());
+    let (sender, events) = channel();
+    let (writes, queued) = channel();
+    let listener = TcpListener::bind(addresses[own])?;
+    let synced = sender.clone();
     thread::spawn(move || write(&engine, &queued, &synced));
     thread::spawn(move || {
         for (stream, sender) in listener.incoming().flatten().zip(std::iter::repeat(sender)) {
@@ -98,7 +100,8 @@ fn main() -> Result<()> {
         }
     });
     let mut peers = addresses.into_iter().map(|it| dial(it)).collect::<Result<Vec<_>>>()?;
-    let (mut host, mut beat_at) = (Host::new(own, groups.parse()?)?, Instant::now());
+    let mut host = Host::new(own, groups.parse()?)?;
+    let mut beat_at = Instant::now();
     loop {
         if beat_at.elapsed() >= HEARTBEAT_EACH {
             beat_at = Instant::now();
@@ -136,12 +139,15 @@ fn dial(address: &str) -> Result<TcpStream> {
 
 fn read(stream: &Arc<TcpStream>, events: &Sender<Event>) -> Result<()> {
     stream.set_nodelay(true)?;
-    let (mut chunk, mut input) = (vec![0; 256 * 1024], BytesMut::new());
+    let mut chunk = vec![0; 256 * 1024];
+    let mut input = BytesMut::new();
     while let count @ 1.. = (&**stream).read(&mut chunk)? {
         input.extend_from_slice(&chunk[..count]);
         let mut frames = Vec::new();
         while input.len() >= 16 && input.len() >= 16 + (&input[..]).get_u32() as usize {
-            let (bytes, group, id) = (input.get_u32(), input.get_u32(), input.get_u64());
+            let bytes = input.get_u32();
+            let group = input.get_u32();
+            let id = input.get_u64();
             frames.push((group as usize, id, input.split_to(bytes as usize).freeze()));
         }
         events.send(Event::Frames(Arc::clone(stream), frames))?;
@@ -169,7 +175,8 @@ impl Host {
             max_size_per_msg: 1 << 20,
             ..Config::new(own as u64 + 1)
         };
-        let (mut host, logger) = (Host::default(), slog::Logger::root(slog::Discard, slog::o!()));
+        let mut host = Host::default();
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
         for group in 0..groups {
             let mut core = RawNode::new(&config, Log::default(), &logger)?;
             if group % 3 == own {
@@ -196,7 +203,8 @@ impl Host {
                 }
             }
             Event::Synced(readies) => {
-                (self.is_writing, self.syncs) = (false, self.syncs + 1);
+                self.is_writing = false;
+                self.syncs = self.syncs + 1;
                 for (group, number, messages) in readies {
                     self.groups[group].core.on_persist_ready(number);
                     self.stepped.push(group);
@@ -226,7 +234,8 @@ impl Host {
     }
 
     fn drain(&mut self, group: usize) -> Result<()> {
-        let (Group { core, waiting }, region) = (&mut self.groups[group], group as u64);
+        let Group { core, waiting } = &mut self.groups[group];
+        let region = group as u64;
         if !core.has_ready() {
             return Ok(());
         }
@@ -239,7 +248,8 @@ impl Host {
                 waiting.pop_front();
             }
         }
-        let (messages, after_sync) = (ready.take_messages(), ready.take_persisted_messages());
+        let messages = ready.take_messages();
+        let after_sync = ready.take_persisted_messages();
         if ready.must_sync() {
             self.batch.add_entries::<Entries>(region, ready.entries())?;
             ready.hs().map_or(Ok(()), |state| self.batch.put_message(region, vec![1], state))?;

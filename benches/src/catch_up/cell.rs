@@ -119,7 +119,8 @@ impl Cell {
         if let Some(logs) = &arguments.logs {
             let name = self.to_string().replace(", ", "_").replace([' ', '/'], "-");
             for log in [1, 2, FOLLOWER].map(|id| format!("node{id}.log")) {
-                let (from, to) = (dir.path().join(&log), logs.join(format!("{name}_{log}")));
+                let from = dir.path().join(&log);
+                let to = logs.join(format!("{name}_{log}"));
                 if from.exists() {
                     fs::copy(from, &to).context(format!("cannot write {}", to.display()))?;
                 }
@@ -202,7 +203,8 @@ fn catch_up(
     })?;
     let start = start.context("no node has connected to the follower within a minute")?;
 
-    let (mut had_leader, mut silences) = (false, 0);
+    let mut had_leader = false;
+    let mut silences = 0;
     let finished = wait::until(timeout, || {
         let Some(status) = nodes.poll_status(FOLLOWER)? else { return Ok(None) };
         let has_leader = !status["leader"].is_null();
@@ -212,7 +214,8 @@ fn catch_up(
             && nodes.metric(FOLLOWER, "raft_durable_index")? >= backlog.index;
         Ok(is_finished.then_some(status))
     })?;
-    let (time, traffic) = (start.elapsed(), link.traffic());
+    let time = start.elapsed();
+    let traffic = link.traffic();
     if let Some(status) = &finished {
         let used = if status["snapshot"].is_null() { Way::Log } else { Way::Snapshot };
         ensure!(used == way, "the follower has caught up by {used}, and not by {way}");
@@ -230,7 +233,8 @@ fn catch_up(
 
 /// Returns the highest term of these nodes, and the sum of their reconnects.
 fn term_and_reconnects(nodes: &Nodes<'_>, ids: &[u16]) -> Result<(u64, u64)> {
-    let (mut term, mut reconnects) = (0, 0);
+    let mut term = 0;
+    let mut reconnects = 0;
     for &id in ids {
         term = term.max(nodes.metric(id, "raft_term")?);
         reconnects += nodes.metric(id, r#"raft_transport_events_total{event="reconnects"}"#)?;
@@ -247,7 +251,9 @@ fn plain_tcp(link: &Link, bytes: u64) -> Result<Duration> {
     let (mut receiver, _) = listener.accept()?;
     receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
     let mut receive = || {
-        let (mut block, mut received, mut read_at) = (vec![0; BLOCK_BYTES], 0, Instant::now());
+        let mut block = vec![0; BLOCK_BYTES];
+        let mut received = 0;
+        let mut read_at = Instant::now();
         while received < bytes {
             wait::check_signals()?;
             ensure!(read_at.elapsed().as_secs() < 60, "plain TCP has stalled for a minute");
@@ -271,7 +277,8 @@ fn plain_tcp(link: &Link, bytes: u64) -> Result<Duration> {
 
 /// Returns the time to write `bytes` into a new file and to sync it.
 fn store(dir: &Path, bytes: u64) -> Result<Duration> {
-    let (file, start) = (tempfile::tempfile_in(dir)?, Instant::now());
+    let file = tempfile::tempfile_in(dir)?;
+    let start = Instant::now();
     write_bytes(&file, bytes).and_then(|()| file.sync_all()).context("cannot write into TMPDIR")?;
     Ok(start.elapsed())
 }

@@ -97,9 +97,12 @@ impl Link {
             host.ip(&format!("route add {other} dev tun0{congestion}"))?;
             Ok((host, Arc::new(device)))
         };
-        let ((near, near_device), (far, far_device)) = (end(NEAR, FAR)?, end(FAR, NEAR)?);
+        let (near, near_device) = end(NEAR, FAR)?;
+        let (far, far_device) = end(FAR, NEAR)?;
         let direction = |from: &Arc<SyncDevice>, to: &Arc<SyncDevice>| {
-            let (from, to, traffic) = (Arc::clone(from), Arc::clone(to), Arc::default());
+            let from = Arc::clone(from);
+            let to = Arc::clone(to);
+            let traffic = Arc::default();
             let weak = Arc::downgrade(&traffic);
             thread::spawn(move || {
                 if let Err(error) = carry(&from, &to, shape, &weak) {
@@ -155,7 +158,8 @@ fn carry(
         let mut buffer = spare_buffers.pop().unwrap_or_else(|| vec![0; rate.mtu()]);
         match from.recv(&mut buffer) {
             Ok(bytes) => {
-                let (now, mut traffic) = (Instant::now(), lock(&traffic));
+                let now = Instant::now();
+                let mut traffic = lock(&traffic);
                 if traffic.first_data_at.is_none() && has_data(&buffer[..bytes], traffic.port) {
                     traffic.first_data_at = Some(now);
                 }

@@ -87,7 +87,8 @@ impl<'a> Nodes<'a> {
         let address =
             |id| format!("{id}={}:{}", if id == FOLLOWER { FAR } else { NEAR }, raft_port(id));
         let cluster = [1, 2, FOLLOWER].map(address).join(",");
-        let (name, data) = (id.to_string(), format!("node{id}"));
+        let name = id.to_string();
+        let data = format!("node{id}");
         let http = format!("127.0.0.1:{}", http_port(id));
         let mut arguments =
             vec!["node", "--id", &name, "--cluster", &cluster, "--data", &data, "--http", &http];

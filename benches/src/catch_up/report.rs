@@ -31,7 +31,8 @@ fn goal(figures: &Figures) -> &'static str {
 }
 
 pub(super) fn summary(figures: &Figures) -> String {
-    let (bound, seconds) = (bound(figures), figures.catch_up.time.as_secs_f64());
+    let bound = bound(figures);
+    let seconds = figures.catch_up.time.as_secs_f64();
     format!("{bound}{seconds:.2} s, ratio {bound}{:.2}, goal {}", figures.ratio(), goal(figures))
 }
 
@@ -70,7 +71,8 @@ pub(super) fn table(rows: &[(Cell, Figures)]) -> String {
 
 pub(super) fn json(rows: &[(Cell, Figures)], congestion: &str) -> String {
     let object = |(cell, figures): &(Cell, Figures)| {
-        let (shape, catch_up) = (cell.shape, &figures.catch_up);
+        let shape = cell.shape;
+        let catch_up = &figures.catch_up;
         let object = json!({
             "bits_per_second": shape.rate.0,
             "round_trip_ms": shape.round_trip.as_millis(),

@@ -45,7 +45,8 @@ pub(super) struct HostNode {
 
 impl HostNode {
     pub(super) fn run(self) -> Result<()> {
-        let (HostNode { kind, cluster, data, .. }, id) = (&self, NodeId(self.id));
+        let HostNode { kind, cluster, data, .. } = &self;
+        let id = NodeId(self.id);
         let never_blocks = *kind != Kind::BlockingHost;
         let machine = move |group| Machine::new(never_blocks, group == STUCK);
         std::fs::create_dir_all(data)?;
@@ -81,7 +82,8 @@ impl Hosts {
         let options = ConnectOptions::new(&cluster).tokio(Handle::current());
         let options =
             options.deadline(Duration::from_secs(60)).call_timeout(Duration::from_secs(20));
-        let (client, mut groups) = (options.connect_hosts(), Vec::new());
+        let client = options.connect_hosts();
+        let mut groups = Vec::new();
         if kind == Kind::SingleNode {
             groups.push(options.connect());
         } else {
@@ -121,7 +123,8 @@ impl Hosts {
         hosts: &[NodeId],
         is_ready: impl Fn(&HostStatus) -> bool,
     ) -> Result<()> {
-        let (began, count) = (Instant::now(), self.groups.len());
+        let began = Instant::now();
+        let count = self.groups.len();
         loop {
             let statuses = try_join_all(hosts.iter().map(|id| self.client.status(*id))).await;
             if statuses.as_ref().is_ok_and(|all| all.iter().all(&is_ready)) {
@@ -205,9 +208,11 @@ pub(super) async fn measure(
     syncs: impl AsyncFn() -> Result<f64>,
 ) -> Result<(Vec<f64>, u64)> {
     let first = write(Load::counted(CALLS_MAX, groups as u64)).await?;
-    let (syncs_before, cpu_before) = (syncs().await?, servers.cpu_seconds()?);
+    let syncs_before = syncs().await?;
+    let cpu_before = servers.cpu_seconds()?;
     let tally = write(Load::timed(CLIENTS, window)).await?;
-    let (cpu, writes) = (servers.cpu_seconds()? - cpu_before, tally.succeeded as f64);
+    let cpu = servers.cpu_seconds()? - cpu_before;
+    let writes = tally.succeeded as f64;
     let figures = vec![tally.rate()?, cpu * 1e6 / writes, (syncs().await? - syncs_before) / writes];
     Ok((figures, first.succeeded + tally.succeeded))
 }

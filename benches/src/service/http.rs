@@ -38,7 +38,8 @@ impl Database for OverHttp {
     }
 
     async fn connect(&self) -> Result<Self::Connection> {
-        let (stream, host) = (connect(&self.leader_address).await?, self.leader_address.clone());
+        let stream = connect(&self.leader_address).await?;
+        let host = self.leader_address.clone();
         Ok(Arc::new(Mutex::new(Http { stream, host, sent: Vec::new(), received: BytesMut::new() })))
     }
 
@@ -92,7 +93,8 @@ fn take_response(received: &mut BytesMut) -> Result<Option<Bytes>> {
     let httparse::Status::Complete(head_bytes) = head.parse(received)? else { return Ok(None) };
     let length = head.headers.iter().find(|one| one.name.eq_ignore_ascii_case("content-length"));
     let length = str::from_utf8(length.context("a response has no Content-Length")?.value)?;
-    let (status, bytes) = (head.code.unwrap_or(0), head_bytes.saturating_add(length.parse()?));
+    let status = head.code.unwrap_or(0);
+    let bytes = head_bytes.saturating_add(length.parse()?);
     if received.len() < bytes {
         return Ok(None);
     }

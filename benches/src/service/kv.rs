@@ -95,7 +95,8 @@ impl Kv {
         let mut listen = free_addresses(6)?;
         let http_addresses = listen.split_off(3);
         let advertised = reachable(&listen, round_trip)?;
-        let (members, peers) = (cluster(&listen)?, cluster(&advertised)?.to_string());
+        let members = cluster(&listen)?;
+        let peers = cluster(&advertised)?.to_string();
         if let Some(certs) = certs {
             let made = std::process::Command::new(program)
                 .args(["certs", "--cluster", &peers, "--out"])

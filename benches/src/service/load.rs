@@ -113,7 +113,8 @@ impl Load {
             if has_succeeded {
                 tally.succeeded += 1;
             } else {
-                (tally.failed, tally.error) = (tally.failed + 1, error);
+                tally.failed = tally.failed + 1;
+                tally.error = error;
                 tokio::task::yield_now().await;
             }
             if let Extent::Window { begin, end } = self.extent {
@@ -174,7 +175,8 @@ impl Load {
     {
         let (sender, latencies) = mpsc::channel();
         let timed = move |connection, number| {
-            let (sender, began) = (sender.clone(), Instant::now());
+            let sender = sender.clone();
+            let began = Instant::now();
             let operation = operation(connection, number);
             async move {
                 let result = operation.await;
@@ -204,7 +206,8 @@ where
     let connections = connections.to_vec();
     // A thread keeps the pace, because tokio's timers are up to a millisecond late.
     let pace = move || {
-        let (began, mut tasks) = (Instant::now(), JoinSet::new());
+        let began = Instant::now();
+        let mut tasks = JoinSet::new();
         for (number, connection) in (0..).zip(connections.iter().cycle()) {
             let planned = Duration::from_secs_f64(number as f64 / rate as f64);
             if planned > window + window / 4 {

@@ -81,8 +81,11 @@ async fn call(host: &mpsc::Sender<Call>, group: u32, command: Bytes) -> Result<u
 }
 
 async fn exchange(mut stream: TcpStream, mut calls: mpsc::Receiver<Call>) -> Result<()> {
-    let (mut waiting, mut last_id) = (HashMap::new(), 0);
-    let (mut taken, mut output, mut input) = (Vec::new(), BytesMut::new(), BytesMut::new());
+    let mut waiting = HashMap::new();
+    let mut last_id = 0;
+    let mut taken = Vec::new();
+    let mut output = BytesMut::new();
+    let mut input = BytesMut::new();
     loop {
         input.reserve(16 * CALLS_MAX);
         tokio::select! {

@@ -123,7 +123,8 @@ impl Sql {
                 Load::timed(clients, window).with_latencies(&self.clients, insert).await;
             tally.without_failures().map(|_| [99.0, 100.0].map(|it| percentile(&millis, it)))
         };
-        let (usual, millis) = (latencies().await?, u64::try_from(window.as_millis())?);
+        let usual = latencies().await?;
+        let millis = u64::try_from(window.as_millis())?;
         let report = async { Ok(self.clients[0].query(&millis).await??) };
         Ok([usual, try_join(latencies(), report).await?.0].concat())
     }

@@ -56,12 +56,13 @@ impl ThreadsNode {
 
     /// `serve` takes no other storage. Unlike there, the driver gets a thread of its own.
     async fn start_with_slow_disk(&self, delay: Duration) -> Result<Raft<Store>> {
-        let (id, cluster) = (NodeId(self.id), &self.cluster);
+        let id = NodeId(self.id);
+        let cluster = &self.cluster;
         let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
         let others =
             TcpConnector::new(cluster.clone(), None, TcpLimits::default(), runtime.clone());
-        let (options, fs) =
-            (FileStorageOptions::new(&self.data, None, id), Arc::new(StdFileSystem));
+        let options = FileStorageOptions::new(&self.data, None, id);
+        let fs = Arc::new(StdFileSystem);
         let files = Begin::Anew.storage(cluster, options, &*others, fs, runtime.clone()).await?;
         let ports = TcpOptions::of_cluster(files.identity(), cluster.clone());
         let transport = TcpTransport::bind(ports.context("--id is no member")?, runtime.clone())?;

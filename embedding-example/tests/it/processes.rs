@@ -129,7 +129,8 @@ impl Load {
 
 fn survives_its_life(mut site: Site) {
     (1..=3).for_each(|id| site.start(id));
-    let (load, ports) = (Load::default(), site.ports.clone());
+    let load = Load::default();
+    let ports = site.ports.clone();
     let count = load.during(&ports, || {
         load.goes_on();
         site.operate(3, "transfer --to 1");

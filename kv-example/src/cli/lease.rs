@@ -101,7 +101,8 @@ pub(super) async fn lease(args: LeaseArgs) -> Result<(), Failure> {
 
 fn show(lease: u64, info: &LeaseInfo, json: bool) -> Result<(), Failure> {
     let LeaseInfo { ttl, left, keys } = info;
-    let (ttl, left) = (ttl.as_secs_f64(), left.as_secs_f64());
+    let ttl = ttl.as_secs_f64();
+    let left = left.as_secs_f64();
     if json {
         let object =
             json!({ "lease": lease, "ttl_seconds": ttl, "left_seconds": left, "keys": keys });

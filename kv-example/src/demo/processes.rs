@@ -21,7 +21,8 @@ pub struct Processes {
 impl Processes {
     /// Starts a new cluster. `subcommand` is the command of this program that runs a node.
     pub fn start(subcommand: &'static str) -> io::Result<Processes> {
-        let (cluster, dir) = (free_ports(3).map_err(io::Error::other)?, tempfile::tempdir()?);
+        let cluster = free_ports(3).map_err(io::Error::other)?;
+        let dir = tempfile::tempdir()?;
         let mut all = Processes { cluster, subcommand, nodes: BTreeMap::new(), dir };
         (1..=3).try_for_each(|id| all.start_node(NodeId(id)))?;
         Ok(all)
@@ -29,7 +30,8 @@ impl Processes {
 
     /// Starts a node, with its data if it has run before.
     pub fn start_node(&mut self, id: NodeId) -> io::Result<()> {
-        let (cluster, data) = (self.cluster.to_string(), self.dir.path().join(id.to_string()));
+        let cluster = self.cluster.to_string();
+        let data = self.dir.path().join(id.to_string());
         let mut command = Command::new(std::env::current_exe()?);
         for name in raft_service::parts::variables() {
             command.env_remove(name);

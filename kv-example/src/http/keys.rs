@@ -77,7 +77,8 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
         let (head, body) = request.into_parts();
         node.caller.context().read_body(&head.headers, body, node.limits.value_bytes_max).await?
     };
-    let (value, lease) = (read.bytes.clone(), lease.map(LeaseId));
+    let value = read.bytes.clone();
+    let lease = lease.map(LeaseId);
     let command = Command::Set { key: key.clone(), value, version, lease };
     // This request may be a duplicate, which writes nothing. The current value may then belong to
     // another client that has created the key again. So note the revision of the current value, to

@@ -66,7 +66,8 @@ impl Leader {
             Ok(Answer::Value(_) | Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_))
             | Err(_) => None,
         };
-        let (term, asked_at) = (status.term, Instant::now());
+        let term = status.term;
+        let asked_at = Instant::now();
         *known = Some(CachedAddress { leader, term, http: http.clone(), asked_at });
         http
     }

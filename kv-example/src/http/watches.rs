@@ -238,14 +238,16 @@ impl Watch {
 /// text. So the result is the size of all events plus the size of the largest event as text.
 fn bytes_of(changes: &Changes) -> usize {
     let Changes::Events { events, .. } = changes else { return 0 };
-    let (mut all, mut largest) = (0, 0);
+    let mut all = 0;
+    let mut largest = 0;
     for Event { key, change, .. } in events {
         let value = match change {
             Change::Put(versioned) => versioned.value.len(),
             Change::Deleted { .. } => 0,
         };
         let bytes = EVENT_OVERHEAD_BYTES + key.len() + value;
-        (all, largest) = (all + bytes, bytes.max(largest));
+        all = all + bytes;
+        largest = bytes.max(largest);
     }
     all + TEXT_FACTOR * largest
 }

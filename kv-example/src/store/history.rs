@@ -148,7 +148,8 @@ impl History {
         let first = self.after(prefix, from);
         let skip = u32::try_from(first - self.first(from.revision)).unwrap_or(u32::MAX);
         let mut next = Cursor { skip, ..from };
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         for event in self.events.range(first..) {
             let here = match event.revision == next.revision {
                 true => Cursor { skip: next.skip.saturating_add(1), ..next },

@@ -146,7 +146,8 @@ fn read_leases(image: &mut impl Read) -> io::Result<Leases> {
     let mut leases = Leases::default();
     for _ in 0..number(image)? {
         let id = LeaseId(number(image)?);
-        let (ttl, ends_at) = (number(image)?, number(image)?);
+        let ttl = number(image)?;
+        let ends_at = number(image)?;
         if id.0 == 0 || leases.get(id).is_some() {
             return Err(inconsistent(format!("the image has lease {id} twice, or the id is 0")));
         }
@@ -163,7 +164,8 @@ fn read_map(image: &mut impl Read, leases: &mut Leases) -> io::Result<Map> {
         let key_bytes = u32::from_le_bytes(array(image)?);
         let value_bytes = u32::from_le_bytes(array(image)?);
         let version = Version(number(image)?);
-        let (created, modified) = (Revision(number(image)?), Revision(number(image)?));
+        let created = Revision(number(image)?);
+        let modified = Revision(number(image)?);
         let lease = Some(number(image)?).filter(|lease| *lease != 0).map(LeaseId);
         let key = read_key(image, key_bytes)?;
         if last.is_some_and(|last| last >= key) {

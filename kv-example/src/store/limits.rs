@@ -269,7 +269,8 @@ mod tests {
     fn largest(limits: &Limits) -> [Command; 3] {
         let key = || "k".repeat(limits.key_bytes_max);
         let value = || Bytes::from(vec![7; limits.value_bytes_max]);
-        let (version, lease) = (Version(u64::MAX), Some(LeaseId(u64::MAX)));
+        let version = Version(u64::MAX);
+        let lease = Some(LeaseId(u64::MAX));
         let condition = |_| Condition { key: key(), version };
         let writes = (0..TRANSACTION_PARTS_MAX).map(|number| {
             let value = if number == 0 { value() } else { Bytes::new() };

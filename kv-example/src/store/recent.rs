@@ -52,7 +52,8 @@ pub(super) fn recent_keys(map: &Map, hidden: &HiddenChanges) -> (Revision, Vec<(
     let HiddenChanges { mut oldest, ref changes, .. } = *hidden;
     let written = map.iter().map(|(key, value)| (value.modified, key));
     let hidden = changes.iter().map(|(revision, key)| (*revision, key));
-    let (mut recent, mut bytes) = (BinaryHeap::new(), 0);
+    let mut recent = BinaryHeap::new();
+    let mut bytes = 0;
     for (revision, key) in written.chain(hidden) {
         if revision >= oldest {
             recent.push(Reverse((revision, key.clone())));

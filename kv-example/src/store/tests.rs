@@ -36,7 +36,8 @@ fn delete(store: &mut Store, key: &str, version: Option<u64>) -> Response {
 }
 
 fn scan(store: &Store, prefix: &str, after: Option<&str>, limit: u32) -> Page {
-    let (prefix, after) = (prefix.to_owned(), after.map(str::to_owned));
+    let prefix = prefix.to_owned();
+    let after = after.map(str::to_owned);
     let Answer::Page(page) = store.query(Query::Scan { prefix, after, limit }) else {
         panic!("a scan returns a page")
     };
@@ -244,8 +245,10 @@ fn restore_survives_random_and_oversized_images() {
 fn set_checks_version_only_if_given() {
     let mut store = Store::default();
     let mut set = |version: Option<u64>, lease: Option<u64>| {
-        let (key, value) = ("k".to_owned(), Bytes::from_static(b"v"));
-        let (version, lease) = (version.map(Version), lease.map(LeaseId));
+        let key = "k".to_owned();
+        let value = Bytes::from_static(b"v");
+        let version = version.map(Version);
+        let lease = lease.map(LeaseId);
         store.apply(&CONTEXT, Command::Set { key, value, version, lease })
     };
     let written = |version| Response::Written { version: Version(version) };

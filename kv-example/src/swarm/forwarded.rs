@@ -32,8 +32,8 @@ impl<M: StoreMachine> Forwarded<M> {
             WriteMode::Named(name) => (2, Some(name.to_string())),
             WriteMode::ByVersions | WriteMode::InSession => return None,
         };
-        let (mut random, cluster) =
-            (session.random().fork("forwarding"), session.cluster().clone());
+        let mut random = session.random().fork("forwarding");
+        let cluster = session.cluster().clone();
         let running = cluster.running();
         if session.must_be_answered() || running.is_empty() || !random.chance(FORWARDED_CHANCE) {
             return None;

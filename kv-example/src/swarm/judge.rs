@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn watch_check_finds_lost_repeated_or_foreign_events() {
-        let (from, to) = (cursor(4, 0), cursor(9, 0));
+        let from = cursor(4, 0);
+        let to = cursor(9, 0);
         assert!(check(from, to, vec![event(5, "a")]).is_err());
         assert!(check(from, to, vec![event(5, "a"), event(5, "a"), event(5, "a")]).is_err());
         assert!(check(from, to, vec![event(5, "a"), event(5, "a"), event(9, "a")]).is_err());

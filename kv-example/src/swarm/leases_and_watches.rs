@@ -144,8 +144,8 @@ impl<M> Clerks<M> {
     ) {
         let prefix = *session.random().choose(&PREFIXES);
         let time_limit = session.random().duration(&(Duration::ZERO..1500 * MS));
-        let (moves_on, from_the_start) =
-            (session.random().chance(0.1), session.random().chance(0.3));
+        let moves_on = session.random().chance(0.1);
+        let from_the_start = session.random().chance(0.3);
         let call = async {
             let (at, mut watch) = match member.watching.take() {
                 Some((at, watch)) if moves_on => {
@@ -224,7 +224,8 @@ impl<M> Clerks<M> {
                 }
                 stuck = if watch.cursor() > before { 0 } else { stuck + 1 };
             }
-            let (prefix, at) = (self.kept().watches[at].prefix.clone(), watch.cursor());
+            let prefix = self.kept().watches[at].prefix.clone();
+            let at = watch.cursor();
             self.wrong(format!(
                 "the store has revision {revision}, but the watch of {prefix:?} does not advance beyond {at:?}"
             ));
@@ -248,7 +249,8 @@ impl<M> Clerks<M> {
         for node in watch.forgot() {
             let about = member.brief.client().query_at(*node, &Query::About).await;
             let Ok(Answer::About(about)) = about else { continue };
-            let (begin, end) = (about.holds.history_from, about.holds.history_to);
+            let begin = about.holds.history_from;
+            let end = about.holds.history_to;
             if end < now {
                 continue;
             }

@@ -268,7 +268,8 @@ mod tests {
 
     #[test]
     fn model_applies_transaction_atomically() {
-        let (before, model) = (keys(&[("a", 1, 7), ("b", 3, 8)]), Model::default());
+        let before = keys(&[("a", 1, 7), ("b", 3, 8)]);
+        let model = Model::default();
         let transact = |a: u64, b: u64| Request::Transact {
             conditions: vec![("a".to_owned(), a), ("b".to_owned(), b)],
             writes: vec![("a".to_owned(), Some(Digest(9))), ("b".to_owned(), None)],
@@ -287,7 +288,8 @@ mod tests {
 
     #[test]
     fn model_requires_joint_read_of_one_state() {
-        let (state, model) = (keys(&[("a", 1, 7), ("b", 3, 8)]), Model::default());
+        let state = keys(&[("a", 1, 7), ("b", 3, 8)]);
+        let model = Model::default();
         let read =
             |keys: Keys| model.step(&state, &Request::ReadTogether, Some(&Reply::Together(keys)));
         assert_eq!(read(state.clone()), Some(state.clone()));

@@ -233,7 +233,8 @@ impl Import<'_> {
     /// Deletes a line, and returns 1 if it existed. If the answer is lost, the deletion is
     /// repeated. This is safe, because only imports write the keys of lines.
     async fn delete_line(&self, number: u64) -> Result<u64, ImportError> {
-        let (key, mut tries) = (line_key(number), 1);
+        let key = line_key(number);
+        let mut tries = 1;
         loop {
             match self.clerk.delete(&key, None).await {
                 Ok(_) | Err(DeleteError::Maybe) => return Ok(1),

@@ -15,7 +15,8 @@ use crate::process::{Cluster, PROGRAM, run};
 fn backups_under_load_have_all_earlier_writes() {
     let mut cluster = Cluster::start(1, &["--snapshot-log-bytes", "100000"]);
     let path = |name: &str| cluster.dir().join(name).display().to_string();
-    let (data, text) = (cluster.data(1).display().to_string(), path("text"));
+    let data = cluster.data(1).display().to_string();
+    let text = path("text");
     let backups = ["first", "second", "third", "fourth"].map(path);
     fs::write(&text, format!("{}\n", "word ".repeat(50)).repeat(10_000)).unwrap();
     let members = cluster.members.clone();
@@ -68,7 +69,8 @@ fn restore_refuses_backup_whose_end_is_missing() {
     let cluster = Cluster::start(1, &[]);
     cluster.run(&["put", "key", "value"]).ok();
     let path = |name: &str| cluster.dir().join(name).display().to_string();
-    let (data, backup) = (cluster.data(1).display().to_string(), path("backup"));
+    let data = cluster.data(1).display().to_string();
+    let backup = path("backup");
     run(&["backup", "--data", &data, "--to", &backup]).ok();
     let restore = |to| {
         run(&["restore", "--from", &backup, "--data", &path(to), "--members", "1=localhost:1"])
@@ -87,8 +89,10 @@ fn restore_refuses_backup_whose_end_is_missing() {
 fn node_refuses_interrupted_restore_until_it_is_repeated() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.run(&["put", "key", "value"]).ok();
-    let (dir, members) = (cluster.data(1), cluster.members.clone());
-    let (data, backup) = (dir.display().to_string(), format!("{}-backup", dir.display()));
+    let dir = cluster.data(1);
+    let members = cluster.members.clone();
+    let data = dir.display().to_string();
+    let backup = format!("{}-backup", dir.display());
     run(&["backup", "--data", &data, "--to", &backup]).ok();
     let restore = || run(&["restore", "--from", &backup, "--data", &data, "--members", &members]);
     restore().fails(2, &["stop all nodes of the old cluster and empty their data directories"]);
@@ -121,7 +125,8 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     cluster.run(&["put", "key", "in the snapshot"]).ok();
     cluster.run(&["snapshot"]).ok();
     cluster.run(&["put", "other", "in the log"]).ok();
-    let (data, members) = (cluster.data(1).display().to_string(), cluster.members.clone());
+    let data = cluster.data(1).display().to_string();
+    let members = cluster.members.clone();
     let url = std::env::var("BACKUP_URL").unwrap_or(format!("file://{data}-backup"));
     let backup = || run(&["backup", "--data", &data, "--to", &url]);
     let restore = || run(&["restore", "--from", &url, "--data", &data, "--members", &members]);
@@ -158,7 +163,8 @@ fn backup_to_url_aborts_its_upload_at_a_signal() {
         backup.env_clear().env("AWS_ENDPOINT", format!("http://{}", store.local_addr().unwrap()));
         backup.envs([("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")]);
         let mut backup = Process::start(backup.env("AWS_ALLOW_HTTP", "true"));
-        let (mut streams, mut is_aborted) = (Vec::new(), false);
+        let mut streams = Vec::new();
+        let mut is_aborted = false;
         eventually("the end of the backup", || {
             let Ok((mut stream, _)) = store.accept() else { return (!backup.runs()).then_some(()) };
             stream.set_nonblocking(false).unwrap();
@@ -221,7 +227,8 @@ fn backup_warns_of_outdated_removed_or_lone_node() {
 #[test]
 fn outdated_backup_of_the_leader_names_another_node() {
     let cluster = Cluster::start(3, &[]);
-    let (leader, stuck) = (cluster.leader(), cluster.dir().join("stuck"));
+    let leader = cluster.leader();
+    let stuck = cluster.dir().join("stuck");
     back_up(&cluster.data(leader), &stuck);
     cluster.run(&["put", "key", "value"]).ok();
     eventually("the warning names a follower", || {
@@ -235,9 +242,12 @@ fn restore_ends_watches_and_takes_any_id() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.run(&["put", "key", "kept"]).ok();
     let path = |name: &str| cluster.dir().join(name).display().to_string();
-    let (backup, members) = (path("backup"), cluster.members.clone());
+    let backup = path("backup");
+    let members = cluster.members.clone();
     let data = |id| cluster.data(id).display().to_string();
-    let (old, new, renamed) = (data(1), data(7), members.replacen("1=", "7=", 1));
+    let old = data(1);
+    let new = data(7);
+    let renamed = members.replacen("1=", "7=", 1);
     run(&["backup", "--data", &old, "--to", &backup]).ok();
     cluster.run(&["put", "key", "undone"]).ok();
     let watch = ["watch", "--cluster", &members, "--from", "1", "--timeout", "1"];

@@ -68,7 +68,8 @@ fn node_id_outside_cluster_text_is_refused() {
 
 #[test]
 fn invalid_address_is_refused_without_new_files() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), free_members(1));
+    let dir = tempfile::tempdir().unwrap();
+    let members = free_members(1);
     let data = dir.path().join("data").display().to_string();
     let args = ["node", "--id", "1", "--cluster", &members, "--data", &data, "--init"];
     for option in ["--listen", "--advertise"] {
@@ -82,7 +83,8 @@ fn invalid_address_is_refused_without_new_files() {
 
 #[test]
 fn wildcard_address_is_refused_as_member_address() {
-    let (dir, members) = (tempfile::tempdir().unwrap(), free_members(1));
+    let dir = tempfile::tempdir().unwrap();
+    let members = free_members(1);
     let data = dir.path().join("data").display().to_string();
     let node = ["node", "--id", "2", "--cluster", &members, "--data", &data];
     for address in ["0.0.0.0:7101", "[::]:7101", "[::ffff:0.0.0.0]:7101", "0:7101"] {
@@ -107,7 +109,8 @@ fn port_in_use_is_reported_without_new_files() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (members, data) = (format!("1={address}"), dir.path().join("data"));
+    let members = format!("1={address}");
+    let data = dir.path().join("data");
     node("1", &members, &data, true).fails(2, &[&address, "in use"]);
     assert!(!data.exists(), "the data directory was created");
 }
@@ -127,7 +130,8 @@ fn init_is_needed_only_for_new_directory() {
     assert_eq!(fs::read(data.join("diary")).unwrap(), b"dear diary");
 
     let cluster = stopped();
-    let (data, before) = (cluster.data(1), files(&cluster.data(1)));
+    let data = cluster.data(1);
+    let before = files(&cluster.data(1));
     node("1", &cluster.members, &data, true).fails(2, &[data.to_str().unwrap(), "already"]);
     assert!(files(&data) == before);
 }
@@ -135,7 +139,8 @@ fn init_is_needed_only_for_new_directory() {
 #[test]
 fn directory_of_another_node_is_refused() {
     let cluster = stopped();
-    let (data, before) = (cluster.data(1), files(&cluster.data(1)));
+    let data = cluster.data(1);
+    let before = files(&cluster.data(1));
     let path = data.to_str().unwrap();
     let other_node = free_members(1).replacen("1=", "2=", 1);
     node("2", &other_node, &data, false).fails(2, &[path]);
@@ -144,7 +149,8 @@ fn directory_of_another_node_is_refused() {
 
 #[test]
 fn directory_of_another_cluster_is_refused() {
-    let (other, mut cluster) = (stopped(), Cluster::start(3, &[]));
+    let other = stopped();
+    let mut cluster = Cluster::start(3, &[]);
     cluster.kill(1);
     let before = files(&other.data(1));
     node("1", &cluster.members, &other.data(1), false)

@@ -152,8 +152,10 @@ impl Chaos {
         let twice: Vec<_> = written.filter(|(_, version)| **version != 1).collect();
         assert!(twice.is_empty(), "written more than once: {twice:?}");
         let outcomes = told.outcomes();
-        let (answered, seconds) = (outcomes.answered - conflicts(told) + once.len(), seconds());
-        let (kills, stops) = (self.kills.load(Ordering::SeqCst), self.stops.load(Ordering::SeqCst));
+        let answered = outcomes.answered - conflicts(told) + once.len();
+        let seconds = seconds();
+        let kills = self.kills.load(Ordering::SeqCst);
+        let stops = self.stops.load(Ordering::SeqCst);
         println!(
             "{protocol}: {seconds:?}, {kills} kills and {stops} stops of the leader: {answered} requests done, {} of \
              them exactly once; {} conflicts, {} maybe, {} failed",
@@ -197,7 +199,8 @@ fn read(text: &str) -> Told {
                 let (request, is_read) = match call {
                     Call::Get { key } => (Request::Get { key: key.to_owned() }, true),
                     Call::Put { key, version, value } => {
-                        let (key, value) = (key.to_owned(), value.to_owned());
+                        let key = key.to_owned();
+                        let value = value.to_owned();
                         (Request::Put { key, value, version }, false)
                     }
                 };

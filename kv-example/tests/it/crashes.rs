@@ -106,9 +106,11 @@ fn rounds_of_kills_under_load_lose_no_write() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
     let client = connect(&cluster.members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
-    let (clerk, acknowledged) = (Arc::new(Clerk::new(client)), Arc::new(Mutex::new(Vec::new())));
+    let clerk = Arc::new(Clerk::new(client));
+    let acknowledged = Arc::new(Mutex::new(Vec::new()));
     for writer in 0..16 {
-        let (clerk, acknowledged) = (Arc::clone(&clerk), Arc::clone(&acknowledged));
+        let clerk = Arc::clone(&clerk);
+        let acknowledged = Arc::clone(&acknowledged);
         runtime.spawn(async move {
             for key in (0_u64..).map(|number| format!("{writer}-{number}")) {
                 if clerk.put(&key, key.clone().into(), Version::ABSENT).await.is_ok() {

@@ -44,7 +44,8 @@ impl SmallDisk {
     }
 
     fn mount(cluster: &mut Cluster, id: usize, source: &[&str]) -> Option<SmallDisk> {
-        let (data, moved) = (cluster.data(id), cluster.data(id).with_extension("moved"));
+        let data = cluster.data(id);
+        let moved = cluster.data(id).with_extension("moved");
         cluster.kill(id);
         fs::rename(&data, &moved).unwrap();
         fs::create_dir(&data).unwrap();
@@ -85,7 +86,8 @@ fn wait_until_refused(cluster: &Cluster) {
 fn node_that_fills_its_disk_refuses_writes_and_recovers() {
     let mut cluster = Cluster::start(1, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
-    let (value, mut keys) = ("x".repeat(100_000), 0..);
+    let value = "x".repeat(100_000);
+    let mut keys = 0..;
     let refused = eventually("the disk is full", || {
         let key = keys.next().unwrap().to_string();
         cluster

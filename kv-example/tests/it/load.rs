@@ -21,8 +21,11 @@ impl Load {
     /// Starts `count` clients, which know the nodes in `members` and find further nodes by
     /// themselves.
     pub(crate) fn start(members: &str, count: usize) -> Load {
-        let (stop, writes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (members, told, counted) = (members.to_owned(), Arc::clone(&stop), Arc::clone(&writes));
+        let stop = Arc::new(AtomicBool::new(false));
+        let writes = Arc::new(AtomicU64::new(0));
+        let members = members.to_owned();
+        let told = Arc::clone(&stop);
+        let counted = Arc::clone(&writes);
         let clients = std::thread::spawn(move || {
             tokio::runtime::Runtime::new().unwrap().block_on(async {
                 let client = connect(&members.parse().unwrap(), within(TIME_LIMIT)).unwrap();

@@ -67,7 +67,8 @@ fn with_lossy_clerk<F: Future<Output = ()>>(test: impl FnOnce(Clerk, Arc<Lossy>)
         let runtime = Arc::new(TokioRuntime::current().unwrap());
         let members = cluster.members.parse().unwrap();
         let inner = TokioConnector::new(members, None, TcpLimits::default(), Arc::clone(&runtime));
-        let (answers_to_lose, calls) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let answers_to_lose = AtomicUsize::new(0);
+        let calls = AtomicUsize::new(0);
         let lossy = Arc::new(Lossy { inner, answers_to_lose, calls });
         let client = Client::new(Arc::clone(&lossy) as _, runtime, within(TIME_LIMIT));
         test(Clerk::new(client), lossy).await;

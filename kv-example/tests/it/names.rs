@@ -82,7 +82,8 @@ fn serve_names() {
 fn start(members: &str, ids: &[usize], options: &[&str]) -> (tempfile::TempDir, Vec<NodeProcess>) {
     let dir = tempfile::tempdir().unwrap();
     let start = |id: &usize| {
-        let (data, id) = (dir.path().join(id.to_string()), id.to_string());
+        let data = dir.path().join(id.to_string());
+        let id = id.to_string();
         let args = ["node", "--init", "--id", &id, "--cluster", members, "--data"];
         let mut args = args.map(str::to_owned).to_vec();
         args.push(data.display().to_string());
@@ -146,7 +147,8 @@ fn automatic_node_waits_until_its_own_name_is_known() {
     if !is_in_own_network("automatic_node_waits_until_its_own_name_is_known", "", "") {
         return;
     }
-    let (dir, members) = (tempfile::tempdir().unwrap(), "1=alpha:7101");
+    let dir = tempfile::tempdir().unwrap();
+    let members = "1=alpha:7101";
     let data = dir.path().join("data");
     std::fs::create_dir(&data).unwrap();
     let args = ["node", "--auto", "--id", "1", "--cluster", members, "--http", "127.0.0.1:8101"];

@@ -18,9 +18,11 @@ struct Nodes {
 
 impl Nodes {
     fn start(count: usize, output: impl Fn() -> Stdio) -> Nodes {
-        let (members, dir) = (free_members(count), tempfile::tempdir().unwrap());
+        let members = free_members(count);
+        let dir = tempfile::tempdir().unwrap();
         let start = |id: usize| {
-            let (data, id) = (dir.path().join(id.to_string()), id.to_string());
+            let data = dir.path().join(id.to_string());
+            let id = id.to_string();
             let mut command = Command::new(PROGRAM);
             command
                 .args(["node", "--init", "--id", &id, "--cluster", &members, "--data"])

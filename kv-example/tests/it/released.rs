@@ -45,7 +45,8 @@ impl Upgrade {
     fn use_both_clients(&mut self) {
         for (writer, reader) in [(&*self.old, PROGRAM), (PROGRAM, &*self.old)] {
             self.keys += 1;
-            let (key, value) = (format!("key{:04}", self.keys), format!("value {}", self.keys));
+            let key = format!("key{:04}", self.keys);
+            let value = format!("value {}", self.keys);
             self.run(writer, &["put", &key, &value]);
             assert_eq!(self.run(reader, &["get", &key]).text().trim_end(), value);
             self.run(reader, &["status"]);

@@ -94,9 +94,11 @@ fn backup_of_each_release_is_restored_completely() {
     // Release 0.1.0 has no command `backup`.
     for release in &releases()[1..] {
         let mut cluster = without_data();
-        let (backup, data) = (cluster.dir().join("backup"), cluster.data(1));
+        let backup = cluster.dir().join("backup");
+        let data = cluster.data(1);
         copy(&release.join("backup"), &backup);
-        let (from, to) = (backup.to_str().unwrap(), data.to_str().unwrap());
+        let from = backup.to_str().unwrap();
+        let to = data.to_str().unwrap();
         run(&["restore", "--from", from, "--data", to, "--members", &cluster.members]).ok();
         assert_opens(&mut cluster, release, &[]);
     }

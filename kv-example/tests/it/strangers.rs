@@ -20,12 +20,15 @@ fn warns(row: &Value, text: &str) -> bool {
 
 #[test]
 fn commands_keep_two_clusters_apart() {
-    let (ours, other) = (Cluster::start(3, &[]), Cluster::start(1, &[]));
+    let ours = Cluster::start(3, &[]);
+    let other = Cluster::start(1, &[]);
     ours.run(&["put", "k", "ours"]).ok();
     other.run(&["put", "k", "other"]).ok();
     let [id, other_id] = [&ours, &other].map(|of| of.status()[0]["cluster"].clone());
-    let (id, other_id) = (id.as_str().unwrap(), other_id.as_str().unwrap());
-    let (own, foreign) = (addresses(&ours), addresses(&other).remove(0));
+    let id = id.as_str().unwrap();
+    let other_id = other_id.as_str().unwrap();
+    let own = addresses(&ours);
+    let foreign = addresses(&other).remove(0);
 
     let list = format!("1={foreign},2={},3={}", own[1], own[2]);
     let get = |list: &str, more: &[&str]| run(&[&["get", "k", "--cluster", list], more].concat());

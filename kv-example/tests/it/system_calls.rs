@@ -65,7 +65,8 @@ fn nodes_send_promises_only_after_their_sync() {
 fn series_of_puts_succeeds() {
     let cluster = Cluster::start(NODES, &[]);
     for put in 1..=PUTS {
-        let (value, before) = (value(put), (put - 1).to_string());
+        let value = value(put);
+        let before = (put - 1).to_string();
         // A put may fail during an election, so it is repeated. The expected version ensures that
         // the value is written only once.
         eventually("a value is written", || {
@@ -197,7 +198,9 @@ impl Observer {
         const FROM_INCARNATION: usize = 17;
         const TERM: usize = 26;
         const FIELDS: usize = 34;
-        let (kind, from, to) = (body[0], u64_at(body, 1), u64_at(body, 9));
+        let kind = body[0];
+        let from = u64_at(body, 1);
+        let to = u64_at(body, 9);
         let durable = self.node(from).durable.clone();
         match kind {
             APPEND_ACCEPTED => {

@@ -147,11 +147,14 @@ fn running_node_takes_renewed_and_revoked_certificates() {
 
 #[test]
 fn commands_do_not_report_a_refusal_as_silence() {
-    let (certs, foreign) = (Certs::new(), Certs::new());
+    let certs = Certs::new();
+    let foreign = Certs::new();
     let mut cluster = certs.cluster(3);
-    let (list, tls) = (cluster.members.clone(), foreign.path("operator"));
+    let list = cluster.members.clone();
+    let tls = foreign.path("operator");
     let third = list.rsplit('=').next().unwrap();
-    let (data, backup) = (certs.path("data"), certs.path("backup"));
+    let data = certs.path("data");
+    let backup = certs.path("backup");
     let commands: [&[&str]; 7] = [
         &["status"],
         &["members"],
@@ -197,7 +200,8 @@ fn certs_have_p256_keys() {
 
 #[test]
 fn revocation_keeps_list_of_another_authority() {
-    let (old, new) = (Certs::new(), Certs::new());
+    let old = Certs::new();
+    let new = Certs::new();
     old.change(&["--revoke", "read"]).ok();
     let list = fs::read_to_string(old.path("node1/ca.crl")).unwrap();
     fs::write(new.path("node1/ca.crl"), &list).unwrap();
@@ -242,7 +246,8 @@ fn wrong_tls_options_are_explained() {
 #[test]
 fn https_takes_roles_from_tokens_and_certificates() {
     let certs = Certs::new();
-    let (reader, writer) = (certs.token("read"), certs.token("write"));
+    let reader = certs.token("read");
+    let writer = certs.token("write");
     let stored = fs::read_to_string(certs.path("tokens")).unwrap();
     assert!(!stored.contains(&reader[3..]), "{stored}");
     let cluster = certs.cluster(1);
@@ -292,7 +297,8 @@ fn https_logs_each_cause_of_a_refusal() {
 fn revocation_ends_open_watches() {
     let certs = Certs::new();
     let cluster = certs.cluster(1);
-    let (node, token) = (cluster.http(1), certs.token("read"));
+    let node = cluster.http(1);
+    let token = certs.token("read");
     eventually("the new token", || {
         (certs.ask(node, &token, "GET", "/v1/kv").status == 200).then_some(())
     });

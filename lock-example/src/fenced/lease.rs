@@ -95,7 +95,8 @@ impl Life {
 
     fn end(&self) {
         let mut state = self.lock();
-        (state.until, state.stop) = (None, None);
+        state.until = None;
+        state.stop = None;
     }
 }
 

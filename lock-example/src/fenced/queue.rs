@@ -145,7 +145,9 @@ impl Queue {
         &self,
         last: Option<String>,
     ) -> Result<(Vec<(String, Revision)>, Revision), ClientError> {
-        let (mut keys, mut read_at, mut after) = (Vec::new(), None, None);
+        let mut keys = Vec::new();
+        let mut read_at = None;
+        let mut after = None;
         loop {
             let limit = if last.is_some() && after.is_none() { SHORT_PAGE } else { PAGE };
             let page = self.clerk.scan(&self.prefix, after.as_deref(), limit).await?;

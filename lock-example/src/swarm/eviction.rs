@@ -56,7 +56,8 @@ struct Record {
 impl Evictions {
     /// Evicts `holder`, whose lease time is `ttl`, or a client that waits behind it.
     pub(super) async fn evict(&self, session: &mut Session<Locks>, holder: &Guard, ttl: Duration) {
-        let (cluster, number) = (session.cluster().clone(), session.number());
+        let cluster = session.cluster().clone();
+        let number = session.number();
         let mut options = ClientOptions::default();
         options.deadline = REQUEST_WITHIN;
         let clerk = Clerk::new(cluster.client(number, options));

@@ -83,7 +83,8 @@ fn run_exits_124_when_wait_is_over() {
 
 #[test]
 fn error_shows_name_of_lock_as_typed() {
-    let (nodes, name) = (Nodes::start(), r"jobs\ताला-कुंजी");
+    let nodes = Nodes::start();
+    let name = r"jobs\ताला-कुंजी";
     let hold = ["run", "--cluster", &nodes.cluster, "--name", name];
     let inner = ["--", env!("CARGO_BIN_EXE_lock-example")];
     let nested = [&hold[..], &inner, &hold, &["--wait", "300ms", "--", "true"]].concat();

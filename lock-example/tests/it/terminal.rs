@@ -26,7 +26,8 @@ impl Terminal {
         let shell = shell.env_remove("ENV").spawn(terminal).expect("a shell");
         let keyboard = Arc::new(pty);
         let screen = Arc::new(Mutex::new(String::new()));
-        let (output, shown) = (Arc::clone(&keyboard), Arc::clone(&screen));
+        let output = Arc::clone(&keyboard);
+        let shown = Arc::clone(&screen);
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = (&*output).read(&mut bytes) {

@@ -130,7 +130,8 @@ fn input_within(
 
 pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), Failure> {
     let SubmitArgs { cluster, job, wait } = args;
-    let (clerk, json) = (cluster.clerk()?, cluster.json);
+    let clerk = cluster.clerk()?;
+    let json = cluster.json;
     let prepared = prepare(job, registry).await?;
     // Ask first whether the coordinator has room for the job. Otherwise old results could be
     // deleted for a job that the coordinator then refuses.
@@ -139,7 +140,9 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
     if is_to_be_cleared {
         clear(spec.output.clone()).await?;
     }
-    let (maps, reducers, output) = (spec.inputs.len(), spec.reducers, spec.output.clone());
+    let maps = spec.inputs.len();
+    let reducers = spec.reducers;
+    let output = spec.output.clone();
     // Keep a copy of the specification to delete the intermediate files if the job fails. The copy
     // omits the list of inputs, which may be long and is not needed for this.
     let left = JobSpec { inputs: Vec::new(), ..spec.clone() };

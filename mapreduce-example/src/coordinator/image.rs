@@ -59,7 +59,9 @@ pub(super) fn write(state: &State, image: &mut dyn Write) -> io::Result<()> {
     image.write_all(MAGIC)?;
     image.write_all(&[FORMAT])?;
     let State { time, index, is_closed, jobs, suspects, .. } = state;
-    let (time, index, is_closed) = (*time, *index, *is_closed);
+    let time = *time;
+    let index = *index;
+    let is_closed = *is_closed;
     let suspects = suspects.iter().collect();
     write_record(&mut image, &Head { time, index, is_closed, suspects, jobs: jobs.len() as u64 })?;
     for (id, job) in jobs {
@@ -163,7 +165,8 @@ fn add(state: &mut State, image: JobImage) -> Result<(), String> {
         }
         state.attempts.insert(attempt, running);
     }
-    let (maps, reduces) = (job.maps.progress().tasks, job.reduces.progress().tasks);
+    let maps = job.maps.progress().tasks;
+    let reduces = job.reduces.progress().tasks;
     state.jobs.insert(id, Arc::new(job));
     if is_unfinished {
         let all = (0..maps).map(TaskId::Map).chain((0..reduces).map(TaskId::Reduce));

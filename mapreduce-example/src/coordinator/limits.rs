@@ -126,7 +126,8 @@ pub(crate) fn check(spec: &JobSpec) -> Result<(), String> {
     }
     let tasks = tasks(spec);
     if tasks > JOB_TASKS_MAX {
-        let (inputs, reducers) = (inputs.len(), *reducers);
+        let inputs = inputs.len();
+        let reducers = *reducers;
         return Err(format!(
             "a job has at most {JOB_TASKS_MAX} tasks, and this one would have {inputs} to map and {reducers} to reduce: \
              make the splits larger"

@@ -57,7 +57,8 @@ mod tests {
 
     quickcheck! {
         fn median_matches_a_sorted_list(changes: Vec<(u8, bool)>) -> bool {
-            let (mut median, mut plain) = (Median::default(), Vec::new());
+            let mut median = Median::default();
+            let mut plain = Vec::new();
             changes.into_iter().zip(0u32..).all(|((took, is_removed), task)| {
                 let took = Duration::from_secs(took.into());
                 plain.push((took, task));

@@ -119,7 +119,9 @@ impl<T: Ord + Copy> Offers<T> {
 
 impl<T: Ord + Copy> Default for Offers<T> {
     fn default() -> Offers<T> {
-        let (any, barred, firsts) = (OrdSet::new(), OrdMap::new(), OrdSet::new());
+        let any = OrdSet::new();
+        let barred = OrdMap::new();
+        let firsts = OrdSet::new();
         Offers { len: 0, any, barred, firsts }
     }
 }
@@ -151,7 +153,8 @@ mod tests {
 
     quickcheck! {
         fn first_for_returns_the_first_item_for_a_worker(changes: Vec<(u8, u8)>) -> bool {
-            let (mut offers, mut plain) = (Offers::default(), std::collections::BTreeMap::new());
+            let mut offers = Offers::default();
+            let mut plain = std::collections::BTreeMap::new();
             changes.into_iter().all(|(one, draw)| {
                 let one = one % 8;
                 match plain.remove(&one) {

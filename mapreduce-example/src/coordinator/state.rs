@@ -67,7 +67,8 @@ impl State {
     /// Moves log time forward, and removes the attempts with an expired lease. Their workers have
     /// crashed or are silent, so the tasks become pending and are handed out again.
     pub(super) fn advance(&mut self, index: u64, time: Duration) {
-        (self.index, self.time) = (index, time);
+        self.index = index;
+        self.time = time;
         while let Some(id) = self.attempts.take_ended(time) {
             self.gone(id);
             self.lost(id.job, id.task, "with its worker");
@@ -268,7 +269,8 @@ impl State {
         if let Some(found) = job.task_mut(task) {
             found.losses = found.losses.saturating_sub(1);
         }
-        let (since, ends_at) = (self.time, self.time.saturating_add(LEASE));
+        let since = self.time;
+        let ends_at = self.time.saturating_add(LEASE);
         self.attempts.insert(id, Running { worker, since, is_resumed: true, ends_at });
         self.place(job_id, task);
         true
@@ -277,7 +279,8 @@ impl State {
     /// Creates an attempt at a task. If the task has had too many attempts already, ends the job as
     /// failed and returns `None`.
     fn hand_out(&mut self, worker: WorkerId, id: JobId, task: TaskId) -> Option<AttemptId> {
-        let (since, ends_at) = (self.time, self.time.saturating_add(LEASE));
+        let since = self.time;
+        let ends_at = self.time.saturating_add(LEASE);
         let job = Arc::make_mut(self.jobs.get_mut(&id)?);
         let found = job.task_mut(task)?;
         if found.handed_out >= ATTEMPTS_MAX {
@@ -493,7 +496,8 @@ impl State {
     fn end(&mut self, id: JobId, state: JobState) {
         let running: Vec<AttemptId> = self.attempts.of_job(id).map(|(id, _)| id).collect();
         running.into_iter().for_each(|id| self.gone(id));
-        let (index, at) = (self.index, self.time);
+        let index = self.index;
+        let at = self.time;
         let Some(job) = self.jobs.get_mut(&id).map(Arc::make_mut) else { return };
         self.queued.remove(&job.spec);
         job.end(End { state, index, at });

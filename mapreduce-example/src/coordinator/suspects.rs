@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn suspects_are_bounded_and_listed_once() {
-        let (second, job) = (Duration::from_secs(1), FailedAt::One(JobId(1)));
+        let second = Duration::from_secs(1);
+        let job = FailedAt::One(JobId(1));
         // A damaged snapshot may list a worker twice.
         let twice = [2, 1].map(|at| (WorkerId(7), at * second, job));
         let mut suspects = Suspects::restored(twice.into());

@@ -218,7 +218,8 @@ impl Tasks {
         }
         let until =
             |eligible: Option<Eligible>| eligible.and_then(|eligible| task.backoff_until(eligible));
-        let (old_end, new_end) = (until(before), until(eligible));
+        let old_end = until(before);
+        let new_end = until(eligible);
         if let Some(before) = before {
             self.pending.remove(number, before);
         }

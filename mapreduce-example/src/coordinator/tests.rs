@@ -226,7 +226,8 @@ fn ended_jobs_are_forgotten_oldest_first() {
 #[test]
 fn job_with_fewest_attempts_is_served_first() {
     let mut table = Table::default();
-    let (old, new) = (table.submit(spec(4, 1, 1)), table.submit(spec(4, 1, 1)));
+    let old = table.submit(spec(4, 1, 1));
+    let new = table.submit(spec(4, 1, 1));
     let given: Vec<JobId> = table.begin(ANN, &[], 5).iter().map(|id| id.job).collect();
     assert_eq!(given, [old, new, old, new, old]);
 }
@@ -327,7 +328,8 @@ fn leaving_worker_gives_back_its_attempts() {
 #[test]
 fn task_that_fails_too_often_fails_only_its_own_job() {
     let mut table = Table::default();
-    let (job, other) = (table.submit(spec(1, 1, 2)), table.submit(spec(1, 1, 2)));
+    let job = table.submit(spec(1, 1, 2));
+    let other = table.submit(spec(1, 1, 2));
     for text in ["first", "second"] {
         assert_eq!(table.state(job), JobState::Unfinished);
         let begun = table.begin(ANN, &[], 2);
@@ -456,7 +458,9 @@ fn reopened_coordinator_accepts_jobs_and_keeps_workers() {
 
 #[test]
 fn command_encoding_keeps_its_variant_numbers() {
-    let (worker, reports, job) = (ANN, vec![], JobId(1));
+    let worker = ANN;
+    let reports = vec![];
+    let job = JobId(1);
     let commands = [
         Command::Submit { token: 1, spec: spec(1, 1, 1) },
         Command::Cancel { job },
@@ -474,7 +478,8 @@ fn command_encoding_keeps_its_variant_numbers() {
 fn admission_refuses_work_with_too_many_attempts() {
     let admission = Coordinator::default().admission();
     let attempt = id(JobId(1), TaskId::Publish, 1);
-    let (worker, slots) = (ANN, u32::MAX);
+    let worker = ANN;
+    let slots = u32::MAX;
     let command =
         |count| Command::Work { worker, running: vec![attempt; count], reports: vec![], slots };
     assert!(admission(&command(limits::SLOTS_MAX)).is_ok());

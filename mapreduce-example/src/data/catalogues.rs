@@ -170,7 +170,8 @@ mod tests {
         // The cache has room for 10 partitions of a job with this many map tasks.
         let maps = JOB_BYTES / size_of::<Segment>() / 10;
         let output = MapOutput { folder: &folder, last, map: 0, maps };
-        let (catalogues, mut reads) = (Catalogues::default(), 0);
+        let catalogues = Catalogues::default();
+        let mut reads = 0;
         for partition in (0..95).chain([13, 12]) {
             let sources = catalogues.find(&output, partition).unwrap_or_else(|| {
                 reads += 1;

@@ -94,7 +94,8 @@ fn submit(content: &[u8]) -> (TempDir, PathBuf, Harness) {
     let dir = tempdir().unwrap();
     let path = dir.path().join("app.log");
     fs::write(&path, content).unwrap();
-    let (stores, registry) = (Stores::new(), Registry::shipped());
+    let stores = Stores::new();
+    let registry = Registry::shipped();
     let mut spec = JobSpec {
         job: "sort".to_owned(),
         arguments: Arguments::default(),

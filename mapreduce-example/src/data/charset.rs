@@ -47,7 +47,8 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
     // few zeroes. So if the content could be UTF-8, require that most characters have a zero.
     // Otherwise a few are enough.
     let zeroes = |first: usize| head.iter().skip(first).step_by(2).filter(|byte| **byte == 0);
-    let (even, odd) = (zeroes(0).count(), zeroes(1).count());
+    let even = zeroes(0).count();
+    let odd = zeroes(1).count();
     let is_control = |byte: &u8| matches!(byte, 1..=8 | 14..=25 | 28..=31);
     let may_be_utf8 = is_utf8(head) && !head.iter().any(is_control);
     let many = if may_be_utf8 { head.len() * 2 / 5 } else { head.len() / 32 };
@@ -91,7 +92,8 @@ pub(super) fn legacy(head: &[u8]) -> Result<Option<&'static Encoding>, String> {
     // The last character of `head` may be cut off, so only whole lines count.
     let end = head.iter().rposition(|byte| *byte == b'\n');
     let lines = end.map_or(head, |end| &head[..end]);
-    let (mut invalid, mut valid_chars) = (Vec::new(), 0);
+    let mut invalid = Vec::new();
+    let mut valid_chars = 0;
     for chunk in lines.utf8_chunks() {
         invalid.extend_from_slice(chunk.invalid());
         valid_chars += chunk.valid().chars().filter(|c| !c.is_ascii()).count();
@@ -141,19 +143,22 @@ fn is_utf8(bytes: &[u8]) -> bool {
 /// characters or from another source. A byte order mark at the start of a line is dropped. Such
 /// marks remain when several files are concatenated.
 pub(crate) fn utf8_parts(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
-    let (mut at, mut rest) = (offset, lines);
+    let mut at = offset;
+    let mut rest = lines;
     let between_marks = std::iter::from_fn(move || {
         let text = rest.strip_prefix(UTF_8_BOM).unwrap_or(rest);
         let end = memchr::memmem::find(text, b"\n\xEF\xBB\xBF").map_or(text.len(), |end| end + 1);
         let start = at + (rest.len() - text.len()) as u64;
-        (at, rest) = (start + end as u64, &text[end..]);
+        at = start + end as u64;
+        rest = &text[end..];
         (end > 0).then(|| (start, &text[..end]))
     });
     between_marks.flat_map(|(offset, lines)| valid_parts(offset, lines))
 }
 
 fn valid_parts(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
-    let (mut at, mut rest) = (offset, lines);
+    let mut at = offset;
+    let mut rest = lines;
     std::iter::from_fn(move || {
         let valid = from_utf8(rest).map_or_else(|error| error.valid_up_to(), str::len);
         let is_last = valid == rest.len();

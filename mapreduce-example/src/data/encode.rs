@@ -24,7 +24,8 @@ pub(crate) fn encode_pair<K: Serialize, V: Serialize>(
     value: &V,
     out: &mut Vec<u8>,
 ) -> Result<(), TaskError> {
-    let (key_bytes, value_bytes) = (encode(key, out)?, encode(value, out)?);
+    let key_bytes = encode(key, out)?;
+    let value_bytes = encode(value, out)?;
     if key_bytes + value_bytes == 0 {
         return Err(TaskError::Failed(
             "the key and the value are both empty: one of them must hold data".to_owned(),

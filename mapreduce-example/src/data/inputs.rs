@@ -89,7 +89,8 @@ pub(crate) fn stamped_splits(
     split_bytes_max: u64,
     file_stamps_max: u64,
 ) -> Result<Vec<Split>, InputError> {
-    let (mut seen, mut files) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut files = Vec::new();
     let mut empty = None;
     for pattern in inputs {
         for (input, bytes) in matching(stores, pattern)? {
@@ -176,7 +177,8 @@ impl Plan {
     /// since it was listed.
     fn examine(&self, file: &Location) -> Result<Division, InputError> {
         let reader = Reader::open(file.clone())?;
-        let (text, bytes) = (Whole::open(reader.clone(), SAMPLE_BYTES)?, reader.end());
+        let text = Whole::open(reader.clone(), SAMPLE_BYTES)?;
+        let bytes = reader.end();
         // Convert a small file as a whole, because the encoding is easier to detect in a whole text
         // than in a single line.
         let is_converted_at_once = text.is_converted() && bytes <= self.split_bytes_max;

@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn claim_refuses_a_folder_with_results() {
-        let (stores, dir) = (Stores::new(), tempfile::tempdir().unwrap());
+        let stores = Stores::new();
+        let dir = tempfile::tempdir().unwrap();
         for output in [dir.path().to_str().unwrap(), "memory:///taken"] {
             let layout = Layout::new(&stores, &JobSpec::of_nothing(output, 7)).unwrap();
             for result in [layout.success(), layout.part(3)] {

@@ -120,7 +120,8 @@ impl Open {
                 }
                 return Ok(None);
             };
-            (self.block, self.at) = (block, 0);
+            self.block = block;
+            self.at = 0;
         }
         self.left = self.left.saturating_sub(1);
         self.decode("key").map(Some)

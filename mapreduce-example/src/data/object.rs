@@ -255,7 +255,8 @@ mod tests {
     fn copy_in_parts_equals_the_original() {
         let stores = Stores::new();
         let place = |name: &str| stores.locate(&format!("memory:///copied/{name}")).unwrap();
-        let (one, other) = (place("one"), place("other"));
+        let one = place("one");
+        let other = place("other");
         let mut content = vec![b'x'; PART_BYTES + 1];
         one.put(content.clone().into()).unwrap();
         copy(&one, &other).unwrap();

@@ -50,7 +50,8 @@ fn is_folder(place: &Location) -> Result<bool, DataError> {
 /// `_` are skipped.
 fn files_of(folder: Location) -> Result<Vec<(Location, u64)>, InputError> {
     let is_wanted = |name: &str| !name.starts_with(['.', '_']);
-    let (mut found, named) = (Vec::new(), folder.url().to_owned());
+    let mut found = Vec::new();
+    let named = folder.url().to_owned();
     for folder in folders_below(vec![folder], &is_wanted)? {
         let names = list(&folder, &is_wanted)?.objects;
         let may_be_results = names.iter().any(|name| name == MERGED || name.starts_with("part-"));

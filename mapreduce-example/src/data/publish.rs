@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn abandon_removes_the_claim_of_a_killed_worker() {
-        let (stores, dir) = (Stores::new(), tempfile::tempdir().unwrap());
+        let stores = Stores::new();
+        let dir = tempfile::tempdir().unwrap();
         let spec = JobSpec::of_nothing(dir.path().to_str().unwrap(), 7);
         Layout::new(&stores, &spec).unwrap().claim().unwrap();
         fs::write(dir.path().join("_mapreduce/owner#1"), "").unwrap();
@@ -175,7 +176,8 @@ mod tests {
 
     #[test]
     fn abandon_keeps_the_files_of_other_jobs() {
-        let (stores, dir) = (Stores::new(), tempfile::tempdir().unwrap());
+        let stores = Stores::new();
+        let dir = tempfile::tempdir().unwrap();
         for output in [dir.path().to_str().unwrap(), "memory:///abandoned"] {
             let spec = |token| JobSpec::of_nothing(output, token);
             let [ours, theirs] = [7, 8].map(|token| Layout::new(&stores, &spec(token)).unwrap());

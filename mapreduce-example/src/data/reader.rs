@@ -66,7 +66,8 @@ impl Reader {
             Some(e_tag) if checksum_of(e_tag) != stamp.checksum => return Err(reader.changed()),
             Some(_) => {}
             None => {
-                let (at, hasher) = (first_read(offset), XxHash64::default());
+                let at = first_read(offset);
+                let hasher = XxHash64::default();
                 let check = Check { expected: stamp.checksum, at, hasher };
                 reader.check = Some(Rc::new(RefCell::new(check)));
             }
@@ -129,7 +130,8 @@ impl Reader {
             return Ok(Stamp { end: self.end, checksum: checksum_of(e_tag) });
         }
         let mut hasher = XxHash64::default();
-        let (mut has_line_start, mut ends_in_line) = (split.start == 0, false);
+        let mut has_line_start = split.start == 0;
+        let mut ends_in_line = false;
         for range in ranges(first_read(split.start)..split.end, CHECKSUM_READ_BYTES) {
             let bytes = self.read(range)?;
             hasher.write(&bytes);

@@ -40,7 +40,8 @@ impl Whole {
     /// # Errors
     /// The file cannot be read, or it is not text.
     pub(crate) fn open(input: Reader, read_bytes: u64) -> Result<Whole, DataError> {
-        let (name, input_bytes) = (input.name(), input.end());
+        let name = input.name();
+        let input_bytes = input.end();
         let stored = Stored {
             input,
             range: (0, input_bytes),
@@ -180,7 +181,8 @@ impl Whole {
             (Some(cause), _) => return cause.clone(),
             (None, None) => error.to_string(),
             (None, Some(compression)) => {
-                let (compression, cause) = (compression.name(), innermost(error));
+                let compression = compression.name();
+                let cause = innermost(error);
                 format!("it is packed with {compression}, and cannot be unpacked: {cause}")
             }
         };

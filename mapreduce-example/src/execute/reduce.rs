@@ -70,7 +70,8 @@ enum Lookup {
 
 /// Finds the segments of this partition in all runs of all map tasks.
 fn sources(task: &Task<'_>, number: u32, lookup: Lookup) -> Result<Vec<Source>, TaskError> {
-    let (folder, partition) = (task.layout.intermediate(), number as usize);
+    let folder = task.layout.intermediate();
+    let partition = number as usize;
     let mut sources = Vec::new();
     for (map, attempt) in (0..).zip(task.work.inputs.iter()) {
         task.check_stop()?;
@@ -154,7 +155,8 @@ fn merge_into<J: Job>(
                     // would have to encode the value to measure it, which is slow.
                     if bytes > COMBINED_BYTES_MAX / 2 || bytes + more_bytes > COMBINED_BYTES_MAX {
                         writer.push(&key, &value)?;
-                        (value, bytes) = (more, more_bytes);
+                        value = more;
+                        bytes = more_bytes;
                         continue;
                     }
                 }

@@ -55,7 +55,8 @@ impl<'a, J: Job> Emitter<'a, J> {
     pub(crate) fn new(job: &'a J, bytes_max: usize, spill: Spill<'a, J>) -> Emitter<'a, J> {
         let held = match job.combiner() {
             Some(_) => {
-                let (table, hasher) = (HashTable::new(), DefaultHashBuilder::default());
+                let table = HashTable::new();
+                let hasher = DefaultHashBuilder::default();
                 Held::Combined { table, hasher, full: Vec::new() }
             }
             None => Held::Pairs(Vec::new()),
@@ -72,7 +73,8 @@ impl<'a, J: Job> Emitter<'a, J> {
     /// Returns an emitter that never combines values, even if the job has a combiner.
     pub(crate) fn plain(job: &'a J, spill: Spill<'a, J>) -> Emitter<'a, J> {
         let held = Held::Pairs(Vec::new());
-        let (bytes_max, watchdog) = (usize::MAX, None);
+        let bytes_max = usize::MAX;
+        let watchdog = None;
         Emitter { job, held, bytes: 0, bytes_max, spill, failed: None, watchdog }
     }
 

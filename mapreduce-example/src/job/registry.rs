@@ -262,7 +262,9 @@ impl Registry {
     pub fn prepare(&self, spec: &mut JobSpec, stores: &Stores) -> Result<(), PrepareError> {
         let kind = self.kind(&spec.job)?;
         kind.build(&spec.arguments)?;
-        let (job, max, reducers) = (kind.name, kind.reducers_max(), spec.reducers);
+        let job = kind.name;
+        let max = kind.reducers_max();
+        let reducers = spec.reducers;
         if reducers == 0 || reducers > max {
             return Err(PrepareError::Reducers { job, max, reducers });
         }

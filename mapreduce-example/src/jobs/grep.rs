@@ -102,13 +102,15 @@ impl Job for Grep {
     /// colons, so it is unclear where the name ends. This function therefore cuts both lines after
     /// each such number, and compares them piece by piece.
     fn compare_lines(&self, one: &[u8], other: &[u8]) -> Ordering {
-        let (mut one, mut other) = (one, other);
+        let mut one = one;
+        let mut other = other;
         loop {
             match (divided(one), divided(other)) {
                 (Some((name, number, rest)), Some((other_name, other_number, other_rest)))
                     if name == other_name && number == other_number =>
                 {
-                    (one, other) = (rest, other_rest);
+                    one = rest;
+                    other = other_rest;
                 }
                 (Some((name, number, _)), Some((other_name, other_number, _))) => {
                     return (name, number).cmp(&(other_name, other_number));

@@ -378,7 +378,8 @@ fn silent() -> String {
 /// Forwards the stdout of a child to stderr. Otherwise the output of its jobs would fill the pipe
 /// and block the child. Reports for this process go to `reports` instead.
 async fn pass_on(mut stdout: BufReader<ChildStdout>, reports: watch::Sender<Reports>) {
-    let (mut stderr, mut piece) = (tokio::io::stderr(), Vec::new());
+    let mut stderr = tokio::io::stderr();
+    let mut piece = Vec::new();
     loop {
         piece.clear();
         match (&mut stdout).take(PIECE_BYTES_MAX).read_until(b'\n', &mut piece).await {

@@ -70,7 +70,10 @@ impl Crew {
         random: Random,
         slots: u32,
     ) -> Crew {
-        let (hang_max, broken, stopped, is_for_ever) = (HANG_MAX, None, 0.0, false);
+        let hang_max = HANG_MAX;
+        let broken = None;
+        let stopped = 0.0;
+        let is_for_ever = false;
         Crew { cluster, store, luck, random, slots, hang_max, broken, stopped, is_for_ever }
     }
 
@@ -142,7 +145,8 @@ impl Crew {
     }
 
     fn keep_one(&self, number: u64) -> oneshot::Receiver<Ended> {
-        let (crew, (sender, ended)) = (self.clone(), oneshot::channel());
+        let crew = self.clone();
+        let (sender, ended) = oneshot::channel();
         let task = async move {
             for life in 0.. {
                 let (hand, ended) = crew.hire(number, life);

@@ -39,8 +39,10 @@ pub struct Verdict {
 /// - an attempt was reported as finished but has written nothing;
 /// - finished tasks ran again more often than outputs were lost.
 pub fn judge(told: &[Told<Command>], store: &Store) -> Result<Verdict, String> {
-    let (mut oracle, mut verdict) = (Oracle::default(), Verdict::default());
-    let (mut failed, mut reported) = (BTreeMap::new(), BTreeSet::new());
+    let mut oracle = Oracle::default();
+    let mut verdict = Verdict::default();
+    let mut failed = BTreeMap::new();
+    let mut reported = BTreeSet::new();
     for Told { context, at: _, command } in told {
         oracle.advance(context.time);
         let Some((command, answered)) = command else { continue };

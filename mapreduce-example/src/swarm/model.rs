@@ -68,7 +68,8 @@ impl Model for Jobs {
                 let is_cancelled = *state == JobState::Cancelled;
                 let state = format!("{state:?}");
                 let is_same = job.end.as_ref().is_none_or(|end| *end == state);
-                (after.end, after.is_cancelled) = (Some(state), is_cancelled);
+                after.end = Some(state);
+                after.is_cancelled = is_cancelled;
                 is_same && (is_cancelled || !job.is_cancelled)
             }
             (Request::Cancel(_), Some(Reply::HasEnded)) => !job.is_cancelled,

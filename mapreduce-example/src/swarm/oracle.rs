@@ -198,7 +198,9 @@ impl Oracle {
     fn handle_report(&mut self, worker: WorkerId, report: Report) {
         let id = report.attempt();
         let Some(one) = self.one(id) else { return };
-        let (runs, since, is_its) = (one.fate == Fate::Runs, one.since, one.worker == worker);
+        let runs = one.fate == Fate::Runs;
+        let since = one.since;
+        let is_its = one.worker == worker;
         let is_timed = runs && !one.is_resumed;
         let may_finish = matches!(one.fate, Fate::Runs | Fate::Gone)
             && self.task(id).is_some_and(|task| task.finished().is_none());
@@ -320,7 +322,8 @@ impl Oracle {
     /// Renews a worker's leases on the attempts in `named`. Returns the attempts that the worker
     /// must stop.
     fn renew(&mut self, worker: WorkerId, named: &[AttemptId]) -> Vec<AttemptId> {
-        let (now, ends_at) = (self.time, self.time + LEASE);
+        let now = self.time;
+        let ends_at = self.time + LEASE;
         let mut held = BTreeSet::new();
         for id in named {
             let is_of_use = self.jobs.get(&id.job).is_some_and(|job| job.is_of_use(id.task));
@@ -359,7 +362,8 @@ impl Oracle {
     fn hand_out(&mut self, index: u64, worker: WorkerId) -> Option<AttemptId> {
         let backup = || if self.is_in_backoff(worker) { None } else { self.backup(worker) };
         let (job, task) = self.pending(worker).or_else(backup)?;
-        let (since, ends_at) = (self.time, self.time + LEASE);
+        let since = self.time;
+        let ends_at = self.time + LEASE;
         self.jobs.get_mut(&job)?.served = index;
         let attempts = &mut self.jobs.get_mut(&job)?.tasks.get_mut(&task)?.attempts;
         attempts.push(AttemptRecord {
@@ -539,7 +543,9 @@ impl Job {
     }
 
     fn straggler_threshold(&self) -> Option<Duration> {
-        let (mut all, mut done, mut took) = (0, 0, Vec::new());
+        let mut all = 0;
+        let mut done = 0;
+        let mut took = Vec::new();
         for (_, task) in self.of_phase() {
             match task.finished() {
                 None if task.running() == 0 => return None,

@@ -156,7 +156,8 @@ impl Shared {
     /// Performs the work of an attempt without delay.
     fn carry_out(&mut self, work: &Work) -> Result<Counts, TaskError> {
         let Work { id: AttemptId { job, task, attempt }, spec, inputs } = work;
-        let (job, attempt) = (*job, *attempt);
+        let job = *job;
+        let attempt = *attempt;
         let inputs = (0..).zip(inputs.iter().copied());
         match *task {
             TaskId::Map(map) => {
@@ -221,7 +222,8 @@ impl Toy {
     }
 
     async fn suffer(&self, work: &Work, fate: Fate) -> Result<(), TaskError> {
-        let (world, process) = (self.world.clone(), self.process);
+        let world = self.world.clone();
+        let process = self.process;
         match fate {
             Fate::Goes => {}
             Fate::Fails => return Err(TaskError::Failed(format!("{} is unlucky", work.id))),
@@ -249,7 +251,8 @@ impl Toy {
 #[async_trait]
 impl Executor for Toy {
     async fn execute(&self, work: Work, stop: Arc<dyn Stop>) -> Result<Counts, TaskError> {
-        let (id, worker) = (work.id, self.worker);
+        let id = work.id;
+        let worker = self.worker;
         let Call { takes, fate } = (self.luck)(&work);
         let entry = {
             let log = &mut self.store.lock().log;

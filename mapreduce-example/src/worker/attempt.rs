@@ -97,7 +97,8 @@ impl Attempts {
 
     pub(super) fn begin(&self, id: AttemptId) -> Arc<Flag> {
         let flag = Arc::new(Flag::default());
-        let (attempts, stop) = (self.clone(), Arc::clone(&flag));
+        let attempts = self.clone();
+        let stop = Arc::clone(&flag);
         let failed = move |why| Some(Event::Ended(Report::Failed(id, format!("{id}: {why}"))));
         let ending = Ending { event: failed(NO_THREAD), events: self.events.clone() };
         let task = async move {
@@ -115,7 +116,8 @@ impl Attempts {
         let Some(work) = self.prepare(id, &flag).await else {
             return Event::Ended(Report::GaveBack(id));
         };
-        let (inputs, place) = (Arc::clone(&work.inputs), work.spec.place(id.task));
+        let inputs = Arc::clone(&work.inputs);
+        let place = work.spec.place(id.task);
         let executed = pin!(self.execute(work, Arc::clone(&flag)));
         let executed = match select(executed, pin!(self.hangs(&flag))).await {
             Either::Left((executed, _)) => executed,
@@ -143,7 +145,8 @@ impl Attempts {
     }
 
     async fn execute(&self, work: Work, flag: Arc<Flag>) -> Result<Counts, TaskError> {
-        let (id, executor) = (work.id, Arc::clone(&self.executor));
+        let id = work.id;
+        let executor = Arc::clone(&self.executor);
         match self.ground {
             Ground::Tasks => executor.execute(work, flag).await,
             Ground::Threads => {

@@ -81,7 +81,8 @@ impl Node {
         if let Some(change) = self.change_mut()
             && change.check.is_held != is_held
         {
-            (change.check.is_held, change.check.asked) = (is_held, None);
+            change.check.is_held = is_held;
+            change.check.asked = None;
             self.has_news = true;
         }
     }

@@ -37,7 +37,8 @@ pub(super) struct Pace {
 impl Pace {
     pub(super) fn measure(&mut self, round_trip: Duration, now: Duration) {
         if round_trip <= self.shortest || now >= self.shortest_until {
-            (self.shortest, self.shortest_until) = (round_trip, now.saturating_add(SHORTEST_KEPT));
+            self.shortest = round_trip;
+            self.shortest_until = now.saturating_add(SHORTEST_KEPT);
         }
         let decayed = self.queueing - self.queueing / QUEUEING_DECAY;
         self.queueing = decayed.max(round_trip - self.shortest);

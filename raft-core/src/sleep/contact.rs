@@ -160,6 +160,8 @@ impl Contact {
     }
 
     fn reset(&mut self) {
-        (self.notices_sent, self.notices_received, self.session.is_open) = (0, 0, false);
+        self.notices_sent = 0;
+        self.notices_received = 0;
+        self.session.is_open = false;
     }
 }

@@ -274,7 +274,8 @@ impl Cluster {
     pub(crate) fn persist(&mut self, id: NodeId, drain: bool) {
         let server = self.servers.get_mut(&id).unwrap();
         let Some(write) = server.write.take() else { return };
-        let (last, in_force) = (server.disk.last().index, server.disk.configuration_index());
+        let last = server.disk.last().index;
+        let in_force = server.disk.configuration_index();
         assert!(
             write.reset.iter().all(|meta| server.disk.states.contains_key(&meta.last.index)),
             "the snapshot is durable before the log is reset"
@@ -392,7 +393,8 @@ impl Cluster {
         let server = self.servers.get_mut(&id).unwrap();
         let applies_early = server.applies_early;
         let Some(node) = &mut server.node else { return };
-        let (mut effects, role) = (Effects::default(), node.role());
+        let mut effects = Effects::default();
+        let role = node.role();
         let was_joint = role == Role::Leader && node.configuration().is_joint();
         node.drain(&mut effects);
         let left_joint = was_joint && !node.configuration().is_joint();

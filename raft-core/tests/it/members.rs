@@ -98,7 +98,9 @@ impl Replica {
     }
 
     fn receive_from(&mut self, from: u64, incarnation: u64, is_meant: bool, message: Message) {
-        let (from, to, term) = (NodeId(from), self.node.id(), self.node.term());
+        let from = NodeId(from);
+        let to = self.node.id();
+        let term = self.node.term();
         let incarnation = Incarnation(incarnation);
         self.step(Input::Receive(Envelope { from, incarnation, is_meant, to, term, message }));
     }

@@ -210,7 +210,8 @@ fn beginning(configuration: &Configuration, settings: u16) -> Configuration {
 /// `named`. The three numbers are sets with one bit for each node. If `voters` contains no node,
 /// the first node is the voter.
 fn target(cluster: &Cluster, voters: u8, learners: u8, named: u8) -> Configuration {
-    let (mut voting, mut learning) = (Vec::new(), Vec::new());
+    let mut voting = Vec::new();
+    let mut learning = Vec::new();
     for (at, id) in cluster.ids().into_iter().enumerate() {
         let on = |bits: u8| bits & (1 << (at % 8)) != 0;
         let member = cluster.member(id, on(named));
@@ -525,7 +526,8 @@ impl Arbitrary for ArbitraryEnvelope {
         let from = NodeId(u64::arbitrary(g) % 4);
         let to = NodeId(if u8::arbitrary(g) % 8 == 0 { 2 } else { 1 });
         let incarnation = Incarnation(u64::arbitrary(g) % 2);
-        let (term, is_meant) = (Term(number(g)), bool::arbitrary(g));
+        let term = Term(number(g));
+        let is_meant = bool::arbitrary(g);
         ArbitraryEnvelope(Envelope { from, incarnation, is_meant, to, term, message })
     }
 }

@@ -144,7 +144,8 @@ impl Arbitrary for Arrivals {
 fn election_ends_as_soon_as_the_votes_decide_it() {
     fn decide(Arrivals { sets, votes, .. }: Arrivals) {
         let mut replica = candidate(sets);
-        let (mut granted, mut denied) = (bit(1), 0);
+        let mut granted = bit(1);
+        let mut denied = 0;
         for (from, grants) in votes {
             if replica.node.role() != Role::Candidate || from == 1 {
                 continue;

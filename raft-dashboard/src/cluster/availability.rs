@@ -105,7 +105,8 @@ mod tests {
         own.configuration = Configuration::new([1, 2].map(NodeId), []);
         let mut reports = reports(&own, &[]);
         let report = reports.get_mut(&NodeId(2)).unwrap();
-        (report.problem, report.is_busy) = (Some("why".to_owned()), true);
+        report.problem = Some("why".to_owned());
+        report.is_busy = true;
         assert_eq!(outage(&own, &reports), None);
     }
 

@@ -47,13 +47,16 @@ impl Reading {
 fn quantile_micros(before: &Latencies, now: &Latencies, share: f64) -> Option<f64> {
     let count = now.count().checked_sub(before.count()).filter(|count| *count > 0)?;
     let rank = count as f64 * share;
-    let (mut lower, mut below) = (0.0, 0.0);
+    let mut lower = 0.0;
+    let mut below = 0.0;
     for ((bound, now), (_, before)) in now.buckets().zip(before.buckets()) {
-        let (upper, up_to) = (bound.as_micros() as f64, now.saturating_sub(before) as f64);
+        let upper = bound.as_micros() as f64;
+        let up_to = now.saturating_sub(before) as f64;
         if up_to >= rank {
             return Some((lower + (upper - lower) * (rank - below) / (up_to - below)).round());
         }
-        (lower, below) = (upper, up_to);
+        lower = upper;
+        below = up_to;
     }
     Some(lower)
 }

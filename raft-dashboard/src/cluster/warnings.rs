@@ -121,7 +121,8 @@ mod tests {
     #[test]
     fn refusal_by_tls_is_not_reported_as_silence() {
         let mut report = Report::default();
-        (report.problem, report.is_tls_refusal) = (Some("it is revoked".to_owned()), true);
+        report.problem = Some("it is revoked".to_owned());
+        report.is_tls_refusal = true;
         let all = of_cluster(&status_of_leader(), None, &[(NodeId(2), report)].into()).join("\n");
         assert!(all.contains("Node 2 has no TLS connection") && all.contains("revoked"), "{all}");
     }

@@ -12,7 +12,8 @@ impl Exporter {
     /// # Panics
     /// The caller is not on a tokio runtime.
     pub async fn of_host(host: &Host) -> Exporter {
-        let (mut text, it) = (Exporter::default(), own_status(host).await);
+        let mut text = Exporter::default();
+        let it = own_status(host).await;
         let counts = [
             ("replicas", "Replicas on this host.", it.replicas),
             ("replicas_max", "The limit of raft_host_replicas.", it.replicas_max),

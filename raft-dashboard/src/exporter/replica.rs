@@ -10,7 +10,9 @@ impl Exporter {
     /// Returns the current gauges, counters and histograms of a replica. Their names begin with `raft_`.
     #[must_use]
     pub fn of_replica<M: StateMachine>(raft: &Raft<M>) -> Exporter {
-        let (mut text, status, metrics) = (Exporter::default(), raft.status(), raft.metrics());
+        let mut text = Exporter::default();
+        let status = raft.status();
+        let metrics = raft.metrics();
         of_status(&mut text, &status);
         of_catch_up(&mut text, &status.catching_up);
         of_tables(&mut text, &status);
@@ -27,7 +29,8 @@ fn of_status(text: &mut Exporter, status: &Status) {
     let roles = ROLES.map(|role| ([("role", role)], u64::from(role == own)));
     text.family("raft_role", "gauge", "Whether the node has this role.", roles);
     let leader = status.leader.map_or(0, |leader| leader.0);
-    let (snapshot, diverged) = (status.snapshot.map_or(0, |last| last.index.0), status.diverged);
+    let snapshot = status.snapshot.map_or(0, |last| last.index.0);
+    let diverged = status.diverged;
     for (name, help, value) in [
         ("raft_term", "The node's term.", status.term.0),
         ("raft_leader_id", "The leader that the node knows, 0 if none.", leader),
@@ -215,7 +218,8 @@ mod tests {
 
     #[test]
     fn exporter_has_every_counter_of_refusals() {
-        let (mut text, status) = (Exporter::default(), status_of_leader());
+        let mut text = Exporter::default();
+        let status = status_of_leader();
         of_refusals(&mut text, &status);
         let fields = format!("{:?} {:?}", status.refused, status.counters).matches(": ").count();
         assert_eq!(text.to_string().matches("{reason=").count(), fields, "{text}");
@@ -238,7 +242,8 @@ mod tests {
 
     #[test]
     fn exporter_shows_lost_entries() {
-        let (mut text, mut status) = (Exporter::default(), status_of_leader());
+        let mut text = Exporter::default();
+        let mut status = status_of_leader();
         status.lost = Some(status.last);
         of_status(&mut text, &status);
         assert!(text.to_string().contains("\nraft_entries_lost 1\n"), "{text}");
@@ -246,7 +251,8 @@ mod tests {
 
     #[test]
     fn exporter_has_every_counter_of_the_transport() {
-        let (mut text, counters) = (Exporter::default(), TransportCounters::default());
+        let mut text = Exporter::default();
+        let counters = TransportCounters::default();
         of_transport(&mut text, Some(counters));
         let fields = format!("{counters:?}").matches(": 0").count();
         assert_eq!(text.to_string().matches("} 0\n").count(), fields, "{text}");

@@ -27,7 +27,8 @@ impl Group {
         let replicas = answers.iter().filter_map(|(host, it)| Some((*host, it.as_ref().ok()?)));
         let found = replicas.max_by_key(|(host, it)| (it.term, it.leader == Some(*host), it.last));
         if let Some((host, freshest)) = found {
-            let (leader, freshest) = (freshest.leader.filter(|it| *it == host), freshest.clone());
+            let leader = freshest.leader.filter(|it| *it == host);
+            let freshest = freshest.clone();
             return Ok(Group { answers, freshest, leader });
         }
         let errors = answers.into_values().filter_map(Result::err);
@@ -70,7 +71,8 @@ impl Group {
     /// Returns what to do, if the voters that have answered are no majority.
     #[must_use]
     pub fn lack_of_majority(&self) -> Option<String> {
-        let (id, voters) = (self.freshest.id, self.voters());
+        let id = self.freshest.id;
+        let voters = self.voters();
         let is_there =
             |host: &&NodeId| matches!(self.answers.get(host), Some(Ok(it)) if it.is_voter);
         let is_lost =

@@ -22,7 +22,9 @@ impl Page {
 type Reading = (Instant, [u64; 4]);
 
 async fn sample(host: Host, page: Page) {
-    let (client, mut previous, mut has_stopped) = (host.client(), None, false);
+    let client = host.client();
+    let mut previous = None;
+    let mut has_stopped = false;
     while !has_stopped {
         has_stopped = timeout(Page::SAMPLE_EACH, host.stopped()).await.is_ok();
         if !page.is_watched() && !has_stopped {
@@ -32,13 +34,16 @@ async fn sample(host: Host, page: Page) {
             }
             continue;
         }
-        let (own, net) = (own_status(&host).await, host.transport_counters().unwrap_or_default());
+        let own = own_status(&host).await;
+        let net = host.transport_counters().unwrap_or_default();
         let now = (Instant::now(), [own.log_syncs, net.requests, net.bytes_in, net.bytes_out]);
-        let (id, values) = (own.id, values(&own, now, previous.replace(now)));
+        let id = own.id;
+        let values = values(&own, now, previous.replace(now));
         let mut survey = Survey::of(&client).await;
         survey.0.insert(id, Ok(own));
         let mut state = survey.json();
-        (state["id"], state["stopped"]) = (json!(id), json!(has_stopped));
+        state["id"] = json!(id);
+        state["stopped"] = json!(has_stopped);
         quote_large_numbers(&mut state);
         page.publish(&state, &values, has_stopped);
     }

@@ -19,7 +19,8 @@ pub(super) fn has_leader(state: &State) -> bool {
 /// A leader and the replicas that it reaches have applied its whole log, and no read waits.
 pub(super) fn has_caught_up(state: &State) -> bool {
     leaders(state).all(|leader| {
-        let (term, last) = (state.node(leader).term(), state.node(leader).last());
+        let term = state.node(leader).term();
+        let last = state.node(leader).last();
         let has_all = |id| {
             let node = state.node(id);
             (node.leader(), node.term(), node.last(), node.handed_out())

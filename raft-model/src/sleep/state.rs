@@ -109,7 +109,8 @@ fn link_place(a: NodeId, b: NodeId) -> usize {
 
 #[expect(clippy::expect_used, reason = "the checker reports a panic as a violation")]
 fn start_server(id: NodeId, disk: Disk, now: Duration) -> Arc<Server> {
-    let (election_timeout, heartbeat_interval) = (ELECTION_TIMEOUT, INTERVAL);
+    let election_timeout = ELECTION_TIMEOUT;
+    let heartbeat_interval = INTERVAL;
     let options = Options { election_timeout, heartbeat_interval, ..Options::new(id) };
     let restored = disk.restored(&BOUNDS.first());
     Arc::new(Server::start_at(now, options, restored, disk).expect("a node can always restart"))
@@ -219,7 +220,8 @@ impl State {
         }
         if !matches!(action, Action::Deliver(_) | Action::Wait) {
             self.disturbances += u8::from(*action != Action::Heal);
-            (self.calm, self.idle) = (0, 0);
+            self.calm = 0;
+            self.idle = 0;
         }
         Some(())
     }
@@ -246,14 +248,16 @@ impl State {
             let server = &mut self.raft.servers[place(id)];
             *server = start_server(id, server.disk.clone(), self.now);
             let host = &mut self.hosts[place(id)];
-            (host.sleeper, host.signals) = (Some(Sleeper::default()), [None; 3]);
+            host.sleeper = Some(Sleeper::default());
+            host.signals = [None; 3];
             self.round(id, Done { restarted: true, ..Done::default() }, |_| {});
         }
     }
 
     fn begin_interval(&mut self) {
         self.now += INTERVAL;
-        (self.calm, self.idle) = (self.calm + 1, self.idle + 1);
+        self.calm = self.calm + 1;
+        self.idle = self.idle + 1;
         let now = self.now;
         for id in IDS {
             if !self.is_up(id) {
@@ -324,7 +328,8 @@ impl State {
             return;
         }
         let old_host = self.old_host;
-        let (now, contact) = (self.now, self.contact(to, from));
+        let now = self.now;
+        let contact = self.contact(to, from);
         let before = contact.clone();
         let signal = match packet {
             Packet::Raft(envelope) => return self.receive_message(Arc::unwrap_or_clone(envelope)),
@@ -377,7 +382,8 @@ impl State {
         if self.old_host == Some(id) || self.fault == Some(Fault::NeverReminds) {
             sleeper.omit_reminders();
         }
-        let (raft, mut events) = (&mut self.raft, Vec::new());
+        let raft = &mut self.raft;
+        let mut events = Vec::new();
         let before = Arc::clone(&raft.servers[place(id)]);
         let session_of = |other| contacts[place(other)].session();
         let node = &mut server(raft, id).node;

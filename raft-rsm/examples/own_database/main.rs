@@ -72,7 +72,8 @@ async fn run(args: &[&str]) -> Result<(), Box<dyn Error>> {
 /// Starts the node, and waits until it answers a linearizable query.
 async fn start(dir: &Path) -> Result<Raft<Blobs>, Box<dyn Error>> {
     let began = Instant::now();
-    let (machine, data) = (Blobs::default(), dir.join("raft"));
+    let machine = Blobs::default();
+    let data = dir.join("raft");
     if dir.join("blobs.redb").exists() {
         // Release 0.1.1 keeps the database beside the data directory.
         std::fs::create_dir_all(data.join("state"))?;

@@ -61,10 +61,12 @@ impl Node {
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn service_survives_a_killed_node_and_ends_gracefully() {
-    let (cluster, probes) = (free_members(3), [(); 3].map(|()| free_address()));
+    let cluster = free_members(3);
+    let probes = [(); 3].map(|()| free_address());
     let dir = tempfile::tempdir().unwrap();
     let start = |id: usize, more: &[&str]| {
-        let (data, health) = (dir.path().join(id.to_string()), probes[id - 1].clone());
+        let data = dir.path().join(id.to_string());
+        let health = probes[id - 1].clone();
         let id_text = id.to_string();
         let mut arguments = vec!["node", "--id", &id_text, "--cluster", &cluster];
         arguments.extend(["--data", data.to_str().unwrap(), "--health", &health]);

@@ -38,7 +38,8 @@ struct Nodes {
 impl Nodes {
     fn start(&mut self, release: &str, id: u64, begin: &str) {
         let dir = self.dir.path().join(id.to_string());
-        let (id_text, cluster) = (id.to_string(), self.cluster.to_string());
+        let id_text = id.to_string();
+        let cluster = self.cluster.to_string();
         let arguments = [release, &id_text, &cluster, dir.to_str().unwrap(), begin];
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["--exact", "tests::node_process", "--nocapture"]);
@@ -116,7 +117,8 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
     let cluster: Cluster = free_members(3).parse().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = Nodes { cluster: cluster.clone(), dir, processes: BTreeMap::new() };
-    let (old, new) = (client::<v1::Queue>(&cluster), client::<v2::Queue>(&cluster));
+    let old = client::<v1::Queue>(&cluster);
+    let new = client::<v2::Queue>(&cluster);
     let status = |id| block_on(new.status(NodeId(id))).ok();
     (1..=3).for_each(|id| nodes.start("1", id, "anew"));
     for id in 1..=3 {

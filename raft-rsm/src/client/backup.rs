@@ -87,8 +87,8 @@ impl<M: StateMachine> Client<M> {
         fs: Arc<dyn FileSystem>,
         to: &Path,
     ) -> Result<Inspection, BackupError> {
-        let (download, target) =
-            (Download { router: Arc::clone(&self.router), node }, Target::new(fs, to)?);
+        let download = Download { router: Arc::clone(&self.router), node };
+        let target = Target::new(fs, to)?;
         let collect = |manifest, label, chunks: mpsc::Receiver<Bytes>| {
             let target = target.with_label(label);
             chunks
@@ -170,7 +170,8 @@ impl Download {
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<(), ClientError> {
         let lengths: Vec<u64> = begun.manifest.files.iter().map(|(_, bytes)| *bytes).collect();
-        let (mut done, total) = (0, lengths.iter().copied().fold(0, u64::saturating_add));
+        let mut done = 0;
+        let total = lengths.iter().copied().fold(0, u64::saturating_add);
         progress(done, total);
         let reads =
             chunks(lengths, begun.chunk_bytes_max).map(|chunk| self.read(begun.backup, chunk));

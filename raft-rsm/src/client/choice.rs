@@ -74,7 +74,8 @@ impl Router {
     async fn choose(&self, ends_at: Duration) -> Result<Option<ClusterId>, ClientError> {
         let mut route = Route::new(&self.options);
         let mut seen = self.rounds.ended.load(Ordering::Relaxed);
-        let (mut refused_since, mut reason) = (None, None);
+        let mut refused_since = None;
+        let mut reason = None;
         loop {
             let tally = match self.shared_round(&mut seen, ends_at).await {
                 Ok(cluster) => return Ok(cluster),
@@ -119,7 +120,8 @@ impl Router {
         let ask = |node| ask_once::<Status>(&*self.connector, node, request.clone(), timeout);
         let mut answers: FuturesUnordered<_> =
             self.connector.nodes().into_iter().map(ask).collect();
-        let (mut has_answer, mut reasons) = (false, Vec::new());
+        let mut has_answer = false;
+        let mut reasons = Vec::new();
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(status) => {
@@ -228,7 +230,8 @@ impl Router {
             tracing::warn!(%before, now = %chosen, "the client moves to another cluster");
             *cache = LeaderCache::default();
         }
-        (cache.recheck, cache.disagreement) = (None, disagreement);
+        cache.recheck = None;
+        cache.disagreement = disagreement;
         drop(cache);
         self.connector.stay_in(chosen);
     }

@@ -172,7 +172,8 @@ mod tests {
 
     #[test]
     fn linearizable_queries_prefer_leader_until_it_fails() {
-        let (nodes, mut cache) = ([1, 2, 3].map(NodeId), LeaderCache::default());
+        let nodes = [1, 2, 3].map(NodeId);
+        let mut cache = LeaderCache::default();
         cache.prefer(Some(NodeId(3)));
         cache.remember(RequiredNode::AnyMember, NodeId(1));
         assert_eq!(cache.first(RequiredNode::AnyMember, &nodes), Some(NodeId(3)));
@@ -211,7 +212,8 @@ mod tests {
 
     #[test]
     fn may_learn_is_true_once_per_pause() {
-        let (mut cache, pause) = (LeaderCache::default(), Duration::from_millis(10));
+        let mut cache = LeaderCache::default();
+        let pause = Duration::from_millis(10);
         let asked = [0, 1, 9, 10, 11].map(Duration::from_millis);
         let asked = asked.map(|now| cache.may_learn(now, pause));
         assert_eq!(asked, [true, false, false, true, false]);

@@ -407,7 +407,8 @@ impl Router {
 
     /// Records that `node` has carried out a request, so that the next operation starts there.
     fn answered(&self, required: RequiredNode, node: NodeId) {
-        let (now, wants_to_learn) = (self.runtime.now(), self.connector.wants_to_learn());
+        let now = self.runtime.now();
+        let wants_to_learn = self.connector.wants_to_learn();
         let mut cache = lock(&self.cache);
         cache.remember(required, node);
         cache.tls_refusal = None;
@@ -429,7 +430,8 @@ impl Router {
 
     /// Returns a future that asks `node` for the members and their addresses, and stores them.
     fn learning(&self, node: NodeId, timeout: Duration) -> impl Future<Output = ()> + use<> {
-        let (connector, runtime) = (Arc::clone(&self.connector), Arc::clone(&self.runtime));
+        let connector = Arc::clone(&self.connector);
+        let runtime = Arc::clone(&self.runtime);
         let cache = Arc::clone(&self.cache);
         async move {
             let Some(status) = status_of(&*connector, node, timeout).await else { return };

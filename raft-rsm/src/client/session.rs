@@ -126,7 +126,8 @@ impl<M: StateMachine> std::fmt::Debug for Session<M> {
 impl<M: StateMachine> Session<M> {
     pub(super) fn new(client: Client<M>) -> Session<M> {
         let router = Arc::clone(&client.router);
-        let (state, opening) = (Mutex::default(), futures::lock::Mutex::default());
+        let state = Mutex::default();
+        let opening = futures::lock::Mutex::default();
         Session { client, commands: Arc::new(Commands { router, state, opening }) }
     }
 

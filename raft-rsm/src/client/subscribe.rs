@@ -43,7 +43,8 @@ impl<M: StateMachine> Client<M> {
             }))
         });
         Subscription::new(Arc::clone(&router.runtime), router.options.deadline, move |seen| {
-            let (router, requests) = (Arc::clone(&router), requests.clone());
+            let router = Arc::clone(&router);
+            let requests = requests.clone();
             async move { router.poll(&*requests.map_err(convert)?, seen).await.map_err(convert) }
         })
     }

@@ -56,7 +56,8 @@ struct Moved {
 
 impl Moved {
     fn with_hint(hint: Option<NodeId>) -> Arc<Moved> {
-        let (known, calls) = (Mutex::new(NODES.to_vec()), Mutex::default());
+        let known = Mutex::new(NODES.to_vec());
+        let calls = Mutex::default();
         Arc::new(Moved { hint, known, calls })
     }
 
@@ -233,7 +234,8 @@ struct ComesAndGoes {
 
 impl ComesAndGoes {
     fn new(is_silent: bool) -> Arc<ComesAndGoes> {
-        let (members, known) = (Mutex::new(NODES.to_vec()), Mutex::new(vec![NodeId(1)]));
+        let members = Mutex::new(NODES.to_vec());
+        let known = Mutex::new(vec![NodeId(1)]);
         let (called, asked_for_members) = Default::default();
         Arc::new(ComesAndGoes { members, known, called, asked_for_members, is_silent })
     }
@@ -531,8 +533,10 @@ impl Connector for FirstHangs {
 /// the node. The next operation must start at another node even then.
 #[test]
 fn next_operation_avoids_hung_node_after_a_drop() {
-    let (connector, clock) = (FirstHangs::new(false), Arc::new(Clock::default()));
-    let (nodes, runtime) = (Arc::clone(&connector), Arc::clone(&clock));
+    let connector = FirstHangs::new(false);
+    let clock = Arc::new(Clock::default());
+    let nodes = Arc::clone(&connector);
+    let runtime = Arc::clone(&clock);
     let client = Client::<()>::new(nodes, runtime, ClientOptions::default());
     let drop_after = |after: Duration| {
         let mut operation = Box::pin(client.propose(&()));
@@ -548,7 +552,8 @@ fn next_operation_avoids_hung_node_after_a_drop() {
 
 #[test]
 fn new_client_avoids_hung_node_after_first_timeout() {
-    let (connector, clock) = (FirstHangs::new(true), Arc::new(Clock::default()));
+    let connector = FirstHangs::new(true);
+    let clock = Arc::new(Clock::default());
     let nodes = Arc::clone(&connector);
     let client = Client::<()>::new(nodes, clock, ClientOptions::default());
     let error = crate::block_on(client.propose(&())).unwrap_err();

@@ -61,7 +61,8 @@ impl Automatic {
         fs: Arc<dyn FileSystem>,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<Option<FileStorage>, ServeError> {
-        let (node, pinned) = (options.node, options.cluster);
+        let node = options.node;
+        let pinned = options.cluster;
         let mut env = Env::new(options, fs, Arc::clone(&self.runtime));
         let Some(dir) = EmptyDir::open(&env).await? else { return Ok(None) };
         let chosen = self.choose_cluster(node, dir.incarnation, pinned, waits_for);

@@ -59,7 +59,8 @@ pub(crate) async fn refuse_copy_of_host(
     for address in addresses {
         let found = loop {
             let began_at = runtime.now();
-            let (found, now) = (connector.identify(&address, ANSWER_WAIT).await, runtime.now());
+            let found = connector.identify(&address, ANSWER_WAIT).await;
+            let now = runtime.now();
             if found.is_ok() || now < began_at.saturating_add(ANSWER_WAIT) || now >= silent_until {
                 break found;
             }
@@ -120,7 +121,8 @@ mod tests {
 
     #[test]
     fn copy_of_a_host_waits_for_an_original_that_is_starting() {
-        let (original, runtime) = (Starting(false.into()), ThreadRuntime::new());
+        let original = Starting(false.into());
+        let runtime = ThreadRuntime::new();
         let check = refuse_copy_of_host(OWN, [String::new()], Duration::MAX, &original, &runtime);
         assert!(matches!(crate::block_on(check), Err(ServeError::Copied { .. })));
     }

@@ -199,13 +199,15 @@ mod tests {
                 address: address.to_owned(),
                 reason: "it does not answer".to_owned(),
             })?;
-            let (cluster, incarnation) = (ClusterId(cluster), Incarnation(1));
+            let cluster = ClusterId(cluster);
+            let incarnation = Incarnation(1);
             Ok(Identity { cluster, node: NodeId(port), incarnation })
         }
     }
 
     fn joins(text: &str, listening: Vec<Option<u64>>) -> Result<ClusterId, JoinError> {
-        let (cluster, patience) = (text.parse().unwrap(), Duration::from_secs(1));
+        let cluster = text.parse().unwrap();
+        let patience = Duration::from_secs(1);
         let asked = Listening(listening);
         crate::block_on(cluster_to_join(&asked, &cluster, NodeId(3), patience))
     }
@@ -228,7 +230,8 @@ mod tests {
     #[test]
     fn node_known_by_its_incarnation_has_run_before() {
         let asks = |own, listening| {
-            let (cluster, patience) = (THREE.parse().unwrap(), Duration::from_secs(1));
+            let cluster = THREE.parse().unwrap();
+            let patience = Duration::from_secs(1);
             let asked = Listening(listening);
             let asks = known_already(&asked, &cluster, ClusterId(7), NodeId(own), patience);
             crate::block_on(asks)
@@ -293,7 +296,8 @@ mod tests {
 
     #[test]
     fn short_last_attempt_does_not_hide_a_refusal() {
-        let (slow, cluster) = (SlowRefusal::default(), "1=host:1,3=host:3".parse().unwrap());
+        let slow = SlowRefusal::default();
+        let cluster = "1=host:1,3=host:3".parse().unwrap();
         let joined = crate::block_on(wait_for_cluster(&slow, &cluster, NodeId(3), &slow));
         let error = joined.unwrap_err().to_string();
         assert!(error.contains("wrong certificate"), "{error}");

@@ -39,7 +39,8 @@ pub(super) async fn open(
     // Even an empty log has a configuration, which the repair may remove. A node without one votes
     // only if it is known to have lost an entry. So at least entry 1 counts as lost.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
-    let (own, last) = (damage.identity(), damage.last);
+    let own = damage.identity();
+    let last = damage.last;
     let others = match other_nodes(own, &damage.members, connector) {
         Ok(others) => others,
         Err(advice) => return Err(damage.error.with_advice(advice)),

@@ -77,7 +77,9 @@ impl HostMessage {
 
 #[test]
 fn host_messages_have_their_documented_form() {
-    let (from, to, group) = (NodeId(1), NodeId(2), GroupId(9));
+    let from = NodeId(1);
+    let to = NodeId(2);
+    let group = GroupId(9);
     let epoch = |run, number| Epoch { run, number };
     let stamp = Stamp { from: epoch(11, 12), to: epoch(13, 14), notices: 15 };
     let promise = HostMessage::Signal { group, signal: Signal::Promise(Term(3)), priority: 4 };

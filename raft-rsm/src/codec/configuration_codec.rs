@@ -47,7 +47,8 @@ fn address(member: &Member) -> &[u8] {
 
 /// Removes a configuration from the front of `input` and returns it.
 pub(crate) fn decode_configuration(input: &mut impl Buf) -> Result<Configuration, NoConfiguration> {
-    let (voters, outgoing) = (members(input)?, members(input)?);
+    let voters = members(input)?;
+    let outgoing = members(input)?;
     Ok(Configuration::of_members(voters, outgoing, members(input)?))
 }
 

@@ -135,7 +135,8 @@ pub(crate) struct Counting<W> {
 impl<W: Write> Write for Counting<W> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         if self.bytes.saturating_add(data.len() as u64) > self.bytes_max {
-            (self.is_full, self.is_at_limit) = (true, true);
+            self.is_full = true;
+            self.is_at_limit = true;
             return Err(io::ErrorKind::StorageFull.into());
         }
         let written = self.inner.write(data).inspect_err(|error| self.is_full |= is_full(error))?;
@@ -190,7 +191,8 @@ mod tests {
                 format!("the image has format version {format}, this program knows 5 to 7");
             assert_eq!(error, expected);
         }
-        (bytes[0], bytes[9]) = (FORMAT_WITHOUT_VERSION, 2);
+        bytes[0] = FORMAT_WITHOUT_VERSION;
+        bytes[9] = 2;
         assert!(ImageHeader::read_from(&mut bytes.as_slice()).is_err());
     }
 }

@@ -60,7 +60,8 @@ impl SnapshotChunk {
 
     fn expected_checksum(&self) -> u32 {
         let SnapshotChunk { transfer, meta, image_bytes, offset, data, .. } = self;
-        let (term, index) = (meta.last.term.0, meta.last.index.0);
+        let term = meta.last.term.0;
+        let index = meta.last.index.0;
         let mut hasher = crc32fast::Hasher::new();
         for field in [*transfer, term, index, *image_bytes, *offset] {
             hasher.update(&field.to_le_bytes());

@@ -308,7 +308,8 @@ impl Fields {
     fn snapshot_status(&mut self) -> Result<SnapshotStatus, DecodePacketError> {
         match self.u8()? {
             kind::CONTINUE => {
-                let (reception, offset) = (self.u64()?, self.u64()?);
+                let reception = self.u64()?;
+                let offset = self.u64()?;
                 let count = self.count(size_of::<u64>())?;
                 let held = (0..count).map(|_| self.u64()).collect::<Result<_, _>>()?;
                 Ok(SnapshotStatus::Continue { reception, offset, held })

@@ -353,7 +353,8 @@ impl<'a> Payload<'a> {
             CLOSE => Content::Close(SessionId(fields.number()?)),
             IN_SESSION => {
                 let session = SessionId(fields.number()?);
-                let (sequence, answered_below) = (fields.number()?, fields.number()?);
+                let sequence = fields.number()?;
+                let answered_below = fields.number()?;
                 let request = SessionRequest { session, sequence, answered_below };
                 Content::InSession { request, command: fields.command() }
             }

@@ -352,7 +352,8 @@ const POSITION_BYTES: usize = 17;
 
 /// Completes a request of the kind [`Kind::Subscribe`].
 pub(crate) fn with_position(request: &[u8], Position { index, digest }: Position) -> Bytes {
-    let (index, has_digest) = (index.0.to_le_bytes(), [u8::from(digest.is_some())]);
+    let index = index.0.to_le_bytes();
+    let has_digest = [u8::from(digest.is_some())];
     Bytes::from([request, &index, &has_digest, &digest.unwrap_or(0).to_le_bytes()].concat())
 }
 
@@ -360,7 +361,9 @@ pub(crate) fn with_position(request: &[u8], Position { index, digest }: Position
 pub(crate) fn split_position(body: &[u8]) -> Result<(&[u8], Position), ProtocolError> {
     let (query, end) = body.split_last_chunk::<POSITION_BYTES>().ok_or(ProtocolError::TooShort)?;
     let mut end = &end[..];
-    let (index, has_digest, digest) = (LogIndex(end.get_u64_le()), end.get_u8(), end.get_u64_le());
+    let index = LogIndex(end.get_u64_le());
+    let has_digest = end.get_u8();
+    let digest = end.get_u64_le();
     Ok((query, Position { index, digest: (has_digest != 0).then_some(digest) }))
 }
 

@@ -93,7 +93,9 @@ fn packets() -> Vec<Packet> {
         Message::ReadIndexResponse { context: 12, outcome: ReadOutcome::LostLeader },
         Message::ReadIndexResponse { context: 12, outcome: ReadOutcome::Busy },
     ];
-    let (from, to, transfer) = (FROM, TO, 13);
+    let from = FROM;
+    let to = TO;
+    let transfer = 13;
     let statuses = [
         SnapshotStatus::Continue { reception: 14, offset: 15, held: vec![16, 17] },
         SnapshotStatus::Done,
@@ -110,7 +112,9 @@ fn packets() -> Vec<Packet> {
         checksum: 21,
         data: Bytes::from_static(b"image"),
     };
-    let (incarnation, is_meant, term) = (Incarnation(6), true, Term(22));
+    let incarnation = Incarnation(6);
+    let is_meant = true;
+    let term = Term(22);
     messages
         .map(|message| Packet::Raft(Envelope { from, incarnation, is_meant, to, term, message }))
         .into_iter()
@@ -167,7 +171,8 @@ fn requests() -> Vec<Bytes> {
 
 fn failures() -> Vec<Bytes> {
     let problem = || "problem".to_owned();
-    let (id, configuration) = (TO, configuration);
+    let id = TO;
+    let configuration = configuration;
     let failures = vec![
         Failure::NotLeader { leader: Some(TO) },
         Failure::Busy,

@@ -63,7 +63,9 @@ pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) ->
         let text = format!("the image does not hold a `{}`: {problem}", std::any::type_name::<T>());
         io::Error::new(io::ErrorKind::InvalidData, text)
     };
-    let (mut image, mut failed, mut blocks) = (BufReader::new(image), None, Blocks(None));
+    let mut image = BufReader::new(image);
+    let mut failed = None;
+    let mut blocks = Blocks(None);
     let reader = Reader {
         image: &mut image,
         error: &mut failed,
@@ -176,7 +178,8 @@ impl<'de> de_flavors::Flavor<'de> for Reader<'de> {
         {
             let block = Block { bytes: vec![0; len.max(BLOCK_BYTES)], rest: Blocks(None) };
             let Block { bytes, rest } = &mut **next.insert(Box::new(block));
-            (self.free, self.next_block) = (bytes, Some(rest));
+            self.free = bytes;
+            self.next_block = Some(rest);
         }
         let taken = self.free.split_off_mut(..len).ok_or(postcard::Error::WontImplement)?;
         taken.copy_from_slice(&self.value);

@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn packet_round_trips() {
-        let (from, to) = (NodeId(1), NodeId(2));
+        let from = NodeId(1);
+        let to = NodeId(2);
         let status = SnapshotStatus::Continue { reception: 5, offset: 7, held: vec![9] };
         let response = SnapshotResponse { from, to, transfer: 3, status };
         let packet = Packet::SnapshotResponse(response);

@@ -50,7 +50,8 @@ pub fn log(dir: &Path, input: &[u8]) {
         return;
     };
     let mut restored = block_on(storage.load()).unwrap();
-    let (mut read, last) = (restored.start.last, restored.terms.last());
+    let mut read = restored.start.last;
+    let last = restored.terms.last();
     while read != last {
         for entry in block_on(storage.read(read.index.next(), last.index, 200)).unwrap().unwrap() {
             assert!(entry.id.index == read.index.next() && restored.terms.contains(entry.id));
@@ -108,7 +109,8 @@ fn seal_segment(segment: &mut [u8]) -> Option<()> {
 /// Reads the input as the file of a snapshot in the directory `dir`, and as the image in this file.
 /// The table of sessions in an accepted image must survive a round trip.
 pub fn snapshot(dir: &Path, input: &[u8]) {
-    let (path, mut file) = (dir.join("snapshot"), input.to_vec());
+    let path = dir.join("snapshot");
+    let mut file = input.to_vec();
     seal_snapshot(&mut file);
     fs::write(&path, &file).unwrap();
     let mut image = Vec::new();

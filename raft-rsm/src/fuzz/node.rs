@@ -95,7 +95,8 @@ impl Cluster {
     fn start(&mut self, id: NodeId, disk: MemoryStorage) -> Option<()> {
         let mut options = Options::new(id);
         options.pre_vote = id.0 < 3;
-        (options.limits.kept_entries_max, options.limits.message_entries_max) = (1, 2);
+        options.limits.kept_entries_max = 1;
+        options.limits.message_entries_max = 2;
         let node = Node::new(options, disk.load().now_or_never()?.ok()?).ok()?;
         self.replicas.insert(id, Replica { node, disk, write: None, applied: None });
         self.input(id, Input::Tick(self.now))
@@ -148,8 +149,10 @@ impl Cluster {
             }
             Step::Forge { peer, term, message } => {
                 self.is_forged = true;
-                let (from, term) = (id(peer), term.unwrap_or(node.term()));
-                let (incarnation, is_meant) = (Incarnation((peer >> 7).into()), peer & 64 == 0);
+                let from = id(peer);
+                let term = term.unwrap_or(node.term());
+                let incarnation = Incarnation((peer >> 7).into());
+                let is_meant = peer & 64 == 0;
                 node.step(Input::Receive(Envelope {
                     from,
                     incarnation,

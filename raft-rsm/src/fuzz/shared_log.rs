@@ -19,7 +19,8 @@ pub fn shared_log(dir: &Path, input: &[u8]) {
     let options = FileStorageOptions { segment_bytes: 300, ..options };
     let env = Env::new(options, Arc::new(StdFileSystem), RUNTIME.clone());
     let incarnation = SharedLog::open(&env).unwrap().identity.incarnation;
-    let (folder, mut segment) = (dir.join("shared/log"), input.to_vec());
+    let folder = dir.join("shared/log");
+    let mut segment = input.to_vec();
     fs::read_dir(&folder).unwrap().for_each(|file| fs::remove_file(file.unwrap().path()).unwrap());
     seal(&mut segment, incarnation.0);
     fs::write(folder.join(format!("{:020}-{:016x}.log", 1, 0)), segment).unwrap();
@@ -40,7 +41,8 @@ fn repair_and_read(log: Arc<SharedLog>) -> Vec<(Restored, Option<EntryId>)> {
             block_on(storage.repair(damage)).unwrap();
         }
         let (restored, lost) = block_on(storage.load_partial()).unwrap();
-        let (mut read, last) = (restored.start.last.index, restored.terms.last().index);
+        let mut read = restored.start.last.index;
+        let last = restored.terms.last().index;
         // A piece with a correct checksum can still hold other entries than its section says.
         while read < last
             && let Ok(entries) = block_on(storage.read(read.next(), last, 200))
@@ -62,7 +64,8 @@ fn seal(segment: &mut [u8], salt: u64) -> Option<()> {
     let mut at = 0;
     for sequence in 1_u64.. {
         let (header, rest) = segment.get_mut(at..)?.split_first_chunk_mut::<32>()?;
-        let (list_bytes, data_bytes) = (length(header, 20)?, length(header, 24)?);
+        let list_bytes = length(header, 20)?;
+        let data_bytes = length(header, 24)?;
         header[8..16].copy_from_slice(&sequence.to_le_bytes());
         header[16..20].copy_from_slice(&u32::try_from(at).ok()?.to_le_bytes());
         header[28..].copy_from_slice(&checksum(&[rest.get(..list_bytes)?]));

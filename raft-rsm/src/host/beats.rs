@@ -48,9 +48,11 @@ pub(super) fn start(parts: &Arc<Parts>, runtime: &Arc<dyn Runtime>) {
 async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
     let defaults = raft_core::Options::new(NodeId(0));
     // Each lane holds a reference to the probe until it has run one more task.
-    let (probe, mut probed_at) = (Arc::new(()), runtime.now());
+    let probe = Arc::new(());
+    let mut probed_at = runtime.now();
     while let Some(parts) = parts.upgrade() {
-        let (host, now) = (&parts.routes.host, runtime.now());
+        let host = &parts.routes.host;
+        let now = runtime.now();
         let (interval, timeout) =
             lock(&host.timing).unwrap_or((defaults.heartbeat_interval, defaults.election_timeout));
         if Arc::strong_count(&probe) == 1 && now.saturating_sub(probed_at) >= timeout {
@@ -71,7 +73,8 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
 }
 
 async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
-    let (changed, permits) = (&routes.host.contacts.changed, Permits::new(routes.host.turns_max));
+    let changed = &routes.host.contacts.changed;
+    let permits = Permits::new(routes.host.turns_max);
     let has_changed = async || Watcher::new(changed).until(|it| !it.is_empty()).await;
     let mut hosts = HostSet::default();
     loop {
@@ -108,7 +111,9 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
 /// a group with `hosts`, with their priorities. The result includes the woken replicas, because a leader may ignore
 /// a new session until it gets a permit (`on_host/returns.rs`).
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
-    let (mut awake, mut awaited, mut all) = (Vec::new(), BinaryHeap::new(), Vec::new());
+    let mut awake = Vec::new();
+    let mut awaited = BinaryHeap::new();
+    let mut all = Vec::new();
     for (group, it) in lock(&routes.host.published).iter() {
         if !it.is_asleep && !it.is_throttled {
             awake.push(*group);

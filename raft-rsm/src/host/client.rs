@@ -179,7 +179,8 @@ impl HostClient {
         machine: &str,
         hosts: &[NodeId],
     ) -> Result<(), GroupError> {
-        let (mut reserved, mut has_moved) = (Vec::new(), false);
+        let mut reserved = Vec::new();
+        let mut has_moved = false;
         for host in hosts {
             let reserve = Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
             match self.change(*host, id, reserve).await? {
@@ -203,7 +204,9 @@ impl HostClient {
             }
         };
         for reservation in reserved {
-            let (machine, first, token) = (machine.to_owned(), first.clone(), reservation.token);
+            let machine = machine.to_owned();
+            let first = first.clone();
+            let token = reservation.token;
             self.change(reservation.member.id, id, Change::Bootstrap { machine, first, token })
                 .await?;
         }
@@ -340,7 +343,9 @@ impl HostClient {
         else {
             return Ok(());
         };
-        let (host, id, machine) = (voter.id, founder.id, founder.machine.clone());
+        let host = voter.id;
+        let id = founder.id;
+        let machine = founder.machine.clone();
         let reserve = Change::Reserve { machine: machine.clone(), hosts: ids(&first) };
         if voter.incarnation.is_some_and(|it| first.is_voter_as(host, it))
             && let Answer::Reserved(own) = self.change(host, id, reserve).await?
@@ -424,7 +429,8 @@ impl HostClient {
     }
 
     async fn replicas(&self, id: GroupId) -> Result<(Replicas, Silent), GroupError> {
-        let (mut replicas, mut silent) = (Replicas::new(), Silent::new());
+        let mut replicas = Replicas::new();
+        let mut silent = Silent::new();
         let ask = |host| async move { (host, self.describe(host, id).await) };
         for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await {
             match answer {
@@ -442,7 +448,8 @@ impl HostClient {
 
     /// Checks a list of hosts, and sorts it.
     fn sorted(&self, hosts: &[NodeId]) -> Result<Vec<NodeId>, GroupError> {
-        let (sorted, listed) = (BTreeSet::from_iter(hosts.iter().copied()), &self.hosts.listed);
+        let sorted = BTreeSet::from_iter(hosts.iter().copied());
+        let listed = &self.hosts.listed;
         let problem = match hosts.iter().find(|host| !listed.contains(host)) {
             _ if listed.is_empty() => {
                 "the client knows no hosts; list them as ID=HOST:PORT".to_owned()
@@ -495,7 +502,8 @@ impl HostClient {
         host: NodeId,
         request: Request,
     ) -> Result<Vec<GroupStatus>, GroupError> {
-        let (timeout, runtime) = (self.options.call_timeout, &*self.runtime);
+        let timeout = self.options.call_timeout;
+        let runtime = &*self.runtime;
         let outcome = if matches!(request, Request::Describe(_)) {
             self.silence.guard(host, runtime, timeout, self.ask(host, request, timeout)).await
         } else {

@@ -85,7 +85,8 @@ impl Groups {
 
     /// Begins to start the stored replicas, and completes the deletions that a crash has interrupted.
     pub(super) async fn resume(&self, records: Vec<(GroupId, Record)>, need: Need) {
-        let (fs, dir) = (Arc::clone(&self.parts.fs), self.parts.log.groups_dir());
+        let fs = Arc::clone(&self.parts.fs);
+        let dir = self.parts.log.groups_dir();
         let deleted = records.iter().filter(|(_, record)| !matches!(record, Record::Replica(_)));
         let deleted: Vec<GroupId> = deleted.map(|(group, _)| *group).collect();
         let clean = move || {
@@ -138,7 +139,8 @@ impl Groups {
             let _slots = lock(&self.slots);
             self.is_stopping.store(true, Ordering::Relaxed);
         }
-        let (replicas, lane) = (self.replicas(GroupId(0), usize::MAX), self.parts.lane(GroupId(0)));
+        let replicas = self.replicas(GroupId(0), usize::MAX);
+        let lane = self.parts.lane(GroupId(0));
         let all = || stream::iter(replicas.clone());
         let gently = all().for_each_concurrent(STOPPING_MAX, |it| it.stop()).boxed();
         if within(&**lane, WAIT_MAX, gently).await.is_none() {
@@ -395,7 +397,8 @@ impl Groups {
         incarnation: Incarnation,
         first: Option<Configuration>,
     ) -> Result<(), GroupError> {
-        let (_place, storage) = (self.take_place()?, self.without_files(group).await?);
+        let _place = self.take_place()?;
+        let storage = self.without_files(group).await?;
         self.parts.tell(group, ReplicaEvent::Creating).await?;
         // With this cluster id, the replica refuses any database but that of its group on this host.
         let node = self.parts.identity.node;
@@ -422,7 +425,8 @@ impl Groups {
     }
 
     fn at_limit(&self) -> GroupError {
-        let (host, max) = (self.parts.identity.node, self.groups_max);
+        let host = self.parts.identity.node;
+        let max = self.groups_max;
         GroupError::Refused(format!(
             "host {host} has reached its limit of {max} groups; choose another host, or raise \
              `HostOptions::groups_max`"
@@ -435,32 +439,38 @@ impl Groups {
         machine: &str,
         backup: PathBuf,
     ) -> Result<(), GroupError> {
-        let (_turn, host) = (self.turn(group).await?, self.parts.identity.node);
+        let _turn = self.turn(group).await?;
+        let host = self.parts.identity.node;
         self.admit(group, machine)?;
         if self.slot(group).is_some() {
             return Err(GroupError::Refused(format!(
                 "group {group} exists already; choose a new id"
             )));
         }
-        let (_place, storage) = (self.take_place()?, self.without_files(group).await?);
+        let _place = self.take_place()?;
+        let storage = self.without_files(group).await?;
         self.parts.tell(group, ReplicaEvent::Creating).await?;
         let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
         let members =
             crate::Cluster::new([(host, &self.parts.address)]).map_err(|it| refused(&it))?;
-        let (fs, lane, dir) =
-            (&self.parts.fs, self.parts.lane(group), self.parts.log.dir_of(group));
+        let fs = &self.parts.fs;
+        let lane = self.parts.lane(group);
+        let dir = self.parts.log.dir_of(group);
         let source = self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
-        let (reader, path) = (Arc::clone(&source), backup.clone());
+        let reader = Arc::clone(&source);
+        let path = backup.clone();
         let label = self.blocking(group, "backup", move || GroupLabel::read(&*reader, &path));
         check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
         let restored = async {
-            let (target, to) = (Arc::clone(fs), dir.clone());
+            let target = Arc::clone(fs);
+            let to = dir.clone();
             let copy =
                 move || Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target);
             self.blocking(group, "backup", copy).await?;
             let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
             let identity = recovery.begin_cluster_as(host, &members).await?.identity;
-            let (machine, origin) = (machine.to_owned(), identity.incarnation.0);
+            let machine = machine.to_owned();
+            let origin = identity.incarnation.0;
             let record = Record::Replica(Stored { machine, origin, identity, first: None });
             self.blocking(group, "backup", move || {
                 storage.import(&record.encode()).map(|()| record)

@@ -221,7 +221,8 @@ impl Runtime for LaneRuntime {
 
 #[test]
 fn lane_yields_while_many_tasks_are_ready() {
-    let ((tasks, queued), ran) = (mpsc::unbounded(), Arc::new(AtomicUsize::new(0)));
+    let (tasks, queued) = mpsc::unbounded();
+    let ran = Arc::new(AtomicUsize::new(0));
     for ran in std::iter::repeat_n(Arc::clone(&ran), 1000) {
         tasks
             .unbounded_send(async move { _ = ran.fetch_add(1, Ordering::Relaxed) }.boxed())

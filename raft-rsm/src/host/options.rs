@@ -86,7 +86,8 @@ impl HostOptions {
             let priority = group.priority_on(id);
             Options { priority, divergence_check_entries: 64, ..Options::new(id) }
         });
-        let (storage, machines) = (FileStorageOptions::new(dir, cluster, id), Vec::new());
+        let storage = FileStorageOptions::new(dir, cluster, id);
+        let machines = Vec::new();
         HostOptions {
             cluster,
             id,
@@ -136,7 +137,8 @@ impl HostOptions {
         mut self,
         change: impl Fn(GroupId, &mut Options) + Send + Sync + 'static,
     ) -> HostOptions {
-        let (before, id) = (self.options, self.id);
+        let before = self.options;
+        let id = self.id;
         self.options = Arc::new(move |group| {
             let mut options = before(group);
             change(group, &mut options);
@@ -299,7 +301,8 @@ impl HostOptions {
         )
         .await?;
 
-        let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
+        let identity = log.identity;
+        let starting = Permits::new(STARTING_MAX);
         let transport = ports.listen(identity).await?;
         let contacts = Contacts::new(id, reminds, Arc::clone(&transport), Arc::clone(&runtime));
         let shared = HostParts::new(contacts, tail_bytes_max, turns_max);
@@ -324,8 +327,10 @@ impl HostOptions {
         groups.parts.log.start();
         groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
         // If the caller drops this future, it gets no handle with which it could stop the host.
-        let (host, (started, is_started)) = (Host(Arc::clone(&groups)), oneshot::channel());
-        let (watched, failure) = (Arc::downgrade(&groups), groups.parts.log.failure());
+        let host = Host(Arc::clone(&groups));
+        let (started, is_started) = oneshot::channel();
+        let watched = Arc::downgrade(&groups);
+        let failure = groups.parts.log.failure();
         let unowned = host.clone();
         let watch = async move {
             if is_started.await.is_err() {
@@ -354,7 +359,8 @@ impl HostOptions {
 /// Waits while the disk is too full for a start.
 async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
     let is_locked = |error: &_| matches!(error, StorageError::InUse { .. });
-    let (open, mut has_warned) = (|| env.blocking("open storage", SharedLog::open), false);
+    let open = || env.blocking("open storage", SharedLog::open);
+    let mut has_warned = false;
     loop {
         match retry_while_held(&*env.runtime, is_locked, open).await {
             Err(error) if error.is_full() => {

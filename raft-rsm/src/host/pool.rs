@@ -40,7 +40,8 @@ impl Pool {
     fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let next = state.waiting.front().filter(|_| state.free > 0 && !state.is_starting);
         let Some(name) = next.map(|(name, _)| name.clone()) else { return };
-        (state.free, state.is_starting) = (state.free - 1, true);
+        state.free = state.free - 1;
+        state.is_starting = true;
         drop(state);
         let worker = Worker { pool: Arc::clone(self), has_started: false };
         self.runtime.spawn_blocking(&name, Box::new(move || worker.run()));
@@ -56,7 +57,8 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         let mut state = lock(&self.pool.state);
-        (self.has_started, state.is_starting) = (true, false);
+        self.has_started = true;
+        state.is_starting = false;
         while let Some((_, work)) = state.waiting.pop_front() {
             self.pool.start_thread(state);
             work();
@@ -83,7 +85,8 @@ impl Drop for Worker {
 fn pool_queues_work_beyond_its_limit_and_survives_a_panic() {
     use std::sync::mpsc::channel;
     let pool = Pool::new(&(Arc::new(crate::runtime::ThreadRuntime::new()) as _), 1);
-    let ((release, released), (done, order)) = (channel::<()>(), channel());
+    let (release, released) = channel::<()>();
+    let (done, order) = channel();
     pool.run("", Box::new(move || released.recv().expect("a planned panic")));
     for (number, done) in std::iter::repeat_n(done, 3).enumerate() {
         pool.run("", Box::new(move || done.send(number).unwrap()));

@@ -245,7 +245,8 @@ impl Replica {
 
     /// Returns the server for the backups of a replica that does not run.
     pub(super) fn backups(&self, parts: &Parts) -> Result<Arc<Backups>, GroupError> {
-        let (group, log) = (self.group, Arc::downgrade(&parts.log));
+        let group = self.group;
+        let log = Arc::downgrade(&parts.log);
         let options = catch("the function for the options", || (parts.options)(group));
         let options = options.map_err(GroupError::Refused)?;
         let export =
@@ -274,7 +275,8 @@ impl Replica {
     }
 
     pub(super) fn not_running(&self) -> GroupError {
-        let (group, host) = (self.group, self.stored.identity.node);
+        let group = self.group;
+        let host = self.stored.identity.node;
         let state = lock(&self.state);
         let problem = state.problem.as_deref().unwrap_or("it is stopping");
         GroupError::Unavailable(format!("group {group} does not run on host {host}: {problem}"))
@@ -306,7 +308,9 @@ impl Replica {
             status.problem = status.problem.take().or(stops).or(waits_for);
             status.warning = self.judge(it, &state).warning.map(|it| it.to_string());
             status.is_voter = health::is_voter(it);
-            (status.term, status.last, status.commit) = (it.term, it.last, it.commit);
+            status.term = it.term;
+            status.last = it.last;
+            status.commit = it.commit;
         };
         state.raft.iter().for_each(|raft| raft.read_status(&mut copy));
         status
@@ -375,7 +379,8 @@ async fn start<M: StateMachine>(
     replica: Arc<Replica>,
     end: impl Send + 'static,
 ) {
-    let (group, stop) = (replica.group, || replica.until(|it| it.must_stop));
+    let group = replica.group;
+    let stop = || replica.until(|it| it.must_stop);
     let raft = loop {
         let Either::Right((permit, _)) = select(stop(), parts.starting.acquire()).await else {
             return;
@@ -426,11 +431,15 @@ async fn launch<M: StateMachine>(
     replica: &Replica,
     mut permit: Option<Permit>,
 ) -> Result<Raft<M>, String> {
-    let (group, identity) = (replica.group, replica.stored.identity);
-    let (runtime, connector) = (Arc::clone(parts.lane(group)), parts.hosts.of_group(group));
-    let (log, options) = (Arc::clone(&parts.log), Arc::clone(&parts.options));
+    let group = replica.group;
+    let identity = replica.stored.identity;
+    let runtime = Arc::clone(parts.lane(group));
+    let connector = parts.hosts.of_group(group);
+    let log = Arc::clone(&parts.log);
+    let options = Arc::clone(&parts.options);
     let open = move || {
-        let (storage, mut machine) = (log.storage(group)?, make(group));
+        let storage = log.storage(group)?;
+        let mut machine = make(group);
         let has_database = machine.database().map(|it| it.share_process()).is_some();
         let database = has_database.then(|| last_in(&mut machine, &storage.state_folder()));
         let damage = storage.verify(database.transpose()?)?;

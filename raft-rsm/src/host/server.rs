@@ -157,7 +157,8 @@ impl Server {
             return;
         }
         drop(waiting);
-        let (groups, waiting) = (Arc::clone(&self.groups), Arc::clone(&self.status_requests));
+        let groups = Arc::clone(&self.groups);
+        let waiting = Arc::clone(&self.status_requests);
         let count = move || {
             let status = HostStatus::of(&groups);
             let additions = status.additions();
@@ -174,7 +175,8 @@ impl Server {
         reply: Reply,
         change: impl FnOnce(Arc<Groups>) -> F,
     ) {
-        let (groups, changes) = (Arc::clone(&self.groups), Arc::clone(&self.changes));
+        let groups = Arc::clone(&self.groups);
+        let changes = Arc::clone(&self.changes);
         if changes.fetch_add(1, Ordering::Relaxed) >= CHANGES_MAX {
             changes.fetch_sub(1, Ordering::Relaxed);
             return answer(

@@ -116,11 +116,14 @@ struct Count {
 impl HostStatus {
     /// This function blocks for a time that grows with the number of replicas.
     pub(super) fn of(groups: &Groups) -> HostStatus {
-        let (parts, mut latest) = (&groups.parts, lock(&groups.latest_count.0));
+        let parts = &groups.parts;
+        let mut latest = lock(&groups.latest_count.0);
         if parts.lane(GroupId(0)).now() >= latest.valid_until {
             *latest = Count::of(groups);
         }
-        let (id, count, usage) = (parts.identity.node, latest.clone(), parts.log.usage());
+        let id = parts.identity.node;
+        let count = latest.clone();
+        let usage = parts.log.usage();
         let is_cut_off =
             |it: &NodeId| *it != id && !parts.routes.host.contacts.session(*it).is_open;
         let without_contact = count.named_voters.keys().copied().filter(is_cut_off).collect();
@@ -185,7 +188,8 @@ impl Count {
         let healing = groups.healing.status(&groups.parts.routes.host.contacts.open());
         let mut count = Count { healing, ..Count::default() };
         let mut warned = Vec::new();
-        let (mut next, mut reuse) = (Some(0), Duration::ZERO);
+        let mut next = Some(0);
+        let mut reuse = Duration::ZERO;
         while let Some(from) = next {
             let replicas = groups.replicas(GroupId(from), STEP);
             for replica in &replicas {
@@ -245,7 +249,8 @@ impl Count {
         if let Some(host) = unsurveyed {
             return Some(format!("the answer of host {host}, which may count on its replicas"));
         }
-        let (count, group) = (self.unfit, self.first_unfit?);
+        let count = self.unfit;
+        let group = self.first_unfit?;
         Some(format!(
             "its replicas that other hosts count on, but that do not work or have not caught up; they are {count} in \
              all, and one belongs to group {group}"

@@ -32,7 +32,8 @@ pub(super) enum Arrival {
 
 /// Starts the task. It ends with the routes.
 pub(super) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
-    let ((sender, arrivals), routes) = (mpsc::channel(WAITING_MAX), &groups.parts.routes);
+    let (sender, arrivals) = mpsc::channel(WAITING_MAX);
+    let routes = &groups.parts.routes;
     *lock(&routes.tombstones) = Some(sender);
     let groups = Arc::clone(groups);
     let task =

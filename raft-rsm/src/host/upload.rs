@@ -18,14 +18,17 @@ use crate::storage::fs::FileSystem;
 const COPIES: u64 = 3;
 
 pub(super) async fn take(groups: &Groups, group: GroupId, machine: &str, step: Upload) -> Outcome {
-    let (parts, host) = (&groups.parts, groups.parts.identity.node);
+    let parts = &groups.parts;
+    let host = groups.parts.identity.node;
     let refused = |problem: String| GroupError::Refused(format!("host {host}: {problem}"));
     if groups.admit(group, machine)?.is_some() {
         return Err(refused(format!("group {group} exists already; choose a new id")));
     }
     let dir = parts.log.groups_dir().join(format!("{EXPORT}for-{group}"));
-    let (fs, folder) = (Arc::clone(&parts.fs), dir.clone());
-    let (room, is_last) = (parts.log.usage().room_bytes, matches!(step, Upload::Finish));
+    let fs = Arc::clone(&parts.fs);
+    let folder = dir.clone();
+    let room = parts.log.usage().room_bytes;
+    let is_last = matches!(step, Upload::Finish);
     let restored = if is_last { groups.restore(group, machine, dir).await } else { Ok(()) };
     let work = move || {
         let stored = store(&*fs, &folder, step, room);

@@ -130,7 +130,8 @@ impl Backups {
             return fail(reply, Failure::Stopped);
         };
         // A random id cannot be mistaken for that of a backup before a restart.
-        let (backup, (queue, reads)) = (runtime.random(), mpsc::channel(READS_MAX));
+        let backup = runtime.random();
+        let (queue, reads) = mpsc::channel(READS_MAX);
         let mut open = lock(&self.open);
         open.retain(|_, queue| !queue.is_closed());
         if open.len() >= BACKUPS_MAX {

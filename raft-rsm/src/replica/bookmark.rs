@@ -83,7 +83,8 @@ impl Frames {
 
     /// Verifies all frames, and returns their bodies.
     fn split(mut bytes: &[u8]) -> Option<(Frames, Vec<&[u8]>)> {
-        let (mut frames, mut bodies) = (None::<Frames>, Vec::new());
+        let mut frames = None::<Frames>;
+        let mut bodies = Vec::new();
         while !bytes.is_empty() {
             let (checksum, body): ([u8; 4], &[u8]);
             ((checksum, body), bytes) = postcard::take_from_bytes(bytes).ok()?;
@@ -206,7 +207,9 @@ impl Bookmark {
     ) -> io::Result<Vec<u8>> {
         let base = encode_base(&(meta.clone(), self.header), &self.sessions, cluster)?;
         let (frames, bytes) = Frames::begin(&base)?;
-        (self.meta, self.cluster, self.frames) = (meta, cluster, Some(frames));
+        self.meta = meta;
+        self.cluster = cluster;
+        self.frames = Some(frames);
         Ok(bytes)
     }
 
@@ -218,7 +221,8 @@ impl Bookmark {
         lost: Option<EntryId>,
         clusters: &[ClusterId],
     ) -> Result<(), String> {
-        let (last, other) = (self.meta.last, self.other_cluster(clusters));
+        let last = self.meta.last;
+        let other = self.other_cluster(clusters);
         if !self.has_voters_of(log, clusters.len() == 1).unwrap_or(other.is_none()) {
             return Err(match (other, clusters.first()) {
                 (Some(other), Some(own)) => format!("it belongs to cluster {other}, not to {own}"),

@@ -201,7 +201,8 @@ mod tests {
         }
         assert!(one.value().is_some());
         assert_eq!(one.value(), other.value());
-        let (one, other) = (one.passed(LogIndex(6)), other.passed(LogIndex(6)));
+        let one = one.passed(LogIndex(6));
+        let other = other.passed(LogIndex(6));
         assert!(one.is_some());
         assert_eq!(one, other, "how often a mark is made changes no mark");
     }

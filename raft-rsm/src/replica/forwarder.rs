@@ -200,7 +200,8 @@ impl<T> Forward<'_, T> {
         let forwarder = &self.handle.forwarder;
         let ends_at = runtime.now().saturating_add(forwarder.request_timeout);
         let left = || ends_at.saturating_sub(runtime.now());
-        let (mut is_retry, mut first_timeout) = (false, Some(forwarder.request_timeout));
+        let mut is_retry = false;
+        let mut first_timeout = Some(forwarder.request_timeout);
         loop {
             let view = self.handle.published.read(View::of);
             let timeout = first_timeout.take().unwrap_or_else(left);

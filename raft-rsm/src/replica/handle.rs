@@ -107,7 +107,9 @@ impl Handle {
         self.fencing_number.change(|number| number.take().is_some());
         self.fencing_number.close();
         self.published.change(|status| {
-            (status.role, status.leader, status.transferring) = (Role::Follower, None, None);
+            status.role = Role::Follower;
+            status.leader = None;
+            status.transferring = None;
             status.catching_up.clear();
             status.silent.clear();
             std::mem::take(&mut status.running)

@@ -132,7 +132,8 @@ impl std::ops::Add for Load {
     type Output = Load;
 
     fn add(self, other: Load) -> Load {
-        let (count, bytes) = (self.count + other.count, self.bytes.saturating_add(other.bytes));
+        let count = self.count + other.count;
+        let bytes = self.bytes.saturating_add(other.bytes);
         Load { count, bytes }
     }
 }

@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn work_restarts_if_leadership_changes_between_polls() {
-        let (handle, log) = (handle(), &Mutex::new(Vec::new()));
+        let handle = handle();
+        let log = &Mutex::new(Vec::new());
         let mut task = pin!(while_leading(&handle, |leadership| {
             log.lock().unwrap().push(format!("start {}", leadership.fencing_number()));
             let running = Running(log, leadership.fencing_number());
@@ -146,7 +147,8 @@ mod tests {
 
     #[test]
     fn completed_work_runs_again_only_in_the_next_leadership() {
-        let (handle, started) = (handle(), &Mutex::new(Vec::new()));
+        let handle = handle();
+        let started = &Mutex::new(Vec::new());
         handle.fencing_number.set(Some(3));
         let mut task = pin!(while_leading(&handle, |leadership| async move {
             started.lock().unwrap().push(leadership.fencing_number());

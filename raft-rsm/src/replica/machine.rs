@@ -343,7 +343,8 @@ pub(crate) struct MachineGate<M: StateMachine> {
 
 impl<M: StateMachine> MachineGate<M> {
     pub(crate) fn of(machine: &M, own: u32) -> Arc<MachineGate<M>> {
-        let (admission, authorization) = (machine.admission(), machine.authorization());
+        let admission = machine.admission();
+        let authorization = machine.authorization();
         Arc::new(MachineGate { admission, authorization, own })
     }
 

@@ -281,7 +281,8 @@ impl<M: StateMachine> Raft<M> {
         consistency: Consistency,
         wait: Duration,
     ) -> Result<M::Answer, QueryError> {
-        let (query, len_bytes) = (Value::new(query), size_of::<M::Query>());
+        let query = Value::new(query);
+        let len_bytes = size_of::<M::Query>();
         let request =
             |respond| Request::Query { query, consistency, wait, seen: None, len_bytes, respond };
         self.call(request, QueryError::Stopped).await?.take().ok_or(QueryError::Stopped)

@@ -86,7 +86,8 @@ pub(crate) struct TableUsage {
 impl TableUsage {
     /// Returns whether the table would refuse a new session at the log time `time`.
     pub(crate) fn has_no_room_for_a_session(&self, limits: &TableLimits, time: Duration) -> bool {
-        let (now, unused) = (nanos(time), limits.of_unused());
+        let now = nanos(time);
+        let unused = limits.of_unused();
         let one_ends = self.oldest_session_nanos.is_some_and(|since| limits.is_over(since, now))
             || self.oldest_unused_nanos.is_some_and(|since| unused.is_over(since, now));
         self.sessions >= limits.count_max && !one_ends
@@ -96,8 +97,10 @@ impl TableUsage {
 impl Remembered {
     /// Updates the numbers at the log time `time`.
     pub(crate) fn update(&mut self, usage: &TableUsage, time: Duration) {
-        (self.sessions.count, self.sessions.bytes) = (usage.sessions, usage.session_bytes);
-        (self.names.count, self.names.bytes) = (usage.names, usage.name_bytes);
+        self.sessions.count = usage.sessions;
+        self.sessions.bytes = usage.session_bytes;
+        self.names.count = usage.names;
+        self.names.bytes = usage.name_bytes;
         let ends_at = usage.name_ends_at_nanos.map(Duration::from_nanos);
         self.oldest_name_ends_in = ends_at.map(|ends_at| ends_at.saturating_sub(time));
     }

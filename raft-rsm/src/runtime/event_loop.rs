@@ -96,7 +96,9 @@ impl EventLoop {
     /// # Errors
     /// The process cannot open three more descriptors.
     pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<EventLoop> {
-        let (timer, poller, (state, changed)) = (Timer::new(), Poller::new()?, Default::default());
+        let timer = Timer::new();
+        let poller = Poller::new()?;
+        let (state, changed) = Default::default();
         Ok(EventLoop(Arc::new(Shared { threads, timer, poller, state, changed })))
     }
 
@@ -118,7 +120,8 @@ impl Runtime for EventLoop {
             return self.0.interrupt(state);
         }
         state.phase = Phase::Awake;
-        let (shared, generation) = (Arc::clone(&self.0), state.generation);
+        let shared = Arc::clone(&self.0);
+        let generation = state.generation;
         drop(state);
         let abort = shared.abort_on_drop(generation);
         let work = move || {
@@ -177,7 +180,8 @@ impl Shared {
     /// `threads_until`, the tasks run on other threads.
     fn run(self: &Arc<Self>, generation: u64, threads_until: Duration) {
         self.timer.attach(Waker::from(Arc::clone(self)));
-        let (mut standby, mut standby_at) = (self.start_standby(generation), Duration::ZERO);
+        let mut standby = self.start_standby(generation);
+        let mut standby_at = Duration::ZERO;
         let mut events = Events::with_capacity(EVENTS_MAX);
         let mut uses_threads = !threads_until.is_zero();
         while let Some(mut state) = self.run_round(generation, uses_threads) {
@@ -205,7 +209,8 @@ impl Shared {
 
     /// Returns a reference that ends with the standby thread, or at once if no thread can start.
     fn start_standby(self: &Arc<Self>, generation: u64) -> Weak<()> {
-        let (shared, alive) = (Arc::clone(self), Arc::new(()));
+        let shared = Arc::clone(self);
+        let alive = Arc::new(());
         let reference = Arc::downgrade(&alive);
         let work = move || {
             shared.stand_by(generation);
@@ -218,7 +223,8 @@ impl Shared {
     /// Runs the ready tasks. Returns `None` if another thread has taken over meanwhile.
     fn run_round(&self, generation: u64, uses_threads: bool) -> Option<MutexGuard<'_, State>> {
         let mut state = lock(&self.state);
-        (state.phase, state.progress) = (Phase::Round, state.progress + 1);
+        state.phase = Phase::Round;
+        state.progress = state.progress + 1;
         if mem::take(&mut state.is_standby_parked) {
             self.changed.notify_all();
         }
@@ -269,7 +275,8 @@ impl Shared {
                 break;
             }
         }
-        (state.phase, state.generation) = (Phase::Awake, generation + 1);
+        state.phase = Phase::Awake;
+        state.generation = generation + 1;
         drop(state);
         let _abort = self.abort_on_drop(generation + 1);
         self.run(generation + 1, self.timer.now() + THREAD_PER_TASK_FOR);
@@ -288,8 +295,10 @@ impl Shared {
 
     /// Ends the generation, and drops the remaining tasks. The next new task starts the loop again.
     fn stop(&self, mut state: MutexGuard<'_, State>) {
-        (state.phase, state.generation) = (Phase::Stopped, state.generation + 1);
-        let (tasks, ready) = (mem::take(&mut state.tasks), mem::take(&mut state.ready));
+        state.phase = Phase::Stopped;
+        state.generation = state.generation + 1;
+        let tasks = mem::take(&mut state.tasks);
+        let ready = mem::take(&mut state.ready);
         let sleepers = self.timer.detach();
         drop(state);
         self.changed.notify_all();

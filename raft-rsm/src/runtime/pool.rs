@@ -77,8 +77,10 @@ impl Shared {
     }
 
     fn wait_for_work(&self) -> Option<Work> {
-        let (own, idle_since) = (thread::current(), Instant::now());
-        let (id, mut left) = (own.id(), IDLE);
+        let own = thread::current();
+        let idle_since = Instant::now();
+        let id = own.id();
+        let mut left = IDLE;
         let mut state = lock(&self.state);
         state.idle.push(own);
         while !state.closed && !left.is_zero() {

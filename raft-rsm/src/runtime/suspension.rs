@@ -94,7 +94,8 @@ fn lag() -> Duration {
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn coarse_date() -> u64 {
     let date = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
-    let (seconds, nanos) = (date.tv_sec.cast_unsigned(), u64::try_from(date.tv_nsec).unwrap_or(0));
+    let seconds = date.tv_sec.cast_unsigned();
+    let nanos = u64::try_from(date.tv_nsec).unwrap_or(0);
     seconds.wrapping_mul(1_000_000_000).wrapping_add(nanos)
 }
 

@@ -110,7 +110,8 @@ impl Timer {
 
     /// Wakes the sleeps that have ended.
     pub(super) fn wake_due(&self) {
-        let (now, mut due) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut due = Vec::new();
         let mut state = lock(&self.state);
         while let Some(entry) = state.sleepers.first_entry().filter(|it| it.key().0 <= now) {
             due.push(entry.remove());
@@ -159,7 +160,8 @@ impl Timer {
     /// thread.
     pub(super) fn detach(&self) -> impl Iterator<Item = Waker> + use<> {
         let mut state = lock(&self.state);
-        (state.event_loop, state.waits_until) = (None, Duration::MAX);
+        state.event_loop = None;
+        state.waits_until = Duration::MAX;
         self.epoch.fetch_add(1, Ordering::SeqCst);
         std::mem::take(&mut state.sleepers).into_values()
     }
@@ -192,7 +194,8 @@ impl Future for Sleep {
         if now >= self.wake_at {
             return Poll::Ready(());
         }
-        let (epoch, waker) = (self.timer.epoch.load(Ordering::SeqCst), context.waker());
+        let epoch = self.timer.epoch.load(Ordering::SeqCst);
+        let waker = context.waker();
         if !self.registered.as_ref().is_some_and(|it| it.0 == epoch && it.1.will_wake(waker)) {
             self.id = Some(self.timer.register(now, self.wake_at, self.id, waker));
             self.registered = Some((epoch, waker.clone()));
@@ -235,7 +238,8 @@ mod tests {
             }
         }
 
-        let (timer, interruptions) = (Timer::new(), Arc::new(Count(Mutex::new(0))));
+        let timer = Timer::new();
+        let interruptions = Arc::new(Count(Mutex::new(0)));
         timer.attach(Arc::clone(&interruptions).into());
         timer.next_wait();
         let mut sleeps = [2, 3, 1].map(|hours| timer.sleep(Duration::from_secs(hours * 3600)));

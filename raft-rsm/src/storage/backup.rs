@@ -122,7 +122,8 @@ impl Source {
         for _ in 0..ATTEMPTS_MAX {
             let found = Inspection::within(fs, dir)?.restorable(&**fs, dir)?;
             // No node can run on a backup.
-            let (has_stub, is_backup) = (found.has_stub(&**fs, dir), found.owner.is_unfinished);
+            let has_stub = found.has_stub(&**fs, dir);
+            let is_backup = found.owner.is_unfinished;
             if has_stub && !is_backup && lock.is_none() {
                 match fs.lock(&dir.join(LOCK)) {
                     Ok(None) => return Err(StorageError::refused(dir, IN_DATABASE)),
@@ -142,7 +143,8 @@ impl Source {
                 opened => opened.map_err(StorageError::io("open the files of", dir))?,
             };
             if !found.is_member() {
-                let (path, node) = (dir.display(), found.identity.node);
+                let path = dir.display();
+                let node = found.identity.node;
                 tracing::warn!(%path, %node, "the node is not a member, so its data may be old");
             }
             let name = |path: &Path| name_within(dir, path);
@@ -253,7 +255,8 @@ impl Target {
             return Err(StorageError::refused(dir, problem));
         }
         let mut owner = data_dir::parse_identity(manifest.identity.clone().into(), dir)?;
-        (owner.is_unfinished, owner.has_file_list) = (true, true);
+        owner.is_unfinished = true;
+        owner.has_file_list = true;
         let lock = incomplete::mark(&**fs, dir)?;
         incomplete::discard_earlier_copy(&**fs, dir)?;
         DataDir::write_files(&**fs, dir, &owner, |_| {
@@ -300,8 +303,8 @@ impl Target {
         bytes: u64,
         mut fill: impl FnMut(&mut [u8], u64) -> Result<(), StorageError>,
     ) -> Result<Listed, StorageError> {
-        let (path, write) =
-            (self.dir.join(name), |error| StorageError::io("write", &self.dir)(error));
+        let path = self.dir.join(name);
+        let write = |error| StorageError::io("write", &self.dir)(error);
         if let Some(subfolder) = path.parent().filter(|_| name.matches('/').count() > 1) {
             data_dir::create_dirs(&*self.fs, subfolder)?;
         }

@@ -82,7 +82,8 @@ impl Recovery {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
-        let (dir, for_work) = (dir.into(), Arc::clone(&runtime));
+        let dir = dir.into();
+        let for_work = Arc::clone(&runtime);
         let work = move || Recovery::open_blocking(dir, fs, for_work);
         blocking(runtime.as_ref(), "look at storage", work)
             .await
@@ -219,7 +220,8 @@ impl Recovery {
             let problem = format!("its node {node} is not among the members {members}");
             return Err(StorageError::refused(&self.dir.path, problem));
         }
-        let (members, runtime) = (members.clone(), Arc::clone(&self.runtime));
+        let members = members.clone();
+        let runtime = Arc::clone(&self.runtime);
         blocking(runtime.as_ref(), "recover storage", move || self.begin_blocking(node, &members))
             .await
             .map_err(|_| StorageError::Stopped)?
@@ -230,7 +232,8 @@ impl Recovery {
         node: NodeId,
         members: &Cluster,
     ) -> Result<Recovered, StorageError> {
-        let (last, commit) = (self.last(), self.commit());
+        let last = self.last();
+        let commit = self.commit();
         let identity = Identity {
             cluster: ClusterId(self.runtime.random()),
             incarnation: Incarnation(self.runtime.random()),

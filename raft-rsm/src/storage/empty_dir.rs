@@ -28,7 +28,8 @@ impl EmptyDir {
     /// Opens a directory, which must exist. Returns `None` if it holds data.
     pub(crate) async fn open(env: &Env) -> Result<Option<EmptyDir>, StorageError> {
         let work = |env: &Env| {
-            let (fs, dir) = (&*env.fs, &env.options.dir);
+            let fs = &*env.fs;
+            let dir = &env.options.dir;
             match refuse_foreign(fs, dir) {
                 Ok(()) => {}
                 Err(StorageError::Refused { .. })
@@ -125,7 +126,8 @@ mod tests {
     use crate::{ClusterId, Storage, block_on};
 
     fn env(options: &FileStorageOptions) -> Env {
-        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+        let fs = Arc::new(StdFileSystem);
+        let runtime = Arc::new(ThreadRuntime::new());
         Env::new(options.clone(), fs, runtime)
     }
 

@@ -108,8 +108,8 @@ struct Inner {
 
 impl Inner {
     fn load(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
-        let (incarnation, snapshot) =
-            (self.dir.owner.identity.incarnation, self.snapshots.newest());
+        let incarnation = self.dir.owner.identity.incarnation;
+        let snapshot = self.snapshots.newest();
         Ok((self.wal.state()?.restored(incarnation, snapshot), *lock(&self.lost)))
     }
 
@@ -279,12 +279,14 @@ impl FileStorage {
     ) -> Result<FileStorage, StorageError> {
         let Env { fs, runtime, .. } = env;
         let wal = reserve::at_start(env, || Wal::open(env, &dir.path, &dir.owner, replay.take()))?;
-        let (lost, dir) = (Mutex::new(dir.owner.lost), Arc::new(dir));
+        let lost = Mutex::new(dir.owner.lost);
+        let dir = Arc::new(dir);
         let open_snapshots = || Snapshots::open(Arc::clone(fs), Arc::clone(&dir));
         let snapshots = Arc::new(reserve::at_start(env, open_snapshots)?);
         let reserve = Arc::new(Reserve::new(env, Arc::clone(&wal.spare)));
         let lock_file = fs.open(&dir.path.join(data_dir::LOCK)).ok();
-        let (fs, has_database) = (Arc::clone(fs), AtomicBool::new(false));
+        let fs = Arc::clone(fs);
+        let has_database = AtomicBool::new(false);
         let inner = Arc::new(Inner { wal, snapshots, fs, lost, lock_file, has_database, dir });
         Ok(FileStorage { inner, reserve, runtime: Arc::clone(runtime) })
     }
@@ -337,7 +339,8 @@ impl Storage for FileStorage {
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        let (mut waiting, mut was_full) = (Some(write), false);
+        let mut waiting = Some(write);
+        let mut was_full = false;
         while let Some(write) = waiting {
             if was_full {
                 self.runtime.sleep(WRITE_AGAIN).await;

@@ -19,7 +19,8 @@ pub(super) fn data_dir(
     lock_file: Option<&dyn File>,
 ) -> Result<(), StorageError> {
     unchanged(&dir.path, fs.list(&dir.path).map(|_| true))?;
-    let (identity, lock) = (dir.path.join(IDENTITY), dir.path.join(LOCK));
+    let identity = dir.path.join(IDENTITY);
+    let lock = dir.path.join(LOCK);
     let is_own = read_identity(fs, &identity)
         .map(|found| found.identity == dir.owner.identity && !found.is_unfinished);
     readable(&identity, is_own)?;

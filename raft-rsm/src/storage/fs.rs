@@ -392,7 +392,8 @@ impl File for StdFile {
     fn is_at(&self, path: &Path) -> io::Result<bool> {
         use std::os::unix::fs::MetadataExt;
         // While a file is open, no other file can get its inode number.
-        let (named, own) = (fs::metadata(path)?, self.0.metadata()?);
+        let named = fs::metadata(path)?;
+        let own = self.0.metadata()?;
         Ok((named.dev(), named.ino()) == (own.dev(), own.ino()))
     }
 

@@ -130,7 +130,8 @@ impl RedbStorage {
         open: fn(&Path) -> io::Result<fs::File>,
         fill: impl FnOnce(&Database, &Path) -> Result<(), Error> + Send + 'static,
     ) -> Result<RedbStorage, StorageError> {
-        let (file, for_work) = (path.clone(), Arc::clone(&runtime));
+        let file = path.clone();
+        let for_work = Arc::clone(&runtime);
         let work = move || {
             let backend = Backend::new(open(&file)?, &file)?;
             let written = Arc::clone(&backend.written);
@@ -210,7 +211,8 @@ impl Storage for RedbStorage {
     ) -> Result<Option<Vec<Entry>>, StorageError> {
         self.run("read", move |shared| {
             let table = shared.database.begin_read()?.open_table(ENTRIES)?;
-            let (mut entries, mut bytes) = (Vec::new(), 0_usize);
+            let mut entries = Vec::new();
+            let mut bytes = 0_usize;
             for index in first.0..=last.0 {
                 let Some(value) = table.get(index)? else { break };
                 let entry = unseal(value.value())
@@ -258,7 +260,8 @@ impl Shared {
             Some(_) => 0,
             None => write.entries.first().map_or(u64::MAX, |entry| entry.id.index.0),
         };
-        let (mut entries, mut log_bytes) = (transaction.open_table(ENTRIES)?, head.log_bytes);
+        let mut entries = transaction.open_table(ENTRIES)?;
+        let mut log_bytes = head.log_bytes;
         for range in [0..=log.start.last.index.0, replaced_from..=u64::MAX] {
             let indexes = entries.range(range)?.map(|row| row.map(|(index, _)| index.value()));
             for index in indexes.collect::<Result<Vec<u64>, _>>()? {

@@ -127,7 +127,8 @@ impl Damage {
         let Damage { mut dir, last, unused_term, .. } = self;
         reserve::at_start(env, || {
             dir.change_owner(&*env.fs, |owner| {
-                (owner.lost, owner.repair_term) = (Some(last), Some(unused_term));
+                owner.lost = Some(last);
+                owner.repair_term = Some(unused_term);
             })
         })?;
         resume(env, &mut dir)?;
@@ -137,8 +138,10 @@ impl Damage {
 
 /// Copies a file. `to` may be the unfinished copy of an earlier attempt.
 fn copy(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
-    let (from, to) = (fs.open(from)?, create_empty(fs, to)?);
-    let (mut buffer, mut offset) = (vec![0; 64 * 1024], 0);
+    let from = fs.open(from)?;
+    let to = create_empty(fs, to)?;
+    let mut buffer = vec![0; 64 * 1024];
+    let mut offset = 0;
     while let read @ 1.. = from.read_at(&mut buffer, offset)? {
         to.write_at(&buffer[..read], offset)?;
         offset += read as u64;

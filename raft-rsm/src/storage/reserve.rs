@@ -44,7 +44,8 @@ struct State {
 
 impl Reserve {
     pub(super) fn new(env: &Env, spare: Arc<Spare>) -> Reserve {
-        let (fs, dir) = (Arc::clone(&env.fs), env.options.dir.clone());
+        let fs = Arc::clone(&env.fs);
+        let dir = env.options.dir.clone();
         Reserve { fs, dir, spare, bytes: reserve_bytes(env), state: Mutex::default() }
     }
 
@@ -219,8 +220,10 @@ mod tests {
     fn start_uses_reserve_if_its_step_leaves_unfinished_files() {
         let dir = tempfile::tempdir().unwrap();
         let options = FileStorageOptions::new(dir.path(), ClusterId(1), NodeId(1));
-        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
-        let (env, mut attempts) = (Env::new(options, fs, runtime), 0);
+        let fs = Arc::new(StdFileSystem);
+        let runtime = Arc::new(ThreadRuntime::new());
+        let env = Env::new(options, fs, runtime);
+        let mut attempts = 0;
         fs::create_dir(dir.path().join(SNAPSHOTS)).unwrap();
         fs::write(dir.path().join(NAME), [1; 100]).unwrap();
         let result: Result<(), _> = at_start(&env, || {

@@ -173,7 +173,8 @@ impl SharedLog {
 
     /// Starts the task that writes the records. It ends when the log stops.
     pub(crate) fn start(self: &Arc<Self>) {
-        let (log, runtime) = (Arc::clone(self), &self.env.runtime);
+        let log = Arc::clone(self);
+        let runtime = &self.env.runtime;
         lock(&self.writer).iter_mut().for_each(|writer| writer.marker.start_syncs(runtime));
         runtime
             .spawn("shared log", Box::pin(async move { log.write_all().await }.in_current_span()));
@@ -182,14 +183,16 @@ impl SharedLog {
     /// As a task, the writer runs after the replicas that are ready. So it gets the changes of all of them.
     async fn write_all(self: &Arc<Self>) {
         let runtime = &*self.env.runtime;
-        let (mut check_at, mut has_written) = (runtime.now() + CHECK_EACH, false);
+        let mut check_at = runtime.now() + CHECK_EACH;
+        let mut has_written = false;
         loop {
             // Moves can remain, or become due after a write.
             if !(has_written && self.may_free()) {
                 let requests = poll_fn(|cx| self.poll_requests(cx));
                 within(runtime, check_at.saturating_sub(runtime.now()), requests).await;
             }
-            let (log, checks) = (Arc::clone(self), runtime.now() >= check_at);
+            let log = Arc::clone(self);
+            let checks = runtime.now() >= check_at;
             if checks {
                 check_at = runtime.now().saturating_add(CHECK_EACH);
             }
@@ -256,7 +259,8 @@ impl SharedLog {
         };
         writer.is_busy = false;
         flushed.unwrap_or_else(|error| {
-            let (host, problem) = (self.identity.node, with_causes(&error));
+            let host = self.identity.node;
+            let problem = with_causes(&error);
             tracing::error!(%host, problem, "the shared log has stopped; check the disk, and restart the host");
             self.failure.set(Some(problem));
             self.stop(slot);
@@ -408,7 +412,8 @@ impl SharedLog {
         lease: Option<&Arc<Lease>>,
         if_full: IfFull,
     ) -> oneshot::Receiver<Result<(), StorageError>> {
-        let ((reply, answer), mut queue) = (oneshot::channel(), lock(&self.queue));
+        let (reply, answer) = oneshot::channel();
+        let mut queue = lock(&self.queue);
         if !queue.is_closed {
             queue.requests.push_back(Request { sections, lease: lease.cloned(), if_full, reply });
         }
@@ -428,7 +433,8 @@ impl GroupStorage {
         identity: Identity,
         first: Configuration,
     ) -> Result<impl Future<Output = Result<(), StorageError>> + use<'_>, StorageError> {
-        let (group, state) = (self.lease.group, LogState::first_start(first.clone()));
+        let group = self.lease.group;
+        let state = LogState::first_start(first.clone());
         let log = Log { identity, former: Vec::new(), state, lost: None };
         let mut sections =
             Sections::default().with(group, Change::Clear).with(group, base(label, Some(&log)));

@@ -252,7 +252,8 @@ impl Writer {
         if newest.as_ref().is_some_and(|old| old.last.index > meta.last.index) {
             return Ok(());
         }
-        let (from, to) = (&unfinished.temporary, snapshots.path(meta.last));
+        let from = &unfinished.temporary;
+        let to = snapshots.path(meta.last);
         snapshots.fs.rename(from, &to).map_err(StorageError::io("rename", from))?;
         unfinished.renamed = true;
         let dir = &snapshots.dir;

@@ -146,7 +146,8 @@ impl Wal {
         owner: &Owner,
         replay: Option<Replay>,
     ) -> Result<Wal, StorageError> {
-        let (fs, dir) = (Arc::clone(&env.fs), data_dir.join(LOG));
+        let fs = Arc::clone(&env.fs);
+        let dir = data_dir.join(LOG);
         let mut replay = replay.map_or_else(|| Replay::read(&*fs, &dir, owner), Ok)?;
         let reader = LogReader::new(Arc::clone(&fs), dir.clone(), owner.clone(), &mut replay);
         let marker = replay.last_marker();
@@ -178,7 +179,8 @@ impl Wal {
             zeroes: vec![0; usize::try_from(env.options.preallocate_bytes).unwrap_or(0)],
         };
         let removal = Removal::new(fs, dir, *numbers.first().unwrap_or(&writer.last.segment));
-        let (spare, writer) = (Arc::default(), Mutex::new(writer));
+        let spare = Arc::default();
+        let writer = Mutex::new(writer);
         Ok(Wal { reader, removal, spare, env: env.clone(), writer })
     }
 
@@ -248,7 +250,8 @@ impl Wal {
             }
             Err(error) => Err(error),
             Ok(()) => {
-                (writer.failed, writer.synced) = (false, None);
+                writer.failed = false;
+                writer.synced = None;
                 Ok(Attempt::Durable)
             }
         }
@@ -278,7 +281,8 @@ impl Wal {
         state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
         self.roll_if_due(writer)?;
         let bytes = writer.append(write, self.env.options.segment_bytes)?;
-        let (before, offset) = (std::mem::replace(&mut writer.state, state), writer.last.end);
+        let before = std::mem::replace(&mut writer.state, state);
+        let offset = writer.last.end;
         writer.sync(bytes)?;
         self.publish(writer, write, before.terms.last().index, offset, bytes);
         let vote = |state: &LogState| (state.hard_state.term, state.hard_state.vote);
@@ -313,7 +317,9 @@ impl Wal {
         writer.closed.push(writer.last);
         writer.next_sequence += 1;
         writer.appended = Appended::default();
-        (writer.file, writer.path, writer.last) = (file, path, first);
+        writer.file = file;
+        writer.path = path;
+        writer.last = first;
         Ok(())
     }
 

@@ -25,7 +25,8 @@ impl Permits {
     }
 
     pub(crate) fn acquire(self: &Arc<Self>) -> oneshot::Receiver<Permit> {
-        let ((sender, permit), mut state) = (oneshot::channel(), lock(&self.0));
+        let (sender, permit) = oneshot::channel();
+        let mut state = lock(&self.0);
         if state.free == 0 {
             state.waiting.push_back(sender);
         } else {

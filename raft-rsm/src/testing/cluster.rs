@@ -147,7 +147,8 @@ impl<M: StateMachine> TestCluster<M> {
         raft.abort();
         self.wait_for(&format!("the stop of node {id}"), raft.stopped());
         self.nodes.entry(id).and_modify(|node| {
-            (node.raft, node.storage) = (None, Arc::new(node.storage.reopen()));
+            node.raft = None;
+            node.storage = Arc::new(node.storage.reopen());
         });
     }
 
@@ -232,7 +233,8 @@ impl<M: StateMachine> TestCluster<M> {
     #[track_caller]
     pub fn wait_for<F: Future>(&self, what: &str, future: F) -> F::Output {
         // `block_on` has no time limit, and panics inside another `block_on`.
-        let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+        let mut future = pin!(future);
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
         self.wait(what, || match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => Some(output),
             Poll::Pending => None,

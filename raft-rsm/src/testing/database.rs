@@ -115,7 +115,8 @@ impl<M: StateMachine> Check<'_, M> {
 
         self.apply(&mut leader, 11, 20);
         let (_, frozen) = self.save(&mut leader, b"second");
-        let (view, digest) = (leader.snapshot(), leader.digest(&context(20)));
+        let view = leader.snapshot();
+        let digest = leader.digest(&context(20));
         self.apply(&mut leader, 21, 30);
         self.save(&mut leader, b"third");
         let mut image = Vec::new();

@@ -261,7 +261,8 @@ impl Harness<'_> {
 
     /// Checks that the storage holds exactly the expected contents, and that all entries can be read.
     fn check(&self) {
-        let (mut terms, mut configurations) = (TermRuns::new(self.start.last), Vec::new());
+        let mut terms = TermRuns::new(self.start.last);
+        let mut configurations = Vec::new();
         for entry in &self.entries {
             assert!(terms.push(entry.id.term), "the check itself is right");
             if let Payload::Configuration(configuration) = &entry.payload {
@@ -270,8 +271,10 @@ impl Harness<'_> {
         }
         let loaded = load(self.storage());
         // The storage chooses its own incarnation.
-        let (incarnation, hard_state) = (loaded.incarnation, self.hard_state);
-        let (start, snapshot) = (self.start.clone(), self.snapshot.clone());
+        let incarnation = loaded.incarnation;
+        let hard_state = self.hard_state;
+        let start = self.start.clone();
+        let snapshot = self.snapshot.clone();
         let expected = Restored { incarnation, hard_state, start, terms, configurations, snapshot };
         assert_eq!(loaded, expected);
         let (Some(first), Some(last)) = (self.entries.first(), self.entries.last()) else { return };

@@ -186,7 +186,8 @@ mod tests {
         for (limit, nodes, ports) in
             [(256, 1, 2), (256, 2, 4), (512, 3, 6), (1024, 1, 1), (1024, 10, 11)]
         {
-            let (shares, mut total) = (Shares::of(limit, nodes, ports), 0);
+            let shares = Shares::of(limit, nodes, ports);
+            let mut total = 0;
             for _ in 0..ports {
                 let open = (1..).take_while(|open| shares.allow(*open, total + open)).count();
                 assert!(open >= CONNECTIONS_MIN);

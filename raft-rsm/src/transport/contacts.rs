@@ -156,7 +156,9 @@ impl Contacts {
     /// Takes a packet of [`GroupId::HOST`]. Passes a valid signal to `deliver`, in the order of the stamps.
     pub(crate) fn receive(&self, packet: &Packet, deliver: impl FnOnce(GroupId, Delivered)) {
         let Some((stamp, message)) = HostMessage::decode(packet) else { return };
-        let (from, now, mut by_host) = (packet.from(), self.runtime.now(), lock(&self.by_host));
+        let from = packet.from();
+        let now = self.runtime.now();
+        let mut by_host = lock(&self.by_host);
         if from == self.own || (by_host.len() >= UNKNOWN_HOSTS_MAX && !by_host.contains_key(&from))
         {
             return;

@@ -213,14 +213,17 @@ impl Tls {
 }
 
 fn watch(shared: &Weak<Shared>) {
-    let (mut previous, mut retry_at) = (None, None);
+    let mut previous = None;
+    let mut retry_at = None;
     loop {
         thread::sleep(READ_EACH);
         let Some(shared) = shared.upgrade() else { return };
         let mut used = lock(&shared.files);
-        let (read, now) = (Files::read(&shared.dir), Instant::now());
+        let read = Files::read(&shared.dir);
+        let now = Instant::now();
         if previous.as_ref() != Some(&read) {
-            (previous, retry_at) = (Some(read), None);
+            previous = Some(read);
+            retry_at = None;
         } else if retry_at.is_none_or(|at| at <= now) {
             // The log and the status show the error.
             let is_refused = shared.adopt(&mut used, &read).is_err();
@@ -232,13 +235,15 @@ fn watch(shared: &Weak<Shared>) {
 impl Shared {
     /// Puts those of the changed files to use that pass their trial.
     fn adopt(&self, used: &mut Files, read: &Files) -> Result<(), TlsError> {
-        let (old, owner) = (Arc::clone(&lock(&self.current)), self.owner.get());
+        let old = Arc::clone(&lock(&self.current));
+        let owner = self.owner.get();
         let (new, result) = Reload { dir: &self.dir, used: (used, &old), read, owner }.decide();
         let is_changed = new.is_some();
         if let Some((files, credentials)) = new {
             tracing::info!(dir = ?self.dir, "read the changed TLS files");
             self.warn_of_effects(&credentials, &old);
-            (*used, *lock(&self.current)) = (files, Arc::new(credentials));
+            *used = files;
+            *lock(&self.current) = Arc::new(credentials);
             old.replaced_at.get_or_init(Instant::now);
         }
         let error = result.as_ref().err().map(TlsError::to_string);
@@ -324,8 +329,8 @@ impl Security for Tls {
     }
 
     fn status(&self) -> TlsStatus {
-        let (accepts_plain, expires_at_seconds) =
-            (self.accepts_plain, self.current().expires_at_seconds);
+        let accepts_plain = self.accepts_plain;
+        let expires_at_seconds = self.current().expires_at_seconds;
         TlsStatus { accepts_plain, expires_at_seconds, ..lock(&self.shared.status).clone() }
     }
 }

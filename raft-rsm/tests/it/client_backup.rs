@@ -32,7 +32,8 @@ fn serve<M: StateMachine>(dir: PathBuf, begin: Begin, machine: M) -> Raft<M> {
     let options = ServeOptions::new(&alone(), ONE, dir, begin)
         .storage(|storage| (storage.segment_bytes, storage.preallocate_bytes) = (4000, 0))
         .options(|options| {
-            (options.snapshot_chunk_bytes, options.core.limits.kept_entries_max) = (1000, 0);
+            options.snapshot_chunk_bytes = 1000;
+            options.core.limits.kept_entries_max = 0;
         });
     block_on(options.serve(machine)).unwrap()
 }
@@ -57,7 +58,8 @@ fn client_of<M: StateMachine>(
     change: impl Fn(Bytes) -> Option<Bytes> + Send + Sync + 'static,
 ) -> Client<M> {
     let nodes = format!("1={}", raft.local_address().unwrap()).parse().unwrap();
-    let (runtime, mut options) = (Arc::new(ThreadRuntime::new()), ClientOptions::default());
+    let runtime = Arc::new(ThreadRuntime::new());
+    let mut options = ClientOptions::default();
     options.backoff_max = Duration::from_millis(1);
     let tcp = TcpConnector::new(nodes, None, TcpLimits::default(), runtime.clone());
     Client::new(Arc::new(Changing(tcp, change)), runtime, options)
@@ -100,12 +102,14 @@ impl Drop for Node {
 
 #[test]
 fn backup_has_the_state_of_its_start_and_can_be_restored() {
-    let (node, calls) = (Node::start(), AtomicU64::new(0));
+    let node = Node::start();
+    let calls = AtomicU64::new(0);
     let client = client_of(&node.0, move |request| {
         (request[1..].starts_with(&BEGIN) || calls.fetch_add(1, Relaxed) % 7 != 3)
             .then_some(request)
     });
-    let (to, mut reports) = (node.at("backup"), Vec::new());
+    let to = node.at("backup");
+    let mut reports = Vec::new();
     let progress = |done, total| {
         if done == 0 {
             // The node removes the files that it has begun to send.
@@ -127,7 +131,8 @@ fn backup_has_the_state_of_its_start_and_can_be_restored() {
     }
     assert!(node.back_up(&client).unwrap_err().contains("choose a new directory"));
 
-    let (restored, runtime) = (node.at("restored"), Arc::new(ThreadRuntime::new()));
+    let restored = node.at("restored");
+    let runtime = Arc::new(ThreadRuntime::new());
     Inspection::back_up(&to, &restored).unwrap();
     let recovery = block_on(Recovery::open(&restored, Arc::new(StdFileSystem), runtime)).unwrap();
     block_on(recovery.begin_cluster_as(ONE, &alone())).unwrap();

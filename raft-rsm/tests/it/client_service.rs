@@ -111,7 +111,8 @@ fn other_service_refuses_requests_that_it_could_decode() {
 fn undecodable_values_name_another_service_as_a_cause() {
     let node = Node::<0>::start();
     assert_eq!(block_on(node.client::<Count<1>>().propose(&0)), Ok(1), "a node without a name");
-    let (asks, expects) = (node.client::<Count<0, f64>>(), node.client::<Count<0, u8, f64>>());
+    let asks = node.client::<Count<0, f64>>();
+    let expects = node.client::<Count<0, u8, f64>>();
     for error in [
         block_on(asks.propose(&0.0)).unwrap_err(),
         block_on(asks.query(&0.0)).unwrap_err(),

@@ -374,8 +374,10 @@ impl Cluster {
         options.core.heartbeat_interval = HEARTBEAT_INTERVAL;
         (self.change)(&mut options);
         self.election_timeout = options.core.election_timeout;
-        let (fails, forgets) = (AtomicBool::new(false), AtomicBool::new(false));
-        let (writes, reads) = (Hang::default(), Hang::default());
+        let fails = AtomicBool::new(false);
+        let forgets = AtomicBool::new(false);
+        let writes = Hang::default();
+        let reads = Hang::default();
         let storage = Arc::new(Flaky { inner: storage, fails, forgets, writes, reads });
         let probe = Arc::new(Probe::default());
         let machine =

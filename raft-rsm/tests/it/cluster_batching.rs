@@ -28,7 +28,8 @@ fn long_delays(options: &mut Options) {
 fn commands_wait_for_the_write_in_progress(runtime: On) {
     let cluster = Cluster::with(1, runtime, long_delays);
     let replica = &cluster.replicas[&cluster.leader()];
-    let (raft, writes) = (&replica.raft, &replica.storage.writes);
+    let raft = &replica.raft;
+    let writes = &replica.storage.writes;
     cluster.eventually("the last entry of the start", || raft.status().version == 1);
     let before = raft.status().last.index;
     writes.hold();

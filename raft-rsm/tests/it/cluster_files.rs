@@ -42,7 +42,8 @@ struct Ground {
 
 fn threads() -> Ground {
     let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
-    let (listening, connecting) = (Arc::clone(&runtime), Arc::clone(&runtime));
+    let listening = Arc::clone(&runtime);
+    let connecting = Arc::clone(&runtime);
     Ground {
         runtime,
         listen: Box::new(move |options| {
@@ -67,7 +68,8 @@ fn tokio() -> Ground {
         .build()
         .expect("a tokio runtime");
     let runtime = Arc::new(TokioRuntime::new(tokio.handle().clone()));
-    let (listening, connecting) = (Arc::clone(&runtime), Arc::clone(&runtime));
+    let listening = Arc::clone(&runtime);
+    let connecting = Arc::clone(&runtime);
     Ground {
         runtime,
         listen: Box::new(move |options| {
@@ -98,7 +100,8 @@ impl Nodes {
         let cluster = free_addresses();
         let dir = tempfile::tempdir().expect("a directory");
         let clock = Arc::new(Ahead::new(Arc::clone(&ground.runtime)));
-        let (running, replaced) = (BTreeMap::new(), BTreeMap::new());
+        let running = BTreeMap::new();
+        let replaced = BTreeMap::new();
         let mut nodes = Nodes { ground, clock, cluster, dir, replaced, running, change };
         nodes.run_all(Begin::Anew);
         nodes
@@ -117,7 +120,8 @@ impl Nodes {
     }
 
     fn run(&mut self, id: NodeId, begin: Begin) {
-        let (peers, members) = (self.cluster.clone(), self.cluster.configuration());
+        let peers = self.cluster.clone();
+        let members = self.cluster.configuration();
         self.run_as(id, peers, members, begin);
     }
 
@@ -290,7 +294,8 @@ fn a_node_joins_and_another_one_leaves(ground: Ground) {
     for (raft, _) in nodes.running.values() {
         block_on(raft.snapshot()).expect("taken");
     }
-    let (id, leader) = (NodeId(4), nodes.leader());
+    let id = NodeId(4);
+    let leader = nodes.leader();
     let joins = nodes.run_empty(id);
     let change = MembershipChange::AddVoter(joins);
     let joined = block_on(client.change_membership(&change, HANG_GUARD)).expect("joined");

@@ -171,7 +171,8 @@ struct Pair {
 
 impl Pair {
     fn new(change: fn(&mut Options)) -> Pair {
-        let (cluster, id) = (cluster(1), NodeId(2));
+        let cluster = cluster(1);
+        let id = NodeId(2);
         let faults = Mutex::default();
         let connector = Arc::new(Faulty { inner: cluster.network.connector(), faults });
         let mut options = Options::new(id);
@@ -289,7 +290,8 @@ fn leader_of_another_incarnation_refuses_the_command() {
 #[test]
 fn waiting_commands_have_limits_and_end_at_shutdown() {
     let pair = Pair::new(|options| {
-        (options.requests_pending_max, options.requests_pending_bytes_max) = (2, 100);
+        options.requests_pending_max = 2;
+        options.requests_pending_bytes_max = 100;
         options.core.limits.command_bytes_max = 1000;
     });
     let node = pair.with(&[Fault::Hangs; 3]);

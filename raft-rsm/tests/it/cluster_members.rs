@@ -184,9 +184,11 @@ struct Load {
 
 impl Load {
     fn begin(cluster: &Cluster) -> Load {
-        let (done, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let done = Arc::new(AtomicBool::new(false));
+        let rounds = Arc::new(AtomicU64::new(0));
         let clients = (0..4).map(|_| {
-            let (done, rounds) = (Arc::clone(&done), Arc::clone(&rounds));
+            let done = Arc::clone(&done);
+            let rounds = Arc::clone(&rounds);
             let client = cluster.patient_client(Duration::from_secs(1));
             cluster.in_background(async move {
                 let mut value = 0;

@@ -132,7 +132,8 @@ fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {
     // On this link, the rounds begin at least a millisecond apart, however slowly the queries arrive.
     let delay = Duration::from_millis(1);
     cluster.network.set_faults(Faults { delay: delay..2 * delay, ..Faults::none() });
-    let (began, before) = (cluster.runtime.now(), cluster.network.counters(leader).packets_out);
+    let began = cluster.runtime.now();
+    let before = cluster.network.counters(leader).packets_out;
     let raft = cluster.raft(leader).clone();
     let asked = cluster.in_background(async move {
         // Some queries are asked while a round of heartbeats is already in progress.

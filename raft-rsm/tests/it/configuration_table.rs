@@ -87,13 +87,16 @@ pub(crate) fn rows(page: &str, name: &str) -> BTreeMap<String, String> {
 /// `other` are values of this struct, created from different arguments. A field that is equal in
 /// both does not depend on the arguments, so it has a default.
 fn check(page: &str, name: &str, one: &impl Debug, other: &impl Debug) -> Result<(), String> {
-    let (one, other, rows) = (fields(one), fields(other), rows(page, name));
+    let one = fields(one);
+    let other = fields(other);
+    let rows = rows(page, name);
     if !one.keys().eq(rows.keys()) {
         return Err(format!("{name} has the fields {:?}, not {:?}", one.keys(), rows.keys()));
     }
     for (option, value) in &one {
         let default = Value::of_code(value).filter(|_| other.get(option) == Some(value));
-        let (cell, stated) = (&rows[option], Value::of_page(&rows[option]));
+        let cell = &rows[option];
+        let stated = Value::of_page(&rows[option]);
         if default != stated {
             return Err(format!("{name}::{option} is {value} by default, not {cell:?}"));
         }

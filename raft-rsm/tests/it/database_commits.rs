@@ -103,8 +103,8 @@ impl Database<(), Vec<u32>> for History {
 }
 
 fn check(fault: Fault) {
-    let (dir, open) =
-        (tempfile::tempdir().unwrap(), |_: &Path| History { fault, ..History::default() });
+    let dir = tempfile::tempdir().unwrap();
+    let open = |_: &Path| History { fault, ..History::default() };
     check_database(dir.path(), open, |number| number.try_into().unwrap(), || ());
 }
 
@@ -134,7 +134,8 @@ fn check_finds_a_reader_that_sees_changes() {
 #[test]
 fn database_in_memory_migrates_once_and_survives_a_restart() {
     let mut cluster = TestCluster::start(1, History::default);
-    let (id, client) = (cluster.wait_for_leader(), cluster.client());
+    let id = cluster.wait_for_leader();
+    let client = cluster.client();
     cluster.wait_until("version 3", || cluster.node(id).status().version == 3);
     block_on(client.propose(&10)).unwrap();
     block_on(cluster.node(id).snapshot()).unwrap();

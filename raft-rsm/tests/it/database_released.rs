@@ -57,7 +57,8 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 #[ignore = "it writes the data of a new release to the folder in the variable STORED"]
 fn write_data() {
-    let (dir, folder) = (tempfile::tempdir().unwrap(), std::env::var("STORED").unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let folder = std::env::var("STORED").unwrap();
     let raft = start(dir.path(), Begin::Anew);
     add(&raft, 0..BLOBS);
     // The snapshot is a stub, which refers to the database.

@@ -173,7 +173,8 @@ pub(crate) fn assert_fails<T: std::fmt::Debug>(
 
 #[test]
 fn groups_share_connections_and_survive_a_restart() {
-    let (mut site, groups) = (Site::new(3), (10..22).map(GroupId));
+    let mut site = Site::new(3);
+    let groups = (10..22).map(GroupId);
     block_on(site.client.create::<Sum<1>>(ONE, &ids(&[1, 2, 3]))).unwrap();
     for group in groups.clone() {
         site.create(group, &[3, 1, 2]).unwrap();
@@ -287,7 +288,8 @@ fn files_of_a_moved_replica_vanish_when_its_work_ends() {
     site.start(2, |it| it);
     site.create(ONE, &[1]).unwrap();
     site.add(ONE, SLOW_TO_DROP);
-    let (folder, gate) = (site.path("1/groups/1"), DROP_GATE.write());
+    let folder = site.path("1/groups/1");
+    let gate = DROP_GATE.write();
     fs::create_dir_all(&folder).unwrap();
     block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
     assert!(folder.exists());
@@ -342,7 +344,8 @@ fn damaged_log_of_one_group_is_repaired() {
     site.wait_for(TWO, 1, site.add(TWO, 5));
     site.stop(1);
     let segment = fs::read_dir(site.path("1/shared/log")).unwrap().next().unwrap().unwrap().path();
-    let (mut bytes, command) = (fs::read(&segment).unwrap(), postcard::to_allocvec(&rare).unwrap());
+    let mut bytes = fs::read(&segment).unwrap();
+    let command = postcard::to_allocvec(&rare).unwrap();
     let at = bytes.windows(command.len()).rposition(|it| it == command).unwrap();
     bytes[at] ^= 1;
     fs::write(segment, bytes).unwrap();
@@ -354,7 +357,8 @@ fn damaged_log_of_one_group_is_repaired() {
 
 #[test]
 fn hanging_or_panicking_machine_stops_no_other_group() {
-    let (site, three) = (Site::new(1), GroupId(3));
+    let site = Site::new(1);
+    let three = GroupId(3);
     [ONE, TWO, three].into_iter().for_each(|group| site.create(group, &[1]).unwrap());
     thread::scope(|scope| {
         let _closed = GATE.write();
@@ -369,7 +373,8 @@ fn hanging_or_panicking_machine_stops_no_other_group() {
 
 #[test]
 fn backups_of_a_single_node_and_of_a_group_become_groups() {
-    let (site, alone) = (Site::new(2), free_members(1).parse().unwrap());
+    let site = Site::new(2);
+    let alone = free_members(1).parse().unwrap();
     let node =
         block_on(serve(&alone, NodeId(1), site.path("node"), Begin::Anew, Sum::<0>(0))).unwrap();
     block_on(connect::<Sum>(&alone).session().propose(&5)).unwrap();
@@ -437,7 +442,9 @@ fn host_and_single_node_refuse_each_other() {
 fn host_refuses_a_directory_that_is_not_its_own() {
     let mut site = Site::new(2);
     site.create(ONE, &[1]).unwrap();
-    let (list, own, missing) = (site.list.clone(), site.path(1), site.path("missing"));
+    let list = site.list.clone();
+    let own = site.path(1);
+    let missing = site.path("missing");
     let start =
         |cluster, id, dir| block_on(HostOptions::new(cluster, &list, NodeId(id), dir).serve());
     assert_fails(start(CLUSTER, 1, &own), "uses it");
@@ -473,7 +480,8 @@ fn copy_of_a_directory_starts_only_without_its_original() {
 
 #[test]
 fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
-    let (mut site, groups) = (Site::new(3), (0..12).map(GroupId));
+    let mut site = Site::new(3);
+    let groups = (0..12).map(GroupId);
     groups.clone().for_each(|group| site.create(group, &[1, 2, 3]).unwrap());
     groups.clone().for_each(|group| assert_eq!(site.add(group, 1), 1));
     let all_sleep = |site: &Site| {

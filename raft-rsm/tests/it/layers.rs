@@ -172,7 +172,8 @@ fn after_item<'t>(tokens: &'t [Token<'t>]) -> &'t [Token<'t>] {
 
 /// Splits Rust code into tokens. Leaves out comments, strings and character literals.
 fn tokens(mut text: &str) -> Vec<Token<'_>> {
-    let (mut tokens, mut line) = (Vec::new(), 1);
+    let mut tokens = Vec::new();
+    let mut line = 1;
     while let Some(first) = text.chars().next() {
         let through = |from: usize, end: &str| {
             text[from..].find(end).map_or(text.len(), |at| from + at + end.len())

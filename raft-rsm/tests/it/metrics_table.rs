@@ -19,7 +19,8 @@ fn metrics_page_explains_all_fields() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
     let page = fs::read_to_string(path).expect("docs/metrics.md");
     let check = |name: &str, value: &dyn Debug| {
-        let (fields, rows) = (fields(&value), rows(&page, name));
+        let fields = fields(&value);
+        let rows = rows(&page, name);
         let (fields, rows): (Vec<_>, Vec<_>) = (fields.keys().collect(), rows.keys().collect());
         assert_eq!(fields, rows, "the fields of {name}, and its table in docs/metrics.md");
     };

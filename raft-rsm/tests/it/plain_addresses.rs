@@ -25,7 +25,8 @@ fn proxy(listener: TcpListener, targets: Vec<String>) -> String {
         for near in listener.incoming().flatten() {
             let Some(Ok(far)) = targets.next().map(TcpStream::connect) else { continue };
             for (from, to) in [(&near, &far), (&far, &near)] {
-                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let mut from = from.try_clone().unwrap();
+                let mut to = to.try_clone().unwrap();
                 to.set_nodelay(true).unwrap();
                 thread::spawn(move || {
                     let _ = io::copy(&mut from, &mut to);
@@ -159,7 +160,8 @@ fn listed_node_that_is_no_member_is_found_and_added() {
 
 #[test]
 fn node_of_another_cluster_at_plain_address_is_not_used() {
-    let (ours, foreign) = (Nodes::start(2, 2, true), Nodes::start(1, 1, true));
+    let ours = Nodes::start(2, 2, true);
+    let foreign = Nodes::start(1, 1, true);
     let list = [foreign.member(1), ours.member(1), ours.member(2)].join(",");
     assert_eq!(block_on(client(&list).session().propose(&Command::Inc)), Ok(1));
     let chosen = options(&list).cluster_id(foreign.running[0].cluster_id()).connect::<Counter>();

@@ -69,7 +69,8 @@ impl Runtime for Ahead {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let (inner, state) = (Arc::clone(&self.inner), Arc::clone(&self.state));
+        let inner = Arc::clone(&self.inner);
+        let state = Arc::clone(&self.state);
         let mut slept = inner.sleep(duration.saturating_mul(SLOWDOWN));
         let sleeper = {
             let mut locked = self.state.lock().unwrap();

@@ -30,7 +30,8 @@ fn serve(options: ServeOptions) -> Result<Raft<Counter>, ServeError> {
 
 #[test]
 fn served_replica_uses_changed_options() {
-    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
     let options = |begin| {
         ServeOptions::new(&cluster, NodeId(1), dir.path(), begin)
             .runtime(Arc::new(ThreadRuntime::new()))
@@ -53,7 +54,8 @@ fn served_replica_uses_changed_options() {
 
 #[test]
 fn start_with_wrong_begin_names_the_right_one() {
-    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
     let start = |begin| serve(ServeOptions::new(&cluster, NodeId(1), dir.path().join("1"), begin));
     let refused = start(Begin::Again).expect_err("there is no data").to_string();
     assert!(refused.contains("Begin::Anew") && refused.contains("Begin::Join"), "{refused}");
@@ -67,7 +69,8 @@ fn start_with_wrong_begin_names_the_right_one() {
 
 #[test]
 fn failed_first_start_can_be_repeated() {
-    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
     let start = || serve(ServeOptions::new(&cluster, NodeId(1), dir.path().join("1"), Begin::Anew));
     let taken = TcpListener::bind(cluster.address(NodeId(1)).expect("a member")).expect("free");
     let refused = start().expect_err("the port is taken");
@@ -111,7 +114,8 @@ impl StateMachine for BlockingAdmission {
 
 #[test]
 fn blocked_admission_stops_neither_node_nor_other_clients() {
-    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
     let barrier = Arc::new(Barrier::new(2));
     let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
     let raft = block_on(options.serve(BlockingAdmission(Arc::clone(&barrier)))).expect("served");
@@ -151,17 +155,20 @@ impl Connector for Starting {
 
 #[test]
 fn node_can_join_while_the_others_start() {
-    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
     let options = FileStorageOptions::new(dir.path(), None, NodeId(3));
     let others = Starting(AtomicBool::new(true));
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(ThreadRuntime::new());
     let storage = block_on(Begin::Join.storage(&cluster, options, &others, fs, runtime));
     assert_eq!(storage.expect("joined").identity().cluster, ClusterId(7));
 }
 
 #[test]
 fn start_on_data_of_another_format_reports_the_format() {
-    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
     let start = |begin| serve(ServeOptions::new(&cluster, NodeId(1), dir.path(), begin));
     block_on(start(Begin::Anew).expect("served").shutdown());
     let segments = std::fs::read_dir(dir.path().join("log")).expect("the log");
@@ -179,7 +186,8 @@ fn start_on_data_of_another_format_reports_the_format() {
 #[cfg(feature = "tokio")]
 #[test]
 fn replica_served_on_tokio_survives_a_restart() {
-    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
     let tokio = tokio::runtime::Runtime::new().expect("a runtime");
     for (n, begin) in (1..).zip([Begin::Anew, Begin::Again]) {
         let raft = tokio.block_on(async {

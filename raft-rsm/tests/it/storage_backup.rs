@@ -233,7 +233,8 @@ fn backup_refuses_node_without_data() {
     for configuration in [Configuration::default(), alone(1).configuration()] {
         let folder = Folder(tempfile::tempdir().unwrap());
         let options = FileStorageOptions::new(folder.at("data"), ClusterId(1), NodeId(1));
-        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+        let fs = Arc::new(StdFileSystem);
+        let runtime = Arc::new(InlineRuntime::default());
         block_on(FileStorage::create(options, configuration, fs, runtime)).unwrap();
         let error = folder.copy("data", "backup").unwrap_err().to_string();
         assert!(error.contains("has not received the data"), "{error}");
@@ -254,7 +255,8 @@ fn backup_is_no_more_open_than_its_source() {
     let log = "log/00000000000000000001.log";
     let closed = ["above", "above/data", "above/data/log", &format!("above/data/{log}")];
     for (number, name) in closed.into_iter().enumerate() {
-        let (before, to) = (mode(name), format!("private{number}"));
+        let before = mode(name);
+        let to = format!("private{number}");
         set(name, before & 0o750).unwrap();
         if number == 1 {
             fs::create_dir(folder.at(&to)).unwrap();
@@ -275,7 +277,8 @@ fn tokens_grow_with_each_restore_under_any_id() {
     let mut last = 1 << 32;
     // The same backup twice, backups of restored clusters twice each, and the oldest backup again.
     for (number, from) in (0..).zip(["backup", "backup", "b1", "b1", "b2", "b2", "backup"]) {
-        let (data, id) = (format!("d{number}"), 1 + number % 3);
+        let data = format!("d{number}");
+        let id = 1 + number % 3;
         folder.copy(from, &data).unwrap();
         recover(&folder.at(&data), id, TODAY + number).unwrap();
         let token = run(&folder.at(&data), id, Begin::Again, number % 2 == 1);
@@ -288,7 +291,8 @@ fn tokens_grow_with_each_restore_under_any_id() {
 #[test]
 fn tokens_grow_if_only_a_database_has_the_skip() {
     let folder = Folder(tempfile::tempdir().unwrap());
-    let (data, bookmark) = (folder.at("data"), Arc::default());
+    let data = folder.at("data");
+    let bookmark = Arc::default();
     for number in 0..3 {
         let begin = if number == 0 { Begin::Anew } else { Begin::Again };
         let machine = Tokens { recovered: 0, bookmark: Some(Arc::clone(&bookmark)) };
@@ -299,7 +303,8 @@ fn tokens_grow_if_only_a_database_has_the_skip() {
         block_on(node.shutdown());
         // As the node does a minute later, the test replaces the snapshot by a stub.
         let options = FileStorageOptions::new(&data, None, NodeId(1));
-        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+        let fs = Arc::new(StdFileSystem);
+        let runtime = Arc::new(InlineRuntime::default());
         let storage = block_on(FileStorage::open(options, fs, runtime)).unwrap();
         let meta = raft_rsm::Storage::open_snapshot(&storage).unwrap().unwrap().meta().clone();
         let mut stub = raft_rsm::Storage::create_snapshot(&storage, meta).unwrap();

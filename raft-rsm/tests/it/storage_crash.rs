@@ -42,7 +42,8 @@ impl Model {
 
     fn summary(&self) -> String {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.last);
-        let (start, last) = (self.start.last, self.last());
+        let start = self.start.last;
+        let last = self.last();
         format!("{start} to {last}, {:?}, snapshot {snapshot:?}", self.hard_state)
     }
 
@@ -267,7 +268,8 @@ fn storage_keeps_acknowledged_writes_after_any_crash() {
 fn crash_at_each_file_operation_leaves_allowed_state() {
     let options = FileStorageOptions { segment_bytes: 8000, preallocate_bytes: 2000, ..options() };
     for operation in 1.. {
-        let (mut chance, disk) = (Chance(1), TestDisk::new(1));
+        let mut chance = Chance(1);
+        let disk = TestDisk::new(1);
         let first = chance.configuration();
         let mut model = Model::new(first.clone());
         let storage = create(&disk, &options, first).unwrap();

@@ -72,7 +72,8 @@ fn reopen(disk: &TestDisk) -> Result<FileStorage, StorageError> {
 #[test]
 fn torn_record_is_removed_and_never_reappears() {
     let (disk, storage) = log(&without_preallocation(), 3);
-    let (before, synced) = (disk.contents(&segment(1)), disk.contents(&mark()));
+    let before = disk.contents(&segment(1));
+    let synced = disk.contents(&mark());
     append(&storage, entry(4, 100)).unwrap();
     drop(storage);
     let whole = disk.contents(&segment(1));
@@ -99,7 +100,8 @@ fn torn_record_is_removed_and_never_reappears() {
 #[test]
 fn last_record_with_a_missing_start_is_removed() {
     let (disk, storage) = log(&without_preallocation(), 3);
-    let (before, synced) = (disk.contents(&segment(1)).len(), disk.contents(&mark()));
+    let before = disk.contents(&segment(1)).len();
+    let synced = disk.contents(&mark());
     append(&storage, entry(4, 300)).unwrap();
     drop(storage);
     let whole = disk.contents(&segment(1));
@@ -192,7 +194,8 @@ fn record_inside_a_command_is_ignored() {
         let contents = disk.contents(&segment(1));
         contents[contents.len() - 161..].to_vec()
     };
-    let (before, synced) = (disk.contents(&segment(1)).len(), disk.contents(&mark()));
+    let before = disk.contents(&segment(1)).len();
+    let synced = disk.contents(&mark());
     let id = EntryId::new(Term(1), LogIndex(4));
     let command = [vec![0; 50], record].concat();
     block_on(storage.write(write(vec![Entry::command(id, command)]))).unwrap();

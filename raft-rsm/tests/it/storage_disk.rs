@@ -382,7 +382,8 @@ impl FileSystem for Life {
         let mut state = self.disk.state();
         let died = state.begin(self.life, "rename", to)?;
         state.file(from).ok_or(io::ErrorKind::NotFound)?;
-        let ((parent, from), (_, to)) = (split(from), split(to));
+        let (parent, from) = split(from);
+        let (_, to) = split(to);
         state.dir(&parent)?.change(NameChange::Rename(from, to));
         end(died)
     }
@@ -444,7 +445,8 @@ impl FileSystem for Life {
         state.next_inode += 1;
         state.inodes.insert(inode, Inode::default());
         state.dir(&parent)?.change(NameChange::Link(name, Node::File(inode)));
-        let (disk, life) = (self.disk.clone(), self.life);
+        let disk = self.disk.clone();
+        let life = self.life;
         Ok(Some(Box::new(TestLock { disk, life, path: path.to_owned() })))
     }
 }

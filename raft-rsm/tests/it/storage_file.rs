@@ -32,13 +32,15 @@ fn disk(segment_bytes: u64) -> Disk {
 
 impl StorageUnderTest for Disk {
     fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
-        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+        let fs = Arc::new(StdFileSystem);
+        let runtime = Arc::new(InlineRuntime::default());
         let create = FileStorage::create(self.options.clone(), configuration, fs, runtime);
         Arc::new(block_on(create).unwrap())
     }
 
     fn crash(&mut self) -> Arc<dyn Storage> {
-        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+        let fs = Arc::new(StdFileSystem);
+        let runtime = Arc::new(InlineRuntime::default());
         Arc::new(block_on(FileStorage::open(self.options.clone(), fs, runtime)).unwrap())
     }
 
@@ -50,7 +52,8 @@ impl StorageUnderTest for Disk {
 
 #[test]
 fn write_does_not_wait_for_removal_of_old_segments() {
-    let (mut disk, members) = (disk(1), Configuration::new([NodeId(1)], []));
+    let mut disk = disk(1);
+    let members = Configuration::new([NodeId(1)], []);
     drop(disk.create(members.clone()));
     let start = |runtime: InlineRuntime| {
         let open =
@@ -92,7 +95,8 @@ mod a_segment_for_each_write {
 #[test]
 fn snapshot_ahead_of_the_log_is_synced_less_often() {
     let syncs = |index| {
-        let (disk, members) = (TestDisk::new(1), Configuration::new([NodeId(1)], []));
+        let disk = TestDisk::new(1);
+        let members = Configuration::new([NodeId(1)], []);
         let storage = create(&disk, &options(), members.clone()).unwrap();
         let last = EntryId { index: LogIndex(index), term: Term(index) };
         let mut writer = storage.create_snapshot(SnapshotMeta { last, configuration: members });

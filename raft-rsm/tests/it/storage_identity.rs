@@ -18,12 +18,14 @@ fn options(dir: &Path) -> FileStorageOptions {
 
 fn create(options: FileStorageOptions) -> Result<FileStorage, StorageError> {
     let first = Configuration::new([NodeId(1)], []);
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(InlineRuntime::default());
     block_on(FileStorage::create(options, first, fs, runtime))
 }
 
 fn open(options: FileStorageOptions) -> Result<FileStorage, StorageError> {
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(InlineRuntime::default());
     block_on(FileStorage::open(options, fs, runtime))
 }
 
@@ -178,7 +180,8 @@ fn another_format_is_refused() {
 
 #[test]
 fn the_log_of_another_data_directory_is_refused() {
-    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
     let segment = Path::new("log").join("00000000000000000001.log");
     drop(create(options(one.path())).unwrap());
     let other = FileStorageOptions { cluster: Some(ClusterId(9)), ..options(two.path()) };

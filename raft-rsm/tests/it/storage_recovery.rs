@@ -95,7 +95,8 @@ fn recovery_keeps_all_entries_and_one_voter() {
     let restored = load(&storage);
     assert_eq!(restored.incarnation, recovered.identity.incarnation);
     // The configuration of the new cluster, and the entry that skips the indexes of the lost nodes.
-    let (id, last) = (EntryId::new(Term(5), LogIndex(11)), EntryId::new(Term(5), LogIndex(12)));
+    let id = EntryId::new(Term(5), LogIndex(11));
+    let last = EntryId::new(Term(5), LogIndex(12));
     assert_eq!(restored.terms.last(), last);
     assert_eq!(restored.hard_state, HardState { term: id.term, vote: None, commit: last.index });
     let own = Member::of_incarnation(NodeId(1), restored.incarnation, "new:1");
@@ -264,11 +265,13 @@ fn interrupted_recovery_can_be_repeated() {
 /// complete or has not begun, no node may use the directory, and a second `copy` must succeed.
 /// `check` gets each disk with a complete copy.
 fn interrupt_copy(copy: impl Fn(&TestDisk) -> Result<(), StorageError>, check: impl Fn(&TestDisk)) {
-    let (dir, mut refused) = (options().dir, 0);
+    let dir = options().dir;
+    let mut refused = 0;
     let is_incomplete = |error: StorageError| error.to_string().contains("the copy is incomplete");
     for seed in 0..test_support::short_or_long(2, 6) {
         for dies_after in 1.. {
-            let (disk, case) = (TestDisk::new(seed), format!("seed {seed}, {dies_after}"));
+            let disk = TestDisk::new(seed);
+            let case = format!("seed {seed}, {dies_after}");
             disk.die_after(dies_after);
             let is_done = copy(&disk).is_ok();
             if seed == 0 {
@@ -325,7 +328,9 @@ fn interrupted_backup_is_refused_and_can_be_repeated() {
 
 #[test]
 fn restore_from_a_bad_source_keeps_the_earlier_copy() {
-    let (backup, disk, dir) = (TestDisk::new(0), TestDisk::new(0), options().dir);
+    let backup = TestDisk::new(0);
+    let disk = TestDisk::new(0);
+    let dir = options().dir;
     back_up(&survivor(0), &backup).unwrap();
     let copy = |from: &TestDisk| {
         Restore::begin_within(&*disk.life(), &dir)?.copy_between(from.life(), &dir, disk.life())
@@ -338,7 +343,8 @@ fn restore_from_a_bad_source_keeps_the_earlier_copy() {
 
 #[test]
 fn interrupted_restore_is_refused_and_can_be_repeated() {
-    let (backup, dir) = (TestDisk::new(0), options().dir);
+    let backup = TestDisk::new(0);
+    let dir = options().dir;
     back_up(&survivor(0), &backup).unwrap();
     let restore = |disk: &TestDisk| {
         Restore::begin_within(&*disk.life(), &dir)?.copy_between(

@@ -148,7 +148,10 @@ fn rows_of_format_1_are_read() {
     let sealed = |parts: &[&[u8]]| {
         [parts.concat(), crc32fast::hash(&parts.concat()).to_le_bytes().into()].concat()
     };
-    let (identity, hard_state, start, runs) = ([7, 1, 5], [2, 0, 4], [1, 3, 0, 0, 0], [1, 2, 4]);
+    let identity = [7, 1, 5];
+    let hard_state = [2, 0, 4];
+    let start = [1, 3, 0, 0, 0];
+    let runs = [1, 2, 4];
     let head = sealed(&[&identity, &hard_state, &start, &runs, &[0, 29, 1], &start, &[6, 5]]);
     let entry = sealed(&[[2_u64, 4, 0x101].map(u64::to_le_bytes).as_flattened(), b"x"]);
     let raw = redb::Database::create(&path).unwrap();

@@ -22,7 +22,8 @@ use crate::storage_stand::InlineRuntime;
 fn options(dir: &Path) -> FileStorageOptions {
     let mut options = FileStorageOptions::new(dir, ClusterId(7), NodeId(1));
     // Two files, without zeroes after the last record.
-    (options.segment_bytes, options.preallocate_bytes) = (600, 0);
+    options.segment_bytes = 600;
+    options.preallocate_bytes = 0;
     options
 }
 
@@ -43,7 +44,8 @@ fn configuration(outgoing: &[u64]) -> Configuration {
 
 /// Writes data that contains each field of each format.
 fn write_all_formats(dir: &Path) -> FileStorage {
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(InlineRuntime::default());
     let create = FileStorage::create(options(dir), configuration(&[]), fs, runtime);
     let storage = block_on(create).unwrap();
     fill(&storage);
@@ -104,7 +106,8 @@ fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 /// Everything that a storage returns: its state, its entries and its image.
 fn contents(storage: &dyn Storage) -> (Restored, Vec<Entry>, Vec<u8>) {
     let restored = block_on(storage.load()).unwrap();
-    let (first, last) = (restored.start.last.index.next(), restored.terms.last().index);
+    let first = restored.start.last.index.next();
+    let last = restored.terms.last().index;
     let entries = block_on(storage.read(first, last, usize::MAX)).unwrap().unwrap();
     let mut image = Vec::new();
     storage.open_snapshot().unwrap().unwrap().read_to_end(&mut image).unwrap();
@@ -114,7 +117,8 @@ fn contents(storage: &dyn Storage) -> (Restored, Vec<Entry>, Vec<u8>) {
 #[test]
 fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/storage_released/0.1.0");
-    let (written, copied) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let written = tempfile::tempdir().unwrap();
+    let copied = tempfile::tempdir().unwrap();
     let storage = write_all_formats(written.path());
     // Release 0.1.0 ignores this file.
     assert_eq!(files(written.path())["synced"], include_bytes!("storage_released/0.1.1/synced"));
@@ -127,7 +131,8 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, file).unwrap();
     }
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(InlineRuntime::default());
     let opened = block_on(FileStorage::open(options(copied.path()), fs, runtime)).unwrap();
     assert_eq!(contents(&opened), contents(&storage));
 }
@@ -138,7 +143,8 @@ fn storage_continues_the_repair_in_identity_format_3() {
     drop(write_all_formats(dir.path()));
     fs::write(dir.path().join("identity"), include_bytes!("storage_released/0.1.1/identity"))
         .unwrap();
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(InlineRuntime::default());
     let opened = block_on(FileStorage::open(options(dir.path()), fs, runtime)).unwrap();
     let (restored, lost) = block_on(opened.load_partial()).unwrap();
     assert_eq!((restored.hard_state.term, lost), (Term(9), Some(id(5, 20))));
@@ -149,8 +155,10 @@ fn storage_continues_the_repair_in_identity_format_3() {
 fn redb_storage_reads_the_database_of_release_0_1_1() {
     use raft_rsm::storage::RedbStorage;
 
-    let (dir, runtime) = (tempfile::tempdir().unwrap(), Arc::new(InlineRuntime::default()));
-    let (new, old) = (dir.path().join("new.redb"), dir.path().join("old.redb"));
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = Arc::new(InlineRuntime::default());
+    let new = dir.path().join("new.redb");
+    let old = dir.path().join("old.redb");
     let create =
         RedbStorage::create(new, ClusterId(7), NodeId(1), configuration(&[]), runtime.clone());
     let written = block_on(create).unwrap();

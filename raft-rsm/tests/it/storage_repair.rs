@@ -66,8 +66,10 @@ pub(crate) fn peer_of(storage: &FileStorage, last: EntryId) -> Peer {
     let mut status = Cluster::new(1, Arc::new(ThreadRuntime::new())).status(NodeId(1));
     let configuration = Configuration::new([1, 2, 3].map(NodeId), []).unnamed();
     let own = Member::of_incarnation(NodeId(1), storage.identity().incarnation, "");
-    (status.id, status.configuration) = (NodeId(2), configuration.with_voter(own));
-    (status.last, status.durable) = (last, last.index);
+    status.id = NodeId(2);
+    status.configuration = configuration.with_voter(own);
+    status.last = last;
+    status.durable = last.index;
     Peer(status)
 }
 
@@ -95,7 +97,8 @@ fn stopped() -> (TestDisk, Peer) {
 }
 
 fn start(disk: &TestDisk, peer: &Peer) -> Result<FileStorage, ServeError> {
-    let (cluster, runtime) = ("1=a:1".parse().unwrap(), Arc::new(InlineRuntime::default()));
+    let cluster = "1=a:1".parse().unwrap();
+    let runtime = Arc::new(InlineRuntime::default());
     block_on(Begin::Again.storage(&cluster, options(), peer, disk.life(), runtime))
 }
 
@@ -121,7 +124,8 @@ fn damage(disk: &TestDisk, text: &str) {
 /// if it is under repair.
 fn check(storage: &FileStorage) -> Option<u64> {
     let (restored, lost) = block_on(storage.load_partial()).unwrap();
-    let (first, last) = (restored.start.last.index.next(), restored.terms.last());
+    let first = restored.start.last.index.next();
+    let last = restored.terms.last();
     let entries = block_on(storage.read(first, last.index, usize::MAX)).unwrap();
     assert_eq!(
         entries.unwrap_or_default(),

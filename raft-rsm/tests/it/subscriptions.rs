@@ -98,9 +98,11 @@ impl Connector for Observed {
 }
 
 fn observed(cluster: &Cluster, is_released: bool) -> (Client<Table>, Arc<Observed>) {
-    let (inner, calls) = (cluster.network().connector(), AtomicU64::new(0));
+    let inner = cluster.network().connector();
+    let calls = AtomicU64::new(0);
     let connector = Arc::new(Observed { inner, is_released: is_released.into(), calls });
-    let (runtime, options) = (Arc::new(ThreadRuntime::new()), ClientOptions::default());
+    let runtime = Arc::new(ThreadRuntime::new());
+    let options = ClientOptions::default();
     (Client::new(connector.clone(), runtime, options), connector)
 }
 
@@ -179,7 +181,8 @@ fn idle_subscription_waits_at_the_node() {
     let cluster = Cluster::start(1, Table::default);
     write(&cluster, 'a', 1);
     let (client, seen) = observed(&cluster, false);
-    let (mut stream, began_at) = (client.subscribe(&Query::Get('a')), std::time::Instant::now());
+    let mut stream = client.subscribe(&Query::Get('a'));
+    let began_at = std::time::Instant::now();
     next(&cluster, &mut stream);
     // Queries add no entries. Each of them gives a poll that does not wait the time to end.
     for _ in 0..200 {
@@ -229,7 +232,8 @@ fn resumed_subscription_gives_only_later_answers() {
 fn subscription_continues_across_upgrade_of_its_node() {
     let cluster = Cluster::start(1, Table::default);
     let (client, seen) = observed(&cluster, true);
-    let (mut stream, mut before) = (client.subscribe(&Query::Get('a')), LogIndex::ZERO);
+    let mut stream = client.subscribe(&Query::Get('a'));
+    let mut before = LogIndex::ZERO;
     for number in 1..=4 {
         seen.is_released.fetch_not(SeqCst);
         write(&cluster, 'a', number);
@@ -309,7 +313,8 @@ fn cut_off_node_reports_it_and_continues_from_a_snapshot() {
 #[test]
 fn dropped_subscription_frees_its_place_at_the_node() {
     let cluster = Cluster::start_with(1, Table::default, |options| {
-        (options.queries_pending_max, options.request_timeout) = (1, Duration::from_millis(200));
+        options.queries_pending_max = 1;
+        options.request_timeout = Duration::from_millis(200);
     });
     assert_eq!(cluster.node(ONE).subscribe(&Query::Even('a')).next().now_or_never(), None);
     // The node is busy until the poll of the dropped stream has ended.

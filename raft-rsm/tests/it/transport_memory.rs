@@ -107,7 +107,8 @@ fn arrivals(seed: u64, packets: u64, prepare: impl FnOnce(&MemoryNetwork)) -> Ve
     // Waits until each packet has arrived or is lost. A packet on a cut link counts as lost only at
     // the time when it would have arrived.
     loop {
-        let (out, into) = (network.counters(ONE), network.counters(TWO));
+        let out = network.counters(ONE);
+        let into = network.counters(TWO);
         if out.lost + into.packets_in >= out.packets_out {
             break;
         }
@@ -183,7 +184,8 @@ fn packets_and_bytes_are_counted_at_both_ends() {
     let arrived = arrivals(11, 100, |network| counters = Some(network.clone()));
     assert_eq!(arrived.len(), 100);
     let network = counters.unwrap();
-    let (one, two) = (network.counters(ONE), network.counters(TWO));
+    let one = network.counters(ONE);
+    let two = network.counters(TWO);
     assert_eq!((one.packets_out, two.packets_in, one.lost), (101, 101, 0));
     assert_eq!(one.bytes_out, two.bytes_in);
     assert!(one.bytes_out > 0);
@@ -213,7 +215,8 @@ fn shutdown_answers_the_calls_in_transit() {
     let Memory { network, .. } = Memory::new(false);
     let delay = Duration::from_millis(5)..Duration::from_millis(6);
     network.set_faults(Faults { delay, ..Faults::none() });
-    let (node, service) = (network.transport(ONE), Arc::new(Terms::default()));
+    let node = network.transport(ONE);
+    let service = Arc::new(Terms::default());
     node.start(Arc::clone(&service) as _, service);
     let connector = network.connector();
     let call = || connector.call(ONE, Bytes::from_static(b"x"), Duration::from_secs(60));

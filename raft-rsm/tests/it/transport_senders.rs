@@ -82,14 +82,15 @@ fn forward(call: impl FnOnce(Bytes, Reply)) -> Bytes {
 
 #[test]
 fn leader_takes_forwarded_commands_only_from_nodes() {
-    let (id, transport) = (NodeId(1), Arc::new(Own::default()));
+    let id = NodeId(1);
+    let transport = Arc::new(Own::default());
     let storage = Arc::new(MemoryStorage::new(Configuration::new([id], [])));
     let runtime = Arc::new(ThreadRuntime::new());
     let started = Raft::start(Options::new(id), Private, storage, transport.clone(), runtime);
     let raft = block_on(started).unwrap();
     let service = transport.0.get().unwrap();
-    let (wrapper, operator) =
-        (Wrapper(Arc::clone(service)), Principal::new("bob", Access::Operator));
+    let wrapper = Wrapper(Arc::clone(service));
+    let operator = Principal::new("bob", Access::Operator);
     for (answer, text) in [
         (forward(|it, reply| service.call(it, reply)), "only a node"),
         (forward(|it, reply| wrapper.call_from_node(it, reply)), "only a node"),

@@ -73,7 +73,8 @@ impl Network for Tcp {
     fn connector(&self) -> Arc<dyn Connector> {
         let nodes = self.nodes.lock().unwrap();
         let nodes = cluster(nodes.iter().map(|(id, (address, _))| (*id, &**address)));
-        let (cluster, limits) = (Some(CLUSTER), TcpLimits::default());
+        let cluster = Some(CLUSTER);
+        let limits = TcpLimits::default();
         TcpConnector::new(nodes, cluster, limits, Arc::clone(&self.runtime))
     }
 }

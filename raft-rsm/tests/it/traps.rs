@@ -211,7 +211,8 @@ fn service_names_only_its_own_machine_type() {
     let mut services = Vec::new();
     for (id, storage) in ids.into_iter().zip(storages) {
         let transport: Arc<dyn Transport> = network.transport(id);
-        let (machine, runtime) = (Counter::default(), Arc::clone(&runtime));
+        let machine = Counter::default();
+        let runtime = Arc::clone(&runtime);
         let client =
             Client::new(network.connector(), Arc::clone(&runtime), ClientOptions::default());
         let raft = Raft::start(Options::new(id), machine, storage, transport, runtime);

@@ -52,7 +52,8 @@ impl Receiver {
             self.stale_calls += 1;
             return false;
         }
-        (self.greatest_number, self.greatest_term) = (number, term);
+        self.greatest_number = number;
+        self.greatest_term = term;
         let calls = self.calls.entry(job.id).or_default();
         *calls += 1;
         if job.body.starts_with(BROKEN) || (job.body.starts_with(FLAKY) && *calls <= 2) {
@@ -73,7 +74,8 @@ impl Clients {
         cluster.spawn_on_each_node(move |id, raft| {
             let (clients, cluster) = parts.clone();
             async move {
-                let (clients, cluster) = (&clients, &cluster);
+                let clients = &clients;
+                let cluster = &cluster;
                 let work = raft.while_leading(|leadership| {
                     let term = raft.status().term;
                     let call = move |job, number| clients.call(cluster, job, number, term);
@@ -90,7 +92,8 @@ impl Clients {
         let mut random = Random::new(job.id).fork(&format!("{:?}", cluster.now()));
         let delay_ms = if random.chance(0.03) { 8000 } else { 50 };
         let arrival = cluster.now() + Duration::from_millis(random.within(1..delay_ms));
-        let ((respond, response), receiver) = (oneshot::channel(), Arc::clone(&self.0));
+        let (respond, response) = oneshot::channel();
+        let receiver = Arc::clone(&self.0);
         cluster.executor().call_at(arrival, move || {
             let _ = respond.send(receiver.lock().unwrap().receive(job, number, term));
         });
@@ -188,7 +191,8 @@ fn pause_after_failure_doubles_up_to_a_limit() {
 
 #[test]
 fn failing_jobs_do_not_starve_a_later_job() {
-    let (mut queue, failing) = (Queue::default(), 1..=CALLS_INFLIGHT_MAX as u64);
+    let mut queue = Queue::default();
+    let failing = 1..=CALLS_INFLIGHT_MAX as u64;
     failing.clone().for_each(|id| assert_eq!(apply(&mut queue, (id, 0), add()), Ok(id)));
     apply(&mut queue, (100, 0), add()).unwrap();
     failing.for_each(|id| assert_eq!(apply(&mut queue, (101, 0), Command::Postpone(id)), Ok(id)));

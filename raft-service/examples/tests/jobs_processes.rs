@@ -76,7 +76,8 @@ impl Receiver {
 }
 
 fn serve(stream: TcpStream, receiver: &Mutex<Receiver>) -> io::Result<()> {
-    let (mut reader, mut head) = (BufReader::new(&stream), String::new());
+    let mut reader = BufReader::new(&stream);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if reader.read_line(&mut head)? == 0 {
             return Ok(());
@@ -118,7 +119,8 @@ struct Site {
 
 impl Site {
     fn new() -> Site {
-        let (listener, members) = (TcpListener::bind("127.0.0.1:0").unwrap(), free_members(3));
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let members = free_members(3);
         let webhook = format!("http://{}", listener.local_addr().unwrap());
         let receiver = Arc::<Mutex<Receiver>>::default();
         let shared = Arc::clone(&receiver);
@@ -128,8 +130,8 @@ impl Site {
                 thread::spawn(move || serve(stream, &receiver));
             }
         });
-        let (dir, client) =
-            (tempfile::tempdir().unwrap(), raft_rsm::connect(&members.parse().unwrap()));
+        let dir = tempfile::tempdir().unwrap();
+        let client = raft_rsm::connect(&members.parse().unwrap());
         (1..=3).for_each(|id| std::fs::create_dir(dir.path().join(format!("node{id}"))).unwrap());
         Site {
             nodes: BTreeMap::new(),
@@ -240,6 +242,7 @@ fn jobs_arrive_and_stale_calls_are_refused_in_processes() {
     let numbers: BTreeSet<_> = calls.iter().map(|call| call.number).collect();
     assert_eq!(callers.len(), numbers.len(), "two nodes share a number: {callers:?}");
     assert_eq!(accepted.len(), site.jobs.len() - 1);
-    let (jobs, calls) = (accepted.len(), calls.len());
+    let jobs = accepted.len();
+    let calls = calls.len();
     println!("{jobs} jobs, {calls} calls, {duplicates} duplicates, {refused} stale calls refused");
 }

@@ -49,7 +49,8 @@ impl Workload for Clients {
 
     /// Compares the store with a model that keeps only the writes that took effect.
     fn judge(&self, log: &[Told<Command>]) -> Result<(), String> {
-        let (mut store, mut model) = (Store::default(), BTreeMap::<&str, (&str, u64)>::new());
+        let mut store = Store::default();
+        let mut model = BTreeMap::<&str, (&str, u64)>::new();
         for Told { context, command, .. } in log {
             let Some((command, response)) = command else { continue };
             let (key, condition, value) = match command {
@@ -59,7 +60,8 @@ impl Workload for Clients {
                     (key, Some(*revision), Some(value))
                 }
             };
-            let (index, revision) = (context.index.0, model.get(&**key).map_or(0, |it| it.1));
+            let index = context.index.0;
+            let revision = model.get(&**key).map_or(0, |it| it.1);
             let expected = if condition.is_some_and(|condition| condition != revision) {
                 Err(Refusal::Conflict { revision })
             } else if let Some(value) = value {
@@ -118,7 +120,8 @@ fn long_keys_and_values_are_not_admitted() {
 
 #[test]
 fn recovery_wakes_subscriber_of_unchanged_key() {
-    let (mut store, key) = (Store::default(), "a".to_owned());
+    let mut store = Store::default();
+    let key = "a".to_owned();
     apply(&mut store, (5, 0), put(&key, "old")).unwrap();
     assert!(!store.is_ready(&key, LogIndex(9)));
     store.recovered(&Context { index: LogIndex(100), term: Term(2), time: Duration::ZERO });

@@ -46,7 +46,8 @@ impl Workload for Clients {
 
     /// Takes a lock with the example's `acquire`, and works. Then releases it, or lets it expire.
     async fn operation(&self, session: &mut Session<Clients>) {
-        let (lock, cluster) = (*session.random().choose(&LOCKS), session.cluster().clone());
+        let lock = *session.random().choose(&LOCKS);
+        let cluster = session.cluster().clone();
         let ttl = Duration::from_millis(session.random().within(300..1500));
         query(session, Query::Holder(lock.to_owned())).await;
         let own = session.client().session();
@@ -103,9 +104,11 @@ fn holds_exclude_each_other_and_tokens_rise_under_faults() {
 fn expiry_reaches_waiter_subscriber_and_query() {
     let scenario = |cluster: Cluster<Locks>| async move {
         let client = cluster.client(0, ClientOptions::default());
-        let (session, holder) = (client.session(), Query::Holder("a".to_owned()));
+        let session = client.session();
+        let holder = Query::Holder("a".to_owned());
         let first = acquire(&session, "a", 4000).await.unwrap();
-        let (began, mut changes) = (cluster.now(), client.subscribe(&holder));
+        let began = cluster.now();
+        let mut changes = client.subscribe(&holder);
         assert_eq!(changes.next().await.unwrap().unwrap().answer, Some(first));
 
         // The waiter must renew its own lease, which is shorter than the wait.
@@ -125,7 +128,8 @@ fn expiry_reaches_waiter_subscriber_and_query() {
 
 #[test]
 fn ended_lease_cannot_renew_or_release_its_successor() {
-    let (mut locks, lock) = (Locks::default(), || "a".to_owned());
+    let mut locks = Locks::default();
+    let lock = || "a".to_owned();
     assert_eq!(apply(&mut locks, (1, 0), take("a", 1000)), Response::Holds(1));
     assert_eq!(apply(&mut locks, (2, 0), take("a", 9000)), Response::Waits(2));
     for late in

@@ -44,8 +44,10 @@ pub(super) async fn propose<M: StateMachine>(
     session: &mut Session<impl Workload<Machine = M, Model = MachineModel<M>>>,
     command: M::Command,
 ) -> Option<M::Response> {
-    let (client, mut result) = (session.client(), None);
-    let (input, proposed) = (Request::command::<M>(&command).unwrap(), client.propose(&command));
+    let client = session.client();
+    let mut result = None;
+    let input = Request::command::<M>(&command).unwrap();
+    let proposed = client.propose(&command);
     let call = async {
         match proposed.await {
             Ok(response) => answered(result.insert(response)),
@@ -61,7 +63,8 @@ pub(super) async fn query<M: StateMachine>(
     session: &mut Session<impl Workload<Machine = M, Model = MachineModel<M>>>,
     query: M::Query,
 ) -> Option<M::Answer> {
-    let (input, mut result) = (Request::query::<M>(&query).unwrap(), None);
+    let input = Request::query::<M>(&query).unwrap();
+    let mut result = None;
     session.query(input, query, |answer| answered(result.insert(answer))).await;
     result
 }

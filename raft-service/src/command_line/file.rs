@@ -89,7 +89,8 @@ impl File {
             self.node_tables.push(path.to_vec());
         }
         for (key, value) in table.iter() {
-            let (origin, key) = (place(key.span().start), key.get_ref());
+            let origin = place(key.span().start);
+            let key = key.get_ref();
             let name = key.replace('_', "-");
             if let DeValue::Table(table) = value.get_ref() {
                 let Some(subcommand) = command.find_subcommand(&name) else {

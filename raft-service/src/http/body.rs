@@ -44,7 +44,8 @@ pub(super) async fn read(
         return Err(too_large());
     }
     let mut body = body.into_data_stream();
-    let (mut bytes, mut reservation) = (Vec::new(), None::<Reservation>);
+    let mut bytes = Vec::new();
+    let mut reservation = None::<Reservation>;
     while let Some(part) = body.next().await {
         let part = part.map_err(|error| unread(&error))?;
         let len = bytes.len() + part.len();

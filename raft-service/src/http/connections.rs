@@ -157,7 +157,8 @@ impl Connections {
     /// Adds a connection. If a limit is reached, the connection that has been idle for longest is
     /// closed to make room. Returns `None` if a limit is reached and no connection is idle.
     fn enter(&self) -> Option<Arc<Connection>> {
-        let (mut open, counted) = (self.lock(), self.budget.count());
+        let mut open = self.lock();
+        let counted = self.budget.count();
         if open.len() >= self.open_max || self.budget.is_exceeded() {
             if self.policy == Policy::FirstCome {
                 return None;
@@ -169,7 +170,8 @@ impl Connections {
                 others.clone().filter(|other| other.is_unused()).count() * 2 > open.len();
             let quiet = others.filter(|other| other.is_quiet() && (other.is_unused() || !is_flood));
             let longest = quiet.min_by_key(|other| other.active_at.load(Ordering::Relaxed))?;
-            let (id, longest) = (longest.id, Arc::clone(longest));
+            let id = longest.id;
+            let longest = Arc::clone(longest);
             open.remove(&id);
             longest.to_be_closed.notify_one();
         }

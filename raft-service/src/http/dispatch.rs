@@ -68,7 +68,8 @@ impl Dispatcher {
         peer: Arc<Peer>,
         mut request: Request,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
-        let (method, path) = (request.method(), request.uri().path());
+        let method = request.method();
+        let path = request.uri().path();
         if let Some((node, shortcuts)) = &self.shortcuts
             && let Some(shortcut) = shortcuts.iter().find(|it| it.matches(method, path))
         {

@@ -205,7 +205,8 @@ impl HttpError {
     /// Returns the whole HTTP response as bytes, for a connection that is refused.
     #[doc(hidden)]
     pub fn on_the_wire(&self) -> Vec<u8> {
-        let (status, body) = (self.status, self.to_json());
+        let status = self.status;
+        let body = self.to_json();
         let body = format!("{body}\n");
         let retry = self.retry_after_seconds;
         let retry = retry.map_or_else(String::new, |s| format!("retry-after: {s}\r\n"));

@@ -96,7 +96,8 @@ impl Guard {
         &self,
         stream: TcpStream,
     ) -> Option<(Box<dyn Stream>, Arc<Peer>)> {
-        let (from, mut first) = (stream.peer_addr().ok(), [0]);
+        let from = stream.peer_addr().ok();
+        let mut first = [0];
         let tls = match &self.tls {
             Some(tls) if stream.peek(&mut first).await.is_ok() && first == [TLS_HANDSHAKE] => tls,
             Some(_) | None => {

@@ -69,7 +69,8 @@ impl<T: Unpin> HttpBody for Held<T> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let (rest, body) = (self.rest.len() as u64, self.body.size_hint());
+        let rest = self.rest.len() as u64;
+        let body = self.body.size_hint();
         let mut hint = SizeHint::new();
         if let Some(upper) = body.upper() {
             hint.set_upper(upper.saturating_add(rest));
@@ -91,7 +92,8 @@ mod tests {
     #[test]
     fn response_holds_room_until_last_slice_is_taken() {
         let source = Bytes::from(vec![7; 100_000]);
-        let (reservation, response) = (Arc::new(()), Response::new(Body::from(source.clone())));
+        let reservation = Arc::new(());
+        let response = Response::new(Body::from(source.clone()));
         let held = holding(holding(response, Arc::clone(&reservation)), ());
         let mut body = held.into_body();
         assert_eq!(HttpBody::size_hint(&body).exact(), Some(100_000));

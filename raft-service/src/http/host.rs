@@ -53,7 +53,8 @@ pub(super) fn router(served: &Arc<Served>) -> Router {
 
 async fn checked(served: Shared, mut request: Request, next: Next) -> Response {
     let in_flight = InFlight::begin(&served.port.metrics, request.method());
-    let (route, is_browser) = (RouteName::of(&request), is_browser(request.headers()));
+    let route = RouteName::of(&request);
+    let is_browser = is_browser(request.headers());
     let peer: Arc<Peer> = request.extensions_mut().remove().unwrap_or_default();
     let rule = match route.as_str() {
         "/healthz" | "/readyz" => Rule::Probe,
@@ -90,7 +91,8 @@ async fn group(
 }
 
 async fn version(served: Shared, _: Parameters<NoParameters>) -> Response {
-    let ((program, version), own) = (served.program.clone().unzip(), env!("CARGO_PKG_VERSION"));
+    let (program, version) = served.program.clone().unzip();
+    let own = env!("CARGO_PKG_VERSION");
     json_response(
         StatusCode::OK,
         &json!({ "program": program, "version": version, "raft_service": own }),

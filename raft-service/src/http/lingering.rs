@@ -28,7 +28,8 @@ const LINGER_MAX: Duration = Duration::from_secs(10);
 pub(super) async fn linger<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     let discard = async {
         let _ = stream.shutdown().await;
-        let (mut part, mut left) = (vec![0; 16 * 1024], BYTES_MAX);
+        let mut part = vec![0; 16 * 1024];
+        let mut left = BYTES_MAX;
         while let Ok(bytes) = stream.read(&mut part).await
             && bytes > 0
             && bytes <= left

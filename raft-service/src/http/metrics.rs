@@ -146,7 +146,8 @@ pub(super) fn of_port(text: &mut Exporter, port: &Port, prefix: &str) {
     let routes = port.metrics.answered().clone();
     let counts = routes.iter().flat_map(|(route, answered)| {
         answered.counts.iter().map(move |(&(method, status), count)| {
-            let (method, status) = (method.to_owned(), status.to_string());
+            let method = method.to_owned();
+            let status = status.to_string();
             ([("route", route.clone()), ("method", method), ("status", status)], *count)
         })
     });

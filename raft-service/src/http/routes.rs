@@ -50,7 +50,8 @@ impl<M: StateMachine> Routes<M> {
     /// Returns the routes of this crate without those for commands, queries and subscriptions.
     /// Clients then reach the state machine only through the routes of the user.
     pub fn without_machine() -> Routes<M> {
-        let (router, extras) = (Router::new(), Extras::default());
+        let router = Router::new();
+        let extras = Extras::default();
         Routes { router, shortcuts: Vec::new(), metrics: Vec::new(), program: None, extras }
     }
 

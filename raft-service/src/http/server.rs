@@ -119,7 +119,8 @@ impl Options {
         guard: Guard,
         tls: Option<&TlsStatus>,
     ) -> Port {
-        let (fit, wanted) = (budget.connections_max(), self.connections_max.max(1));
+        let fit = budget.connections_max();
+        let wanted = self.connections_max.max(1);
         if fit < wanted {
             tracing::warn!(
                 "the limit on open files allows only {fit} of {wanted} HTTP connections; raise it (`ulimit -n`)"
@@ -185,7 +186,8 @@ impl Server {
         waits_for_name: bool,
     ) -> Result<Server, StartError> {
         options.own_addresses.extend(cluster.address(id).map(str::to_owned));
-        let (give_up, mut has_warned) = (Instant::now() + PORT_RELEASE_TIMEOUT, false);
+        let give_up = Instant::now() + PORT_RELEASE_TIMEOUT;
+        let mut has_warned = false;
         let address = &options.listen;
         loop {
             let bound = transport::listen(address, id, cluster).and_then(|(listener, name)| {
@@ -256,7 +258,8 @@ impl Server {
         client: Client<M>,
         routes: Routes<M>,
     ) -> Serving {
-        let (page, routes) = (Page::of_cluster(&raft, client), routes.bind(&raft));
+        let page = Page::of_cluster(&raft, client);
+        let routes = routes.bind(&raft);
         self.serve_replica(Box::new(raft), page, routes)
     }
 
@@ -304,8 +307,8 @@ impl Server {
         let page = Page::of_host(host);
         page.limit_streams(budget.connections_max() / 4);
         let port = options.port(Policy::ReplaceIdle, budget, guard, tls);
-        let (connections, (stop, stopping)) =
-            (Arc::clone(&port.connections), watch::channel(false));
+        let connections = Arc::clone(&port.connections);
+        let (stop, stopping) = watch::channel(false);
         let router = host::router(&Arc::new(Served { host: host.clone(), port, page, program }));
         let accepting =
             tokio::spawn(connections.accept(listener, Dispatcher::new(router), stopping));

@@ -66,7 +66,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if buffer.filled().len() > before {
             // The client has begun its next request, so reset the time limit for the response.
-            (self.waited, self.taken_bytes) = (Duration::ZERO, 0);
+            self.waited = Duration::ZERO;
+            self.taken_bytes = 0;
         }
         read
     }

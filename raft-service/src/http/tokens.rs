@@ -80,13 +80,15 @@ fn hex(bytes: &[u8]) -> String {
 /// Reloads the file after each change. If the changed file has invalid lines, its valid lines still
 /// take effect. Otherwise a typing error would keep a revoked token valid.
 fn follow(path: &Path, owners: &Weak<RwLock<Owners>>) {
-    let (mut previous, mut is_used) = (read(path), false);
+    let mut previous = read(path);
+    let mut is_used = false;
     loop {
         thread::sleep(RELOAD_INTERVAL);
         let Some(owners) = owners.upgrade() else { return };
         let text = read(path);
         if text != previous {
-            (previous, is_used) = (text, false);
+            previous = text;
+            is_used = false;
         } else if !is_used {
             let (valid, error) =
                 text.map_or_else(|error| (Owners::new(), Some(error)), |text| parse(path, &text));
@@ -120,7 +122,8 @@ fn read(path: &Path) -> Result<String, String> {
 /// Returns the tokens of the valid lines, and an error for the first invalid line. The error does
 /// not quote the line, which might contain a token.
 fn parse(path: &Path, text: &str) -> (Owners, Option<String>) {
-    let (mut owners, mut error) = (Owners::new(), None);
+    let mut owners = Owners::new();
+    let mut error = None;
     for (number, line) in (1..).zip(text.lines()) {
         let words: Vec<_> =
             line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();

@@ -240,7 +240,8 @@ impl NodeArgs {
             let mut http = http::Options::new(own(listen));
             http.advertise = self.http_advertise.as_ref().map(own);
             http.connections_max = self.http_connections_max;
-            (http.origins, http.hosts) = (self.http_origin, self.http_host);
+            http.origins = self.http_origin;
+            http.hosts = self.http_host;
             http.tokens = self.http_tokens;
             http
         });
@@ -268,7 +269,8 @@ impl NodeArgs {
     pub(super) fn override_options(&self, options: &mut Options) {
         let core = &mut options.core;
         if let Some(timeout) = self.election_timeout_ms {
-            (core.election_timeout, core.heartbeat_interval) = (timeout, timeout / 5);
+            core.election_timeout = timeout;
+            core.heartbeat_interval = timeout / 5;
         }
         core.heartbeat_interval = self.heartbeat_ms.unwrap_or(core.heartbeat_interval);
         if let Some(clock_drift_ppm) = self.lease_drift_ppm {

@@ -106,7 +106,8 @@ pub(crate) async fn run(
         tracing::info!("stopped");
         return Ok(());
     };
-    let (id, data) = (settings.id, settings.data.display());
+    let id = settings.id;
+    let data = settings.data.display();
     Err(Failure::environment(format!(
         "host {id} with data directory {data} has stopped: {failure}"
     )))
@@ -160,7 +161,8 @@ fn options(settings: &Settings) -> Result<HostOptions, Failure> {
 }
 
 fn say_ready(settings: &Settings, status: &HostStatus, http: Option<SocketAddr>) {
-    let (id, address) = (status.id, settings.listen.as_ref().unwrap_or(&status.address));
+    let id = status.id;
+    let address = settings.listen.as_ref().unwrap_or(&status.address);
     let replicas = counted(status.replicas, "replica");
     let mut line = format!("ready: host {id} has {replicas}, listens on {address}");
     if let Some(http) = http {

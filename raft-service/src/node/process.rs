@@ -131,7 +131,8 @@ impl Process {
             tracing::info!("stopped");
             return Ok(());
         }
-        let (id, data) = (settings.id, settings.data.display());
+        let id = settings.id;
+        let data = settings.data.display();
         let reason = problem.unwrap_or_else(|| reason.to_string());
         Err(settings.reword(&format!("node {id} with data directory {data} has stopped: {reason}")))
     }
@@ -160,13 +161,16 @@ fn say_ready(
     }
     let mut lines = vec![ready];
     if settings.begin == Begin::Join {
-        let (program, incarnation, reached) = (program(), status.incarnation, settings.reached()?);
+        let program = program();
+        let incarnation = status.incarnation;
+        let reached = settings.reached()?;
         lines.push(format!(
             "node {id} (incarnation {incarnation}) waits to be added: {program} add --cluster {cluster} --id {id} --address {reached}"
         ));
     }
     if settings.prints_json {
-        let (address, message) = (bound, lines.join("; "));
+        let address = bound;
+        let message = lines.join("; ");
         let ready = json!({ "ready": true, "id": id.0, "address": address, "http": http, "message": message });
         lines = vec![ready.to_string()];
     }

@@ -133,7 +133,8 @@ impl Adding<'_> {
         // A silent node must not use up all the time. The last question may exceed the time limit,
         // so that a change that was completed just in time is no failure.
         let left = left(self.ends_at).max(IDENTIFY_TIMEOUT);
-        let (connector, time_limit) = (self.client.connector(), IDENTIFY_TIMEOUT.min(left / 4));
+        let connector = self.client.connector();
+        let time_limit = IDENTIFY_TIMEOUT.min(left / 4);
         let identify = async |(id, address)| (id, connector.identify(address, time_limit).await);
         let answers = join_all(listed.addresses().map(identify));
         let (answers, view) = join(answers, view_within(&self.client, self.list, left)).await;

@@ -300,7 +300,8 @@ async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
 
 /// Returns the reasons for which the backup may be outdated.
 fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> Vec<String> {
-    let (node, last) = (copy.identity.node, copy.last());
+    let node = copy.identity.node;
+    let last = copy.last();
     let term = statuses.iter().map(|status| status.term).max();
     let leader = statuses.iter().find(|s| s.role == Role::Leader && Some(s.term) == term);
     let is_listed = |leader: &Status| {

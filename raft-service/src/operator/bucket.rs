@@ -221,7 +221,8 @@ impl Progress {
         let mut printed_at = self.printed_at.lock().unwrap_or_else(PoisonError::into_inner);
         if printed_at.elapsed() >= PROGRESS_INTERVAL && !io::stderr().is_terminal() {
             *printed_at = Instant::now();
-            let (done, all) = (size(self.bar.position()), size(self.bytes));
+            let done = size(self.bar.position());
+            let all = size(self.bytes);
             tell(&format!("{}: {done} of {all} done", self.action));
         }
     }

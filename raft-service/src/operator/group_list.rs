@@ -19,7 +19,8 @@ pub(super) struct GroupList {
 }
 
 pub(super) fn groups(text: &str) -> Result<GroupList, String> {
-    let (mut ranges, mut count) = (Vec::new(), 0_usize);
+    let mut ranges = Vec::new();
+    let mut count = 0_usize;
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let range = match (first.parse::<u64>(), last.parse()) {

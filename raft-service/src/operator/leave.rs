@@ -56,7 +56,8 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
         advertise.iter().chain(&listen).find_map(listed).map(|(id, _)| id).or_else(by_host)
     };
     let id = id.map(NodeId).or_else(|| own(args.target.cluster.cluster()?));
-    let (list, ends_at) = (&args.target.cluster, Instant::now() + args.timeout);
+    let list = &args.target.cluster;
+    let ends_at = Instant::now() + args.timeout;
     let client: Client = args.connect()?;
     let view = view_within(&client, list, args.timeout).await?;
     let id = id.or_else(|| own(&addresses(&view.configuration)?)).ok_or_else(|| {

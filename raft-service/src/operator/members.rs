@@ -96,7 +96,8 @@ pub(super) async fn members(args: MembersArgs) -> Result<(), Failure> {
     warnings.extend(survey.warnings().into_iter().map(|warning| warning.text));
     warnings.extend(survey.statuses.values().flatten().flat_map(stalled_followers));
     let catching_up = catch_up::lines(&survey.statuses);
-    let (cluster, view) = (survey.cluster, View::from_statuses(survey.statuses)?);
+    let cluster = survey.cluster;
+    let view = View::from_statuses(survey.statuses)?;
     if json {
         let mut object = view.json();
         object["cluster"] = json!(cluster.map(|cluster| cluster.to_string()));
@@ -201,7 +202,9 @@ pub(super) fn change_failure(cluster: &Addresses, error: &ClientError) -> Failur
 
 pub(super) async fn remove(args: RemoveArgs) -> Result<(), Failure> {
     let RemoveArgs { client: args, id, json } = args;
-    let (id, client, ends_at) = (NodeId(id), args.connect()?, Instant::now() + args.timeout);
+    let id = NodeId(id);
+    let client = args.connect()?;
+    let ends_at = Instant::now() + args.timeout;
     let cluster = &args.target.cluster;
     let view = view_within(&client, cluster, args.timeout).await?;
     // Without a leader, the known configuration may be outdated.

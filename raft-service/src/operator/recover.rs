@@ -212,7 +212,8 @@ pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
     let recovery = open(&data, accept_loss).await?;
     let node = recovery.identity().node;
     check_member(&data, node, &members)?;
-    let (EntryId { index, term }, commit) = (recovery.last(), recovery.commit());
+    let EntryId { index, term } = recovery.last();
+    let commit = recovery.commit();
     tell(&format!(
         "{} is the directory of node {node} of cluster {}: in force are {}.\n\
          Its last entry is of term {term} and has index {index}. Choose the surviving node whose last entry has the \

@@ -42,7 +42,8 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     let StatusArgs { nodes, json } = args;
     let mut survey = Survey::of(&nodes).await?;
     survey.ask_each_cluster().await;
-    let (rows, disagreements) = (rows(&survey), survey.warnings());
+    let rows = rows(&survey);
+    let disagreements = survey.warnings();
     let is_host = |row: &Row<'_>| row.status.as_ref().is_err_and(|it| reason(it).contains(OF_HOST));
     if let Some(Row { address, .. }) = rows.iter().find(|row| is_host(row))
         && rows.iter().all(|row| row.status.is_err())
@@ -133,7 +134,8 @@ fn row_json(row: &Row<'_>, disagreements: &[Warning]) -> Value {
 fn row_cells(row: &Row<'_>) -> [String; 16] {
     let none = || "-".to_owned();
     let fill = |table: TableStatus| format!("{}/{}", table.count, table.count_max);
-    let (id, address) = (row.id.to_string(), row.address.to_owned());
+    let id = row.id.to_string();
+    let address = row.address.to_owned();
     let cluster = row.cluster.map_or_else(none, |cluster| cluster.to_string());
     let status = match row.status {
         Ok(status) => status,

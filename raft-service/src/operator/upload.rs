@@ -117,7 +117,8 @@ impl Upload<'_> {
         bytes: u64,
     ) -> Outcome<()> {
         let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
-        let (mut left, mut sending) = (bytes, FuturesUnordered::new());
+        let mut left = bytes;
+        let mut sending = FuturesUnordered::new();
         loop {
             while left > 0 && sending.len() < PARTS_AT_ONCE {
                 let len = left.min(part_bytes);
@@ -219,7 +220,8 @@ mod tests {
 
     #[tokio::test]
     async fn files_arrive_whole_and_count_as_progress() {
-        let (store, dir) = (InMemory::new(), tempfile::tempdir().unwrap());
+        let store = InMemory::new();
+        let dir = tempfile::tempdir().unwrap();
         let large = b"seven b".repeat(1_600_000);
         let items = [item(&dir, "large", &large), item(&dir, "small", b"few")];
         let done = AtomicU64::new(0);
@@ -233,7 +235,8 @@ mod tests {
 
     #[tokio::test]
     async fn failed_upload_deletes_its_earlier_files() {
-        let (store, dir) = (InMemory::new(), tempfile::tempdir().unwrap());
+        let store = InMemory::new();
+        let dir = tempfile::tempdir().unwrap();
         let items = [item(&dir, "first", b"1"), Item { bytes: 2, ..item(&dir, "short", b"2") }];
         upload(&store).run(&items).await.unwrap_err();
         assert_eq!(store.list_with_delimiter(None).await.unwrap().objects, []);
@@ -241,7 +244,8 @@ mod tests {
 
     #[tokio::test]
     async fn failed_upload_keeps_the_backup_of_another_run() {
-        let (store, dir) = (InMemory::new(), tempfile::tempdir().unwrap());
+        let store = InMemory::new();
+        let dir = tempfile::tempdir().unwrap();
         let items = ["first", "second", "identity"].map(|name| item(&dir, name, b"1"));
         upload(&store).run(&items).await.unwrap();
         for failing in items.iter().rev() {
@@ -259,7 +263,8 @@ mod tests {
             (|| pending().boxed(), "SIGTERM stopped the upload"),
         ];
         for (part, words) in cases {
-            let (store, mut failing) = (InMemory::new(), Failing { part, is_aborted: false });
+            let store = InMemory::new();
+            let mut failing = Failing { part, is_aborted: false };
             let signal = sleep(Duration::from_secs(1)).map(|()| "SIGTERM").boxed().shared();
             let upload = Upload { signal, ..upload(&store) };
             let error = upload.complete_or_abort(&mut failing, &b"text"[..], 4).await.unwrap_err();

@@ -118,7 +118,8 @@ impl View {
             Some(Ok(_)) => Reachable::OtherIncarnation,
         };
         let led = self.leader.and_then(|leader| self.status(leader)).map(|s| s.last.index.0);
-        let (last, durable) = (status.map(|s| s.last), status.map(|s| s.durable.0));
+        let last = status.map(|s| s.last);
+        let durable = status.map(|s| s.durable.0);
         let lag = durable.zip(led).map(|(durable, led)| led.saturating_sub(durable));
         let role = role(&self.configuration, member.id);
         MemberRow { member, role, reachable, last, durable, lag }
@@ -193,7 +194,8 @@ pub(super) async fn ask_all(client: &Client) -> Result<Statuses, ClientError> {
     if client.nodes().is_empty() {
         client.discover().await?;
     }
-    let (mut statuses, mut learned) = (BTreeMap::new(), Vec::new());
+    let mut statuses = BTreeMap::new();
+    let mut learned = Vec::new();
     for _ in 0..ROUNDS_MAX {
         let nodes = client.nodes();
         let is_unknown = |id: &NodeId| !matches!(statuses.get(id), Some(Ok(_)));

@@ -395,8 +395,10 @@ fn host_with_tls_checks_roles_and_tokens() {
 #[test]
 fn commands_for_hosts_and_for_nodes_point_to_each_other() {
     let hosts = Hosts::new(2);
-    let (site, _host) = (&hosts.site, hosts.start(1, ""));
-    let (host, node) = (site.list(1), format!("2={}", site.addresses[1]));
+    let site = &hosts.site;
+    let _host = hosts.start(1, "");
+    let host = site.list(1);
+    let node = format!("2={}", site.addresses[1]);
     let run_node =
         |data| site.service(&format!("node --id 2 --auto --cluster {node} --data {data}"));
     let process = site.start("node", &mut run_node("node2"));

@@ -100,8 +100,8 @@ fn add_all_waits_for_the_first_member() {
 fn add_all_waits_for_a_new_node_until_its_time_limit() {
     let site = Site::new(2);
     let _node = single_node(&site, "");
-    let (line, began) =
-        (format!("add --all --timeout 2s --cluster {}", site.list(2)), Instant::now());
+    let line = format!("add --all --timeout 2s --cluster {}", site.list(2));
+    let began = Instant::now();
     site.fails(&mut site.raftctl(&line), 2, "note: waiting for");
     assert!(began.elapsed() >= Duration::from_secs(2));
 }

@@ -158,7 +158,8 @@ impl BudgetsChecker {
     ) -> Result<(), String> {
         let (of, times) = self.heartbeats.entry((from, to)).or_default();
         if *of != term {
-            (*of, *times) = (term, VecDeque::new());
+            *of = term;
+            *times = VecDeque::new();
         }
         while times.front().is_some_and(|time| now.saturating_sub(*time) >= SECOND) {
             times.pop_front();
@@ -177,7 +178,8 @@ impl BudgetsChecker {
 
 /// The approximate size of a configuration, in bytes.
 fn configuration_bytes(configuration: &Configuration) -> usize {
-    let (voters, outgoing) = (configuration.voters(), configuration.outgoing());
+    let voters = configuration.voters();
+    let outgoing = configuration.outgoing();
     let members = voters.iter().chain(outgoing).chain(configuration.learners());
     members.map(|member| MEMBER_BYTES + member.address.len()).sum()
 }
@@ -335,7 +337,8 @@ mod tests {
 
     #[test]
     fn packet_limit_allows_single_long_command() {
-        let (kind, to) = (RequestKind::Query(Consistency::Stale), NodeId(1));
+        let kind = RequestKind::Query(Consistency::Stale);
+        let to = NodeId(1);
         let call = CallId(1);
         let asked = Event::Asked { call, client: 1, to, kind, bytes: 100_000 };
         let packet = sent_bytes(1, 2, 1, heartbeat(None), 100_200);
@@ -344,7 +347,8 @@ mod tests {
 
     #[test]
     fn restored_cluster_may_send_a_long_command_of_the_first_run() {
-        let (kind, to) = (RequestKind::Query(Consistency::Stale), NodeId(1));
+        let kind = RequestKind::Query(Consistency::Stale);
+        let to = NodeId(1);
         let mut longest = Longest::default();
         longest.observe(&Event::Asked { call: CallId(1), client: 1, to, kind, bytes: 100_000 });
         let check = |bytes| {
@@ -360,12 +364,15 @@ mod tests {
         let check = |log, tail, image, rest: &[Event]| {
             let mut progress = commits(1, 0, raft_rsm::raft_core::EntryId::ZERO);
             if let Event::Progress { log_bytes, tail_bytes, image_bytes, .. } = &mut progress {
-                (*log_bytes, *tail_bytes, *image_bytes) = (log, tail, image);
+                *log_bytes = log;
+                *tail_bytes = tail;
+                *image_bytes = image;
             }
             let story = [&[started(1), progress], rest].concat();
             check_events(BudgetsChecker::new(BUDGETS).with_snapshot_log_ratio(3), &story)
         };
-        let (entry, healed) = (ENTRY_BYTES as u64, [Event::Healed]);
+        let entry = ENTRY_BYTES as u64;
+        let healed = [Event::Healed];
         assert_eq!(check(5000 + 2 * entry, 600 + entry, 0, &healed), Ok(()));
         assert_caught(check(5001 + 2 * entry, 0, 0, &healed), "the log of node 1 has 5257 bytes");
         assert_caught(check(0, 601 + entry, 0, &[]), "node 1 holds 729 bytes of its log in memory");
@@ -378,7 +385,9 @@ mod tests {
 
     #[test]
     fn heartbeat_limit_allows_one_more_for_each_cause() {
-        let (call, client, to) = (CallId(1), 1, NodeId(1));
+        let call = CallId(1);
+        let client = 1;
+        let to = NodeId(1);
         let kind = RequestKind::Query(Consistency::Lease);
         let asked = Event::Asked { call, client, to, kind, bytes: 1 };
         let arrived = Event::RequestArrived { call, at: to };
@@ -400,7 +409,8 @@ mod tests {
         assert_eq!(check(&late, 11), Ok(()));
         let long_ago = [(1000, asked.clone()), (1001, arrived.clone())];
         assert_caught(check(&long_ago, 11), "11 heartbeats within a second");
-        let (paused, resumed) = (Event::Paused { node: to }, Event::Resumed { node: to });
+        let paused = Event::Paused { node: to };
+        let resumed = Event::Resumed { node: to };
         let meanwhile = [(900, paused), (1000, asked), (1001, arrived), (8900, resumed)];
         assert_eq!(check(&meanwhile, 11), Ok(()));
         let configured = |leads| Event::Configured {

@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn durability_reports_stored_state_ahead_of_the_log() {
-        let (node, last) = (node(1), entry(3, 3));
+        let node = node(1);
+        let last = entry(3, 3);
         for stores in [Event::SnapshotStored { node, last }, Event::StateSaving { node, last }] {
             let began = writes(1, 3, &[summary(3, 3)]);
             assert_caught(check(&[began.clone(), stores.clone()]), "stores its state up to");

@@ -44,7 +44,8 @@ impl ElectionSafety {
     }
 
     fn votes(&mut self, envelope: &Envelope, vote: Vote) -> Result<(), String> {
-        let (voter, term) = (envelope.from, envelope.term);
+        let voter = envelope.from;
+        let term = envelope.term;
         let name = (voter, envelope.incarnation, term);
         let first = *self.votes.entry(name).or_insert(vote);
         if first == vote {

@@ -135,7 +135,8 @@ mod tests {
     }
 
     fn applied(id: u64, index: u64) -> Event {
-        let (id, response) = ((node(id), entry(1, index)), Digest(0));
+        let id = (node(id), entry(1, index));
+        let response = Digest(0);
         Event::Applied { node: id.0, id: id.1, command: COMMAND, response }
     }
 

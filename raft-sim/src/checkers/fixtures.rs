@@ -22,7 +22,8 @@ pub(super) fn check_timed_events(
     checker: &mut impl Checker,
     story: impl IntoIterator<Item = (Duration, Event)>,
 ) -> Result<(), String> {
-    let (mut view, mut end) = (View::default(), Duration::ZERO);
+    let mut view = View::default();
+    let mut end = Duration::ZERO;
     for (now, event) in story {
         checker.observe(now, &view, &event)?;
         view.apply(&event);
@@ -72,12 +73,14 @@ pub(super) fn hard_state(term: u64, vote: Option<u64>, commit: u64) -> HardState
 }
 
 pub(super) fn leads(id: u64, term: u64, last: EntryId) -> Event {
-    let (node, term) = (node(id), Term(term));
+    let node = node(id);
+    let term = Term(term);
     Event::Role { node, role: Role::Leader, term, leader: Some(node), last, changed: true }
 }
 
 pub(super) fn follows(id: u64, term: u64, last: EntryId) -> Event {
-    let (node, term) = (node(id), Term(term));
+    let node = node(id);
+    let term = Term(term);
     Event::Role { node, role: Role::Follower, term, leader: None, last, changed: true }
 }
 

@@ -149,7 +149,8 @@ mod tests {
         let story = [leads(1, 2, entry(1, 3)), first.clone(), second.clone()];
         assert_caught(check(&story), "wrote 4.2 and then 4.2 while it led");
         // The node may overwrite the entry as a follower, in a later term, or after a restart.
-        let (leads_2, leads_3) = (leads(1, 2, entry(1, 3)), leads(1, 3, entry(1, 3)));
+        let leads_2 = leads(1, 2, entry(1, 3));
+        let leads_3 = leads(1, 3, entry(1, 3));
         let follows = follows(1, 3, entry(1, 3));
         assert_eq!(check(&[leads_2.clone(), first.clone(), follows, second.clone()]), Ok(()));
         assert_eq!(check(&[leads_2.clone(), first.clone(), leads_3, second.clone()]), Ok(()));

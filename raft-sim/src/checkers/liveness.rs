@@ -116,8 +116,10 @@ impl Checker for Liveness {
                 self.ended(*client, *answered, outcome)?;
             }
             Event::Healed => {
-                (self.healed_at, self.healed_commit) = (Some(now), before.commit());
-                (self.catching_up_at, self.led_since) = (None, false);
+                self.healed_at = Some(now);
+                self.healed_commit = before.commit();
+                self.catching_up_at = None;
+                self.led_since = false;
             }
             Event::Progress { node, applied, .. }
                 if before
@@ -254,7 +256,8 @@ mod tests {
             (1, Event::Healed),
             (6, began()),
         ];
-        let (catches_up, fails) = (|at| (at, commits(2, 1, last)), |at| (at, ended(false)));
+        let catches_up = |at| (at, commits(2, 1, last));
+        let fails = |at| (at, ended(false));
         assert_eq!(check(&[&lags[..], &[catches_up(7), fails(8)]].concat()), Ok(()));
         for rest in
             [&[fails(7), catches_up(8)][..], &[catches_up(7), fails(8), (9, began()), fails(10)]]

@@ -106,12 +106,14 @@ mod tests {
 
     #[test]
     fn checker_reports_read_confirmed_by_old_round_or_minority() {
-        let (node, index) = (NodeId(1), LogIndex(1));
+        let node = NodeId(1);
+        let index = LogIndex(1);
         let heartbeat = |round| sent(1, 2, 1, Message::Heartbeat { commit: index, round });
         let arrives = Event::Delivered { parcel: ParcelId(0), to: node };
         let check = |voters, round| {
             let configuration = Configuration::new((1..=voters).map(NodeId), []);
-            let (incarnation, outcome) = (Incarnation(0), ReadOutcome::Confirmed(index));
+            let incarnation = Incarnation(0);
+            let outcome = ReadOutcome::Confirmed(index);
             let story = [
                 started(1),
                 Event::Configured { node, incarnation, configuration, leads: Some(Term(1)) },

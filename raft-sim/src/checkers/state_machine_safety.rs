@@ -79,7 +79,9 @@ impl Checker for StateMachineSafety {
     fn observe(&mut self, _: Duration, _: &View, event: &Event) -> Result<(), String> {
         match event {
             Event::Applied { node, id, command, response } => {
-                let (term, command, response) = (id.term, *command, *response);
+                let term = id.term;
+                let command = *command;
+                let response = *response;
                 self.apply(id.index, Applied { node: *node, term, command, response })
             }
             Event::Restored { node, last } => {
@@ -132,7 +134,8 @@ mod tests {
     }
 
     fn answers(id: u64, index: u64, response: u64) -> Event {
-        let (command, response) = (Digest(index), Digest(response));
+        let command = Digest(index);
+        let response = Digest(response);
         Event::Applied { node: node(id), id: entry(1, index), command, response }
     }
 
@@ -172,7 +175,8 @@ mod tests {
 
     #[test]
     fn state_machine_safety_reports_diverged_node() {
-        let (index, agreed) = (LogIndex(20), Some(LogIndex(10)));
+        let index = LogIndex(20);
+        let agreed = Some(LogIndex(10));
         let reason = StopReason::Diverged { index, agreed, own: 1, majority: 2 };
         let stopped = Event::Stopped { node: node(1), reason, was_asked: false };
         assert_caught(check(&[stopped]), "diverged from the majority between index 10 and 20");

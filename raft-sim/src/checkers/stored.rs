@@ -134,12 +134,14 @@ impl State {
     /// Checks that no part of this state is missing from `found`, which the node has read from its
     /// disk.
     fn check(&self, found: Found<'_>) -> Result<(), String> {
-        let (old, new) = (self.hard_state, found.hard_state);
+        let old = self.hard_state;
+        let new = found.hard_state;
         if new.term < old.term {
             return Err(format!("its term went back from {} to {}", old.term, new.term));
         }
         if new.term == old.term && old.vote.is_some() && new.vote != old.vote {
-            let (old_vote, new_vote) = (name(old.vote), name(new.vote));
+            let old_vote = name(old.vote);
+            let new_vote = name(new.vote);
             return Err(format!("its vote in term {} was {old_vote}, and is {new_vote}", old.term));
         }
         if new.commit < old.commit {

@@ -118,13 +118,18 @@ impl View {
             }
             Event::Role { node, role, term, last, .. } => {
                 if let Some(node) = self.nodes.get_mut(node) {
-                    (node.role, node.term, node.last) = (*role, *term, *last);
+                    node.role = *role;
+                    node.term = *term;
+                    node.last = *last;
                 }
             }
             Event::Progress { node: id, commit, applied, last, log_bytes, image_bytes, .. } => {
                 if let Some(node) = self.nodes.get_mut(id) {
-                    (node.commit, node.applied, node.last) = (*commit, *applied, *last);
-                    (node.log_bytes, node.image_bytes) = (*log_bytes, *image_bytes);
+                    node.commit = *commit;
+                    node.applied = *applied;
+                    node.last = *last;
+                    node.log_bytes = *log_bytes;
+                    node.image_bytes = *image_bytes;
                 }
                 self.learn_commits(*id);
             }
@@ -135,7 +140,8 @@ impl View {
             }
             Event::Configured { node, incarnation, configuration, .. } => {
                 if let Some(node) = self.nodes.get_mut(node) {
-                    (node.incarnation, node.configuration) = (*incarnation, configuration.clone());
+                    node.incarnation = *incarnation;
+                    node.configuration = configuration.clone();
                 }
             }
             // A wiped node has lost its log and its votes, so the checkers no longer expect them on
@@ -190,7 +196,8 @@ impl View {
             return;
         }
         let log = &node.stored.log;
-        let (unknown, own_last) = (self.learned.next()..=node.applied, log.last());
+        let unknown = self.learned.next()..=node.applied;
+        let own_last = log.last();
         // A leader applies entries of its term before it writes them. Other nodes have them.
         let others = self.nodes.values().filter(|_| node.applied > own_last.index);
         let early = others.flat_map(|other| other.stored.log.entries.range(unknown.clone()));

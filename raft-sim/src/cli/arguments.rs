@@ -167,7 +167,8 @@ pub(super) fn parse_range(text: &str) -> Result<Range<u64>, String> {
     let problem = || format!("--seeds {text}: expected FROM..TO, as in 0..1000");
     let (from, to) = text.split_once("..").ok_or_else(problem)?;
     let parse = |number: &str| number.trim().parse::<u64>().map_err(|_| problem());
-    let (from, to) = (parse(from)?, parse(to)?);
+    let from = parse(from)?;
+    let to = parse(to)?;
     if from >= to {
         return Err(format!(
             "--seeds {text}: there is no seed in it, because FROM must be less than TO"

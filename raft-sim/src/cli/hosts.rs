@@ -70,7 +70,8 @@ impl Arguments {
             .skip(1)
             .find_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok());
         let group = GroupId(self.group.or(named).unwrap_or(0));
-        let (timeline, command) = (Timeline::default(), replay(&setup));
+        let timeline = Timeline::default();
+        let command = replay(&setup);
         let _ = run(Setup { timeline: Some((group, timeline.clone())), ..setup });
         html::write(file, &timeline, &format!("{command} --group {group}"))
     }
@@ -99,7 +100,8 @@ pub fn run_hosts() -> ExitCode {
     let Arguments { seeds, trace, jobs, .. } = &arguments;
     // A panic is reported as a violation.
     std::panic::set_hook(Box::new(|_| ()));
-    let (began, count) = (Instant::now(), seeds.end - seeds.start);
+    let began = Instant::now();
+    let count = seeds.end - seeds.start;
     let jobs = jobs.or(trace.then_some(NonZeroUsize::MIN));
     let run_seed = |seed| run(Setup { traces: *trace, ..arguments.setup(seed) });
     let (counts, failed) = sweep(seeds.clone(), jobs, &run_seed, &show::line);

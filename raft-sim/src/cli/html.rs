@@ -11,7 +11,8 @@ use crate::workload::Workload;
 /// Returns the default file for the timeline of a failing seed. The file is in `folder/target` if
 /// that exists, because version control ignores that folder.
 pub(super) fn default_file(folder: &Path, seed: u64) -> PathBuf {
-    let (target, name) = (folder.join("target"), format!("timeline-{seed}.html"));
+    let target = folder.join("target");
+    let name = format!("timeline-{seed}.html");
     if target.is_dir() { target.join(name) } else { folder.join(name) }
 }
 
@@ -85,7 +86,8 @@ mod tests {
     #[test]
     fn unwritable_timeline_does_not_hide_violation() {
         let folder = tempfile::tempdir().unwrap();
-        let (arguments, missing) = (Arguments::parse_from(["sim"]), folder.path().join("missing"));
+        let arguments = Arguments::parse_from(["sim"]);
+        let missing = folder.path().join("missing");
         assert_eq!(many(&failing(), "sim", &arguments, 5..6, &missing), Ok(false));
     }
 }

@@ -111,7 +111,9 @@ impl Start {
         let is_later = moved.is_some() || self.setup.is_spare;
         let listed = if is_later { cluster.ids() } else { cluster.listed() };
         let list: Vec<_> = listed.iter().map(|id| format!("{id}={HOST}{id}")).collect();
-        let (id, process, runtime) = (self.id, self.process, Arc::clone(&self.runtime));
+        let id = self.id;
+        let process = self.process;
+        let runtime = Arc::clone(&self.runtime);
         Some(Automatic {
             cluster: list.join(",").parse().ok()?,
             address: moved.or_else(|| Some(format!("{HOST}{id}"))),
@@ -142,7 +144,8 @@ impl<M: StateMachine> Ports for NodePorts<M> {
     fn connector(&self, only: Option<ClusterId>) -> Arc<dyn Connector> {
         let calls = self.cluster.connector_of(self.id, false);
         let mut options = ClientOptions::default();
-        (options.deadline, options.call_timeout) = (ANSWER_TIMEOUT, ANSWER_TIMEOUT);
+        options.deadline = ANSWER_TIMEOUT;
+        options.call_timeout = ANSWER_TIMEOUT;
         let client = Client::new(Arc::clone(&calls), Arc::clone(&self.runtime), options);
         Arc::new(Identifying {
             cluster: self.cluster.clone(),

@@ -32,7 +32,9 @@ impl Seen {
 
     /// Reports how `status` differs from this earlier one.
     pub(crate) fn changes(self, status: &Status, mut emit: impl FnMut(Event)) {
-        let (node, before, now) = (status.id, self, Seen::of(status));
+        let node = status.id;
+        let before = self;
+        let now = Seen::of(status);
         if before == now {
             return;
         }

@@ -90,7 +90,8 @@ impl<M: StateMachine> Cluster<M> {
 
 impl<M: StateMachine> Comparing<M> {
     async fn cluster_at(&self, node: NodeId, wait: Duration) -> Option<ClusterId> {
-        let (cluster, began_at) = (&self.cluster, self.cluster.now());
+        let cluster = &self.cluster;
+        let began_at = self.cluster.now();
         let foreign = cluster.other_cluster_at(node);
         {
             let rounds = &mut self.choice().rounds;
@@ -107,7 +108,8 @@ impl<M: StateMachine> Comparing<M> {
         let answer = select(self.asker.status(node).boxed(), cluster.sleep(wait)).await;
         let is_answered = matches!(answer, Either::Left((Ok(_), _)));
         if let Some(round) = self.choice().rounds.get_mut(&began_at) {
-            (round.open, round.is_answered) = (round.open - 1, round.is_answered || is_answered);
+            round.open = round.open - 1;
+            round.is_answered = round.is_answered || is_answered;
         }
         is_answered.then_some(CLUSTER)
     }
@@ -153,7 +155,8 @@ impl<M: StateMachine> Connector for Comparing<M> {
     }
 
     fn stay_in(&self, cluster: ClusterId) {
-        let (arrivals, now) = (self.cluster.ports().arrivals, self.cluster.now());
+        let arrivals = self.cluster.ports().arrivals;
+        let now = self.cluster.now();
         let mut choice = self.choice();
         choice.has_chosen = true;
         choice.holds_for = arrivals.filter(|_| cluster == CLUSTER);

@@ -67,7 +67,8 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     fn databases(&self, machine: &mut M) -> Option<Databases> {
-        let (drawn, commit) = (self.shared.databases.get().copied(), machine.database().is_some());
+        let drawn = self.shared.databases.get().copied();
+        let commit = machine.database().is_some();
         let own = Databases { only_newest: false, commit };
         match drawn {
             _ if commit => Some(Databases { commit, ..drawn.unwrap_or(own) }),
@@ -94,7 +95,8 @@ impl<M: StateMachine> Cluster<M> {
     /// Returns a machine that only looks at the database on `disk`.
     pub(crate) fn machine_for_folder(&self, node: NodeId, disk: &Disk) -> ObservedMachine<M> {
         let shared = &self.shared;
-        let (listener, ledger) = (Arc::clone(&shared.listener), Arc::clone(&shared.ledger));
+        let listener = Arc::clone(&shared.listener);
+        let ledger = Arc::clone(&shared.ledger);
         let observer =
             Observer::new(node, shared.executor.clone(), listener, Arc::new(|| ()), ledger);
         let folder =
@@ -110,7 +112,8 @@ impl<M: StateMachine> Cluster<M> {
         options: &Options,
         may_return: Option<bool>,
     ) -> bool {
-        let (shared, id) = (&self.shared, options.core.id);
+        let shared = &self.shared;
+        let id = options.core.id;
         databases.only_newest
             && options.version_max < M::version()
             && shared.in_force.load(Ordering::Relaxed) < M::version()
@@ -146,7 +149,8 @@ impl<M: StateMachine> Cluster<M> {
         disk: &Disk,
         has_log: bool,
     ) -> io::Result<(ObservedMachine<M>, Arc<Mutex<M>>)> {
-        let (factory, id) = (&self.shared.machine, options.core.id);
+        let factory = &self.shared.machine;
+        let id = options.core.id;
         let mut inner = create(&**factory);
         let databases = self.databases(&mut inner);
         let inner = Arc::new(Mutex::new(inner));

@@ -107,7 +107,8 @@ impl<M: StateMachine> Cluster<M> {
         let Some(status) = self.status(id) else { return };
         let disk = Disk::new(random.fork("disk"));
         disk.restore(self.disk(id).copy());
-        let (cluster, life) = (self.clone(), self.life(id));
+        let cluster = self.clone();
+        let life = self.life(id);
         let (process, runtime) = self.foreign_process(random);
         let task = async move {
             let Ok(list) = format!("{id}={COPY}").parse() else { return };
@@ -137,14 +138,17 @@ impl<M: StateMachine> Cluster<M> {
         members: Configuration,
         random: &Random,
     ) -> ProcessId {
-        let (cluster, (process, runtime)) = (self.clone(), self.foreign_process(random));
+        let cluster = self.clone();
+        let (process, runtime) = self.foreign_process(random);
         let fs = Disk::new(random.fork("disk")).mount();
         let task = async move {
             let files = FileStorageOptions::new(DATA, cluster_id, id);
             let storage = FileStorage::create(files, members, fs, Arc::clone(&runtime)).await?;
             let port = Arc::new(Port { cluster, identity: storage.identity(), process });
-            let (options, storage) = (Options::new(id), Arc::new(storage));
-            let (transport, clock) = (Arc::clone(&port), Arc::clone(&runtime));
+            let options = Options::new(id);
+            let storage = Arc::new(storage);
+            let transport = Arc::clone(&port);
+            let clock = Arc::clone(&runtime);
             let node =
                 Raft::start_with_connector(options, Stateless, storage, transport, runtime, port);
             let node = node.await?;
@@ -161,8 +165,10 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     fn foreign_process(&self, random: &Random) -> (ProcessId, Arc<dyn Runtime>) {
-        let (executor, process) = (self.executor().clone(), self.executor().process());
-        let (random, work_time) = (random.fork("runtime"), Arc::new(|_: &str| Duration::ZERO));
+        let executor = self.executor().clone();
+        let process = self.executor().process();
+        let random = random.fork("runtime");
+        let work_time = Arc::new(|_: &str| Duration::ZERO);
         (process, Arc::new(ProcessRuntime::new(executor, process, Clock::TRUE, random, work_time)))
     }
 
@@ -197,7 +203,8 @@ impl<M: StateMachine> Port<M> {
     /// Returns the process that accepts the connection when this node dials the address of the node
     /// `to`.
     fn endpoint(&self, to: NodeId) -> Option<Endpoint> {
-        let (cluster, own) = (&self.cluster, self.identity);
+        let cluster = &self.cluster;
+        let own = self.identity;
         let foreign = cluster.ports().foreign.get(&to).cloned();
         let endpoint = foreign.or_else(|| {
             cluster.second_node(to, own.node)?;
@@ -252,7 +259,8 @@ impl<M: StateMachine> Connector for ToOriginal<M> {
 
     async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
         let original = self.cluster.listening(self.id).filter(|_| address != COPY);
-        let (address, reason) = (address.to_owned(), "no node listens there".to_owned());
+        let address = address.to_owned();
+        let reason = "no node listens there".to_owned();
         original.map(|(own, _)| own).ok_or(IdentifyError { address, reason })
     }
 }

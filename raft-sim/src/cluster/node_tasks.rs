@@ -38,8 +38,8 @@ impl<M: StateMachine> Cluster<M> {
     /// Each step of a task may begin a query or a confirmation, so the checkers must allow a round of
     /// heartbeats for it.
     pub(super) fn node_task_ran(&self, at: NodeId) {
-        let (call, kind) =
-            (self.network().local_call(), RequestKind::Query(Consistency::Linearizable));
+        let call = self.network().local_call();
+        let kind = RequestKind::Query(Consistency::Linearizable);
         self.emit(Event::Asked { call, client: OWN_PROCESS, to: at, kind, bytes: 0 });
         self.emit(Event::RequestArrived { call, at });
     }

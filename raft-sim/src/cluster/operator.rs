@@ -61,7 +61,9 @@ impl<M: StateMachine> Cluster<M> {
         self.crash(id, Crash::PowerLost);
         self.disk(id).wipe();
         if let Some(node) = self.nodes().get_mut(&id) {
-            (node.has_data, node.lost, node.incarnation) = (false, Some(lost), None);
+            node.has_data = false;
+            node.lost = Some(lost);
+            node.incarnation = None;
         }
         self.emit(Event::Wiped { node: id });
     }

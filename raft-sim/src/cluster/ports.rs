@@ -87,7 +87,9 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Whether a link between the two nodes is cut, so that they cannot connect.
     pub(crate) fn are_apart(&self, one: NodeId, other: NodeId) -> bool {
-        let (one, other, network) = (Site::Node(one), Site::Node(other), self.network());
+        let one = Site::Node(one);
+        let other = Site::Node(other);
+        let network = self.network();
         one != other && (network.is_cut(one, other) || network.is_cut(other, one))
     }
 
@@ -170,7 +172,8 @@ impl<M: StateMachine> Connector for NodeConnector<M> {
         let second = cluster.second_node(self.id, to).filter(|_| !may_lead_alone);
         // The network treats this connector as a client, so it would ignore partitions between
         // nodes. They are checked here instead.
-        let (is_apart, is_second) = (cluster.are_apart(self.id, to), second.is_some());
+        let is_apart = cluster.are_apart(self.id, to);
+        let is_second = second.is_some();
         let is_forwarded = read_request(&request) == Some(Request::Forwarded);
         let result = match second {
             Some(endpoint) => cluster.call(endpoint, request, wait).await,
@@ -187,7 +190,8 @@ impl<M: StateMachine> Connector for NodeConnector<M> {
         if !self.checks_start {
             return result;
         }
-        let (is_answered, now) = (result.is_ok() && !is_second, cluster.now());
+        let is_answered = result.is_ok() && !is_second;
+        let now = cluster.now();
         cluster
             .ports()
             .old_copies

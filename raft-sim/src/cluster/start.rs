@@ -50,7 +50,8 @@ impl Start {
         let id = self.id;
         let others = cluster.connector_of(id, true);
         let automatic = self.automatic(cluster).filter(|_| self.incarnation.is_none());
-        let (process, looking) = (self.process, cluster.clone());
+        let process = self.process;
+        let looking = cluster.clone();
         let look = Arc::new(move || {
             looking.look(id, process);
         });
@@ -87,7 +88,8 @@ impl Start {
             .map_err(|error| format!("cannot open the database: {error}"))?;
         let observed = observed.draw_inline(is_quick, cluster.random_of(id, "inline"));
         let transport = cluster.transport_of(identity, self.process);
-        let (options, runtime) = (self.setup.options, self.runtime);
+        let options = self.setup.options;
+        let runtime = self.runtime;
         let started = match opened {
             Opened::Files(_) => {
                 Raft::start_with_connector(options, observed, storage, transport, runtime, others)

@@ -51,7 +51,8 @@ impl<M: StateMachine> Cluster<M> {
     pub(crate) fn restart_with_version(&self, id: NodeId, version: u32) -> u64 {
         self.crash(id, Crash::Killed);
         if let Some(node) = self.nodes().get_mut(&id) {
-            (node.versions.mistaken, node.versions.was_outside) = (Some(version), true);
+            node.versions.mistaken = Some(version);
+            node.versions.was_outside = true;
         }
         self.start(id);
         self.lives(id)

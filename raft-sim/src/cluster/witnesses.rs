@@ -40,8 +40,10 @@ pub(super) struct Witnesses {
 
 impl Witnesses {
     pub(super) fn restart(&mut self, now: Duration) {
-        (self.answered, self.has_failed_call) = (BTreeSet::new(), false);
-        (self.started_at, self.first_answer_at) = (Some(now), None);
+        self.answered = BTreeSet::new();
+        self.has_failed_call = false;
+        self.started_at = Some(now);
+        self.first_answer_at = None;
     }
 
     pub(super) fn call_ended(&mut self, node: NodeId, is_answered: bool, now: Duration) {
@@ -104,7 +106,8 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     pub(super) fn may_send(&self, packet: &Packet) -> bool {
-        let (own, now) = (packet.from(), self.now());
+        let own = packet.from();
+        let now = self.now();
         let mut ports = self.ports();
         let Some(all) = ports.old_copies.get_mut(&own) else { return true };
         let votes = matches!(packet, Packet::Raft(envelope) if matches!(

@@ -29,7 +29,8 @@ impl Disk {
         let inode = match state.file(path) {
             Ok(inode) => inode,
             Err(_) => {
-                let ((dir, name), inode) = (split(path)?, state.add_inode());
+                let (dir, name) = split(path)?;
+                let inode = state.add_inode();
                 let directory = state.directory_mut(dir)?;
                 directory.change(NameChange::Create(name.to_owned(), Node::File(inode)));
                 directory.sync();

@@ -85,7 +85,8 @@ impl Inode {
         if data.is_empty() {
             return;
         }
-        let (length, end) = (self.bytes.len(), offset + data.len());
+        let length = self.bytes.len();
+        let end = offset + data.len();
         let inside = length.saturating_sub(offset).min(data.len());
         let mut overwritten = Vec::new();
         if inside > 0 {

@@ -111,7 +111,8 @@ impl FileSystem for Mount {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.operate(Operation::Rename, |state| {
             let inode = state.file(from)?;
-            let ((parent, _), (new_parent, name)) = (split(from)?, split(to)?);
+            let (parent, _) = split(from)?;
+            let (new_parent, name) = split(to)?;
             if parent != new_parent {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
@@ -213,7 +214,8 @@ impl FileSystem for Mount {
             if !state.locks.insert(path.to_owned()) {
                 return Ok(None);
             }
-            let (mount, path) = (self.clone(), path.to_owned());
+            let mount = self.clone();
+            let path = path.to_owned();
             Ok(Some(Box::new(HeldLock { mount, path }) as Box<dyn Lock>))
         })
     }

@@ -12,7 +12,8 @@ fn log_order(seed: u64) -> Vec<u32> {
     let executor = Executor::new(Random::new(seed));
     let log = Arc::new(Mutex::new(Vec::new()));
     for id in 0..8 {
-        let (log, task) = (Arc::clone(&log), executor.clone());
+        let log = Arc::clone(&log);
+        let task = executor.clone();
         let task = async move {
             log.lock().unwrap().push(id);
             task.sleep(MS * (8 - id)).await;
@@ -45,7 +46,8 @@ fn killed_process_never_runs_and_drops_its_tasks() {
     let executor = Executor::new(Random::new(1));
     let process = executor.process();
     let held = Arc::new(());
-    let (in_task, in_work) = (Arc::clone(&held), Arc::clone(&held));
+    let in_task = Arc::clone(&held);
+    let in_work = Arc::clone(&held);
     let sleep = executor.sleep(MS);
     let task = async move {
         sleep.await;
@@ -70,7 +72,8 @@ fn paused_process_continues_after_resume() {
     let executor = Executor::new(Random::new(1));
     let process = executor.process();
     let done = Arc::new(Mutex::new(Vec::new()));
-    let (by_task, by_work) = (Arc::clone(&done), Arc::clone(&done));
+    let by_task = Arc::clone(&done);
+    let by_work = Arc::clone(&done);
     let sleeping = executor.clone();
     let task = async move {
         sleeping.sleep(MS).await;

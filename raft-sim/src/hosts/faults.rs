@@ -57,8 +57,8 @@ pub(super) const FAULTS: [Fault; 23] = [
         });
     }),
     ("slow link", |world, node, random| {
-        let (bytes_per_second, round_trip) =
-            (random.within(4_000..100_000), Duration::from_millis(random.within(0..200)));
+        let bytes_per_second = random.within(4_000..100_000);
+        let round_trip = Duration::from_millis(random.within(0..200));
         world.network.set_slow_link(Some(SlowLink { node, bytes_per_second, round_trip }));
     }),
     ("slow disk", |world, id, random| {
@@ -147,7 +147,8 @@ impl World {
     }
 
     fn inject(&self, faults: &[Fault], random: &mut Random) -> NodeId {
-        let ((kind, begin), id) = (*random.choose(faults), *random.choose(&self.ids));
+        let (kind, begin) = *random.choose(faults);
+        let id = *random.choose(&self.ids);
         // With a generator of its own, a skipped fault changes no later draw.
         let random = &mut Random::new(random.next());
         if self.happens(kind, id) {

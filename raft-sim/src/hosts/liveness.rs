@@ -92,7 +92,8 @@ impl World {
         let leaders =
             statuses.values().filter(|it| it.role == Role::Leader && !down.contains(&it.id));
         let leader = leaders.max_by_key(|it| it.term).ok_or("has no leader without a request")?;
-        let (members, mut all_run) = (leader.configuration.members(), true);
+        let members = leader.configuration.members();
+        let mut all_run = true;
         let members = || members.iter().filter(|it| !down.contains(&it.id));
         for member in members() {
             let host = member.id;
@@ -141,7 +142,8 @@ impl World {
         within: Duration,
         count: fn(Totals) -> u64,
     ) {
-        let (mut groups, ends_at) = (groups.to_vec(), self.now() + within);
+        let mut groups = groups.to_vec();
+        let ends_at = self.now() + within;
         while let Some(id) = groups.first() {
             assert!(self.now() < ends_at, "group {id} keeps sending{}", self.describe(*id));
             let before: Vec<_> =
@@ -155,7 +157,8 @@ impl World {
 
     /// Returns a line for each replica of the group.
     pub(super) fn describe(&self, id: GroupId) -> String {
-        let (statuses, mut text) = (self.watch.statuses(id), String::new());
+        let statuses = self.watch.statuses(id);
+        let mut text = String::new();
         for (host, replica) in self.replicas(id) {
             text += &format!(
                 "\n  host {host}: asleep {}, problem {:?}",

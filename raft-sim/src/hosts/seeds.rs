@@ -102,8 +102,9 @@ pub(crate) fn sweep(
 ) -> (Counts, BTreeMap<u64, String>) {
     let jobs = jobs.or(thread::available_parallelism().ok()).map_or(1, usize::from);
     let threads = seeds.clone().take(jobs);
-    let (seeds, counts, failed) =
-        (Mutex::new(seeds), Mutex::new(Counts::new()), Mutex::new(BTreeMap::new()));
+    let seeds = Mutex::new(seeds);
+    let counts = Mutex::new(Counts::new());
+    let failed = Mutex::new(BTreeMap::new());
     let work = || {
         for seed in std::iter::from_fn(|| lock(&seeds).next()) {
             match run(seed) {

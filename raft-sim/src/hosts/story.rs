@@ -55,11 +55,14 @@ fn add_machine(
     host: NodeId,
     checks: Arc<Checks>,
 ) -> HostOptions {
-    let (probe, random) = (world.probe(host), world.random("machines"));
+    let probe = world.probe(host);
+    let random = world.random("machines");
     options.machine(|_| Ballast::default()).machine(move |group| {
         let trap = probe.trap();
-        let (mut random, checks) = (random.fork(&group.to_string()), Arc::clone(&checks));
-        let (padding_bytes, never_blocks) = (*random.choose(&[0, 0, 1500]), random.chance(0.5));
+        let mut random = random.fork(&group.to_string());
+        let checks = Arc::clone(&checks);
+        let padding_bytes = *random.choose(&[0, 0, 1500]);
+        let never_blocks = random.chance(0.5);
         let new = move || Chain {
             group,
             state: (0, 0),
@@ -183,7 +186,8 @@ impl Story<'_> {
     /// Follows the state of one group after the other. The updates of a subscription never go back.
     async fn subscribe(&self) {
         let Story { world, checks, .. } = self;
-        let (hosts, mut random) = (world.client(9), world.random("subscriber"));
+        let hosts = world.client(9);
+        let mut random = world.random("subscriber");
         while world.is_busy() {
             world.pause(&mut random, 500).await;
             let id = *random.choose(&GROUPS);
@@ -203,7 +207,8 @@ impl Story<'_> {
 
     /// Takes one or two hosts out. The groups that keep a majority must recover without them.
     async fn outages(&self, groups: &[GroupId], random: &mut Random) {
-        let (world, mut down) = (self.world, Vec::new());
+        let world = self.world;
+        let mut down = Vec::new();
         for _ in 0..=random.index(2) {
             down.push(world.outage(random));
             world.pause(random, 600).await;
@@ -238,7 +243,8 @@ impl Story<'_> {
     }
 
     async fn append(&self, id: GroupId, command: u64) {
-        let (group, before) = (self.client.group::<Machine>(id), self.checks.acknowledged(id));
+        let group = self.client.group::<Machine>(id);
+        let before = self.checks.acknowledged(id);
         let state = group.propose_once(&command.to_le_bytes(), &command).await;
         let state =
             state.unwrap_or_else(|error| panic!("group {id}: {error}{}", self.world.describe(id)));
@@ -249,8 +255,8 @@ impl Story<'_> {
         join_all(groups.iter().map(|id| self.append(*id, u64::MAX))).await;
         self.world.settle(groups, &[]).await;
         for id in groups {
-            let (group, state) =
-                (self.client.group::<Machine>(*id), (self.checks.acknowledged(*id), u64::MAX));
+            let group = self.client.group::<Machine>(*id);
+            let state = (self.checks.acknowledged(*id), u64::MAX);
             for host in self.hosts_of(*id, "last") {
                 assert_eq!(group.query_at(host, &()).await, Ok(state), "group {id} on host {host}");
             }
@@ -260,12 +266,14 @@ impl Story<'_> {
     /// Appends unique commands to all groups, and reads them. With long pauses, the groups sleep in between.
     async fn use_groups(&self, number: u64) {
         let Story { world, checks, .. } = self;
-        let (hosts, mut random) = (world.client(number), world.random(&format!("user {number}")));
+        let hosts = world.client(number);
+        let mut random = world.random(&format!("user {number}"));
         let clients = GROUPS.map(|id| (id, hosts.group::<Machine>(id)));
         let pause_millis_max = *world.random("load").choose(&[60, 100, 200, 800]);
         for command in (number << 32..).take_while(|_| world.is_busy()) {
             world.pause(&mut random, pause_millis_max).await;
-            let ((id, client), name) = (random.choose(&clients), command.to_le_bytes());
+            let (id, client) = random.choose(&clients);
+            let name = command.to_le_bytes();
             let before = checks.acknowledged(*id);
             let local =
                 world.host(*random.choose(&world.ids)).and_then(|it| it.group::<Machine>(*id).ok());
@@ -308,13 +316,14 @@ impl Story<'_> {
         const KINDS: [&str; 8] =
             ["create", "create", "place", "place", "place", "drain", "destroy", "transfer"];
         let world = self.world;
-        let (client, mut random) =
-            (world.client(number), world.random(&format!("operator {number}")));
+        let client = world.client(number);
+        let mut random = world.random(&format!("operator {number}"));
         join_all(GROUPS.map(|id| world.briefly(self.create(&client, id)))).await;
         while world.is_busy() {
             world.pause(&mut random, 700).await;
-            let (id, hosts, kind) =
-                (*random.choose(&GROUPS), self.draw_hosts(&mut random), *random.choose(&KINDS));
+            let id = *random.choose(&GROUPS);
+            let hosts = self.draw_hosts(&mut random);
+            let kind = *random.choose(&KINDS);
             let operation = async {
                 match kind {
                     "create" => Some(self.create(&client, id).await),
@@ -346,15 +355,17 @@ impl Story<'_> {
 
     /// Takes backups, and restores the first one as a new group. Returns whether that has succeeded.
     async fn restore(&self) -> bool {
-        let (world, mut random) = (self.world, self.world.random("backups"));
+        let world = self.world;
+        let mut random = self.world.random("backups");
         let client = world.client(10);
         for attempt in (0_u32..).take_while(|_| world.is_busy()) {
             world.pause(&mut random, 4000).await;
             // The restored group has only one voter, so it must stay away from the hosts that lose data.
-            let (id, from, to) =
-                (*random.choose(&GROUPS), *random.choose(&world.ids), world.reliable_host());
-            let (path, starts) =
-                (PathBuf::from(format!("/{attempt}")), world.watch.totals(id).starts);
+            let id = *random.choose(&GROUPS);
+            let from = *random.choose(&world.ids);
+            let to = world.reliable_host();
+            let path = PathBuf::from(format!("/{attempt}"));
+            let starts = world.watch.totals(id).starts;
             let Some(source) = world.watch.statuses(id).remove(&from) else { continue };
             let group = client.group::<Machine>(id);
             let backup = world

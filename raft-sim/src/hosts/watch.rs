@@ -143,7 +143,8 @@ impl Watch {
 
     pub(super) fn end_timeline(&self, problem: &str) {
         if let Some((_, timeline)) = &self.timeline {
-            let (checker, problem) = ("hosts".to_owned(), problem.to_owned());
+            let checker = "hosts".to_owned();
+            let problem = problem.to_owned();
             timeline.violate(&Violation { checker, problem, at: self.executor.now() }, false);
         }
     }
@@ -200,7 +201,8 @@ impl Watch {
             self.with(id, |group| {
                 group.totals.packets += 1;
                 group.totals.messages += u64::from(matches!(packet, Packet::Raft(_)));
-                let (parcel, packet) = (ParcelId(group.totals.packets), Arc::new(packet.clone()));
+                let parcel = ParcelId(group.totals.packets);
+                let packet = Arc::new(packet.clone());
                 if self.timeline_of(id).is_some() {
                     lock(&self.in_flight).push((parcel, Arc::clone(&packet)));
                 }
@@ -287,12 +289,14 @@ pub(super) struct HostProbe {
 impl HostProbe {
     /// Returns a function that tells whether the next command on this host must panic.
     pub(super) fn trap(&self) -> Arc<dyn Fn() -> bool + Send + Sync> {
-        let (watch, host) = (Arc::clone(&self.watch), self.host);
+        let watch = Arc::clone(&self.watch);
+        let host = self.host;
         Arc::new(move || lock(&watch.panicking).remove(&host))
     }
 
     pub(super) fn observer(&self, id: GroupId) -> Observer {
-        let (watch, host) = (Arc::clone(&self.watch), self.host);
+        let watch = Arc::clone(&self.watch);
+        let host = self.host;
         let look = Arc::new(move || watch.with(id, |group| watch.look_at(id, group, host)));
         let listener = Arc::new(ReplicaListener(self.clone(), id));
         Observer::new(host, self.watch.executor.clone(), listener, look, Arc::default())
@@ -326,7 +330,9 @@ impl Probe for HostProbe {
     }
 
     fn stopped(&self, id: GroupId, reason: &StopReason) {
-        let (watch, node, text) = (&self.watch, self.host, reason.to_string());
+        let watch = &self.watch;
+        let node = self.host;
+        let text = reason.to_string();
         let was_asked = *reason == StopReason::Shutdown;
         let is_of_disk =
             matches!(reason, StopReason::Storage { .. }) || text.contains(DATABASE_FAILED);

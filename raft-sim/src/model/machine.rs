@@ -179,7 +179,8 @@ impl<M: StateMachine> MachineModel<M> {
     /// Returns whether the commands of a log depend on their [`Context`]: whether states or
     /// responses change if all commands get the same context, as in [`Model::step`].
     fn depends_on_context(&self, log: &[(u32, Told<Bytes>)]) -> Result<bool, Failure> {
-        let (mut machine, mut other) = ((self.machine)(), (self.machine)());
+        let mut machine = (self.machine)();
+        let mut other = (self.machine)();
         let mut in_force = 1;
         for (version, entry) in log {
             advance(&mut machine, &mut in_force, *version, &entry.context);

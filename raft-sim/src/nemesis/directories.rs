@@ -45,7 +45,8 @@ impl<M: StateMachine> Nemesis<M> {
         self.emit(Event::Fault { kind, what: format!("node {id}") });
         // Only its own optional check could tell a storage of the user that its files were replaced.
         let can_notice = !(cluster.has_own_storage(id) && cluster.disk(id).files_are_replaced());
-        let (life, mut ran_for) = (cluster.life(id), Duration::ZERO);
+        let life = cluster.life(id);
+        let mut ran_for = Duration::ZERO;
         while cluster.life(id) == life && cluster.now() < end {
             if !self.active().paused.contains(&id)
                 && cluster.status(id).is_some_and(|status| status.running)

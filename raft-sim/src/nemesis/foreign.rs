@@ -36,7 +36,8 @@ impl<M: StateMachine> Nemesis<M> {
                 cluster.sleep(random.duration(&(Duration::ZERO..4 * SECOND))).await;
                 let Some(left) = until.checked_sub(cluster.now() + SECOND) else { return };
                 let lasts = random.duration(&(SECOND..6 * SECOND)).min(left);
-                let (id, mut draws) = (*random.choose(&cluster.ids()), Random::new(random.next()));
+                let id = *random.choose(&cluster.ids());
+                let mut draws = Random::new(random.next());
                 match random.index(5) {
                     0 => nemesis.run_other_cluster(id, &draws, lasts).await,
                     1 => nemesis.copy_cluster(&draws),
@@ -49,7 +50,8 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     async fn run_other_cluster(&self, id: NodeId, random: &Random, lasts: Duration) {
-        let (cluster, kind) = (&self.cluster, "foreign node");
+        let cluster = &self.cluster;
+        let kind = "foreign node";
         self.emit(Event::Fault { kind, what: format!("at the address of node {id}") });
         self.keep_down(id);
         let process = cluster.start_other_cluster(id, random);
@@ -67,9 +69,11 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     async fn found_again(&self, random: &mut Random, lasts: Duration) {
-        let (cluster, kind) = (&self.cluster, "second founding");
+        let cluster = &self.cluster;
+        let kind = "second founding";
         let mut ids: Vec<NodeId> = cluster.founders().voters().iter().map(|it| it.id).collect();
-        let (all, majority) = (ids.len(), ids.len() / 2 + 1);
+        let all = ids.len();
+        let majority = ids.len() / 2 + 1;
         // A cluster that starts automatically gets a random id, so no second cluster can have the
         // same id.
         if majority >= all || cluster.is_automatic() {

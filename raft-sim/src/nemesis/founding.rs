@@ -55,7 +55,8 @@ impl<M: StateMachine> Nemesis<M> {
             nemesis.emit_fault("automatic start", "all nodes".to_owned());
             let mut wiped = Vec::new();
             for _ in 0..random.index(FAULTS_MAX + 1) {
-                let (id, steps) = (listed[random.index(listed.len())], random.index(STEPS_MAX));
+                let id = listed[random.index(listed.len())];
+                let steps = random.index(STEPS_MAX);
                 let crash = *random.choose(&[Crash::Killed, Crash::PowerLost]);
                 let pause = random.duration(&(Duration::ZERO..PAUSE_MAX));
                 if cluster.now() + pause >= until {

@@ -35,7 +35,8 @@ impl<M: StateMachine> Nemesis<M> {
         if !self.operator().tries_invalid_changes {
             return;
         }
-        let (nemesis, mut random) = (self.clone(), Random::new(pick).fork("slip"));
+        let nemesis = self.clone();
+        let mut random = Random::new(pick).fork("slip");
         let task = async move {
             let soon = || until.min(nemesis.cluster.now().saturating_add(WAIT_MAX));
             let when_idle = || nemesis.committed().filter(|_| nemesis.is_idle());

@@ -111,7 +111,8 @@ impl<M: StateMachine> Nemesis<M> {
     /// that is not a member gets no entries. It keeps the option `verify_start` until it is a
     /// member again.
     async fn await_recovery(&self, before: Status) {
-        let (cluster, node) = (&self.cluster, before.id);
+        let cluster = &self.cluster;
+        let node = before.id;
         while !self.has_recovered(&before) {
             let is_outside = self.committed().is_some_and(|members| !members.contains(node));
             let is_alone =

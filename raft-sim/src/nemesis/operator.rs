@@ -101,7 +101,8 @@ impl<M: StateMachine> Nemesis<M> {
 
     async fn ask(&self, replica: Replica<M>, wish: MembershipChange) -> bool {
         let change_timeout = self.change_timeout(&replica);
-        let (what, added) = (describe(&wish), added_member(&wish));
+        let what = describe(&wish);
+        let added = added_member(&wish);
         let unnamed = added.filter(|member| member.incarnation.is_none()).map(|member| member.id);
         let address = added.map(|member| (member.id, member.address.clone()));
         let new_address = address.filter(|it| self.operator().addresses.insert(it.clone()));
@@ -464,7 +465,8 @@ impl<'c> ChangeGenerator<'c> {
 
     /// Returns a change of this kind, if the current members allow one.
     fn change(&self, change: Change) -> Option<MembershipChange> {
-        let (voters, learners) = (self.configuration.voters(), self.configuration.learners());
+        let voters = self.configuration.voters();
+        let learners = self.configuration.learners();
         let can_grow = voters.len() < VOTERS_MAX;
         let leaving = || self.one_of(voters).filter(|_| voters.len() > 1);
         Some(match change {
@@ -500,7 +502,8 @@ impl<'c> ChangeGenerator<'c> {
     /// Draws a role for each node: voter, learner or none.
     fn any(&self) -> Option<Configuration> {
         let members = self.configuration.members().into_iter().chain(&self.others);
-        let (mut voters, mut learners) = (Vec::new(), Vec::new());
+        let mut voters = Vec::new();
+        let mut learners = Vec::new();
         for member in members {
             match self.pick >> (2 * (member.id.0 % 20)) & 3 {
                 0 => {}

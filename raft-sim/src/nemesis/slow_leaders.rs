@@ -43,8 +43,8 @@ impl<M: StateMachine> Nemesis<M> {
             })
             .then_some(wanted)
         };
-        let (crashes, until) =
-            ([None, planned(Crash::Killed), planned(Crash::PowerLost)], plan.duration);
+        let crashes = [None, planned(Crash::Killed), planned(Crash::PowerLost)];
+        let until = plan.duration;
         let nemesis = self.clone();
         let task = async move {
             let cluster = &nemesis.cluster;

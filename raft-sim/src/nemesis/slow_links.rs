@@ -33,7 +33,8 @@ impl<M: StateMachine> Nemesis<M> {
         }
         let nemesis = self.clone();
         let task = async move {
-            let (cluster, ids) = (&nemesis.cluster, nemesis.cluster.ids());
+            let cluster = &nemesis.cluster;
+            let ids = nemesis.cluster.ids();
             loop {
                 let node = *random.choose(&ids);
                 let slow = draw_link(&mut random, node);

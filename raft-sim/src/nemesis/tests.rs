@@ -31,7 +31,8 @@ type Named = Nemesis<Registers>;
 type Look = (u32, fn(&Cluster<Registers>));
 
 fn planned(number: usize, millis: Range<u32>, fault: Fault) -> Planned {
-    let (at, lasts) = (MS * millis.start, MS * (millis.end - millis.start));
+    let at = MS * millis.start;
+    let lasts = MS * (millis.end - millis.start);
     Planned { number, at, lasts, fault }
 }
 
@@ -177,7 +178,9 @@ fn link_fault_has_two_distinct_ends_when_leader_is_one() {
 
 #[test]
 fn no_fault_lasts_beyond_the_end_of_the_schedule() {
-    let (one, other, each) = (Target::Node(ONE), TWO, MS * 700);
+    let one = Target::Node(ONE);
+    let other = TWO;
+    let each = MS * 700;
     let faults = vec![
         planned(0, 500..5000, Fault::Flap { one, other, each }),
         planned(1, 600..5000, Fault::RollingRestart),

@@ -249,7 +249,8 @@ impl Network {
         let bytes = answer.as_ref().map_or(0, Bytes::len);
         match state.depart(self.now(), way, bytes, delivery) {
             Ok(departure) => {
-                let (network, connection) = (self.clone(), departure.connection);
+                let network = self.clone();
+                let connection = departure.connection;
                 let arrive = move || network.answer_arrives(id, way, connection, answer);
                 self.shared.executor.call_at(departure.at, arrive);
             }

@@ -11,7 +11,8 @@ pub fn describe(packet: &Packet) -> String {
         Packet::Raft(envelope) => message(envelope),
         Packet::SnapshotChunk(chunk) => {
             let SnapshotChunk { meta, offset, data, image_bytes, .. } = chunk;
-            let (end, last) = (offset.saturating_add(data.len() as u64), meta.last);
+            let end = offset.saturating_add(data.len() as u64);
+            let last = meta.last;
             format!("SnapshotChunk up to {last} bytes {offset}..{end} of {image_bytes}")
         }
         Packet::SnapshotResponse(SnapshotResponse { status, .. }) => match status {

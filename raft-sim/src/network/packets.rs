@@ -91,7 +91,8 @@ impl Network {
         if !self.is_alive(&state, from, life) {
             return;
         }
-        let (to, direction) = (packet.to(), direction(&packet));
+        let to = packet.to();
+        let direction = direction(&packet);
         let is_chunk = matches!(&packet, Packet::SnapshotChunk(chunk) if !chunk.data.is_empty());
         let encoded = encode_packet(&packet);
         let bytes = encoded.len() + FRAME_BYTES;
@@ -156,7 +157,8 @@ impl Network {
 
     /// Delivers the last heartbeat of a link again, unless it was delivered a moment ago.
     pub(super) fn repeat_heartbeat(&self, way: (Site, Site)) {
-        let (now, mut state) = (self.now(), self.lock());
+        let now = self.now();
+        let mut state = self.lock();
         let last = state.links.get_mut(&way).map(|link| &mut link.heartbeat);
         let due = last.and_then(|last| last.take_if(|(_, at)| now >= *at + REPEAT_AFTER));
         let Some((flight, _)) = due else { return };

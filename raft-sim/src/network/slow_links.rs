@@ -26,7 +26,8 @@ impl Network {
     /// Puts a node behind a slow link, or with `None` makes all links fast again. New packets then
     /// overtake those that still wait on the slow link.
     pub(crate) fn set_slow_link(&self, slow: Option<SlowLink>) {
-        let (now, mut state) = (self.now(), self.lock());
+        let now = self.now();
+        let mut state = self.lock();
         let Some(before) = std::mem::replace(&mut state.slow_link, slow) else { return };
         let links = state.links.iter_mut().filter(|(way, _)| before.carries(**way));
         links.for_each(|(_, link)| link.stop_waiting(now));
@@ -43,7 +44,8 @@ impl Network {
         if departure.transmission.is_zero() {
             return;
         }
-        let (long, all) = (bytes.saturating_sub(LONG_PACKET_BYTES), bytes.max(1));
+        let long = bytes.saturating_sub(LONG_PACKET_BYTES);
+        let all = bytes.max(1);
         let share = departure.transmission.as_nanos() * long as u128 / all as u128;
         let share = Duration::from_nanos(u64::try_from(share).unwrap_or(u64::MAX));
         if is_chunk || !share.is_zero() {

@@ -138,7 +138,8 @@ impl Harness {
     fn start(&mut self, node: NodeId) {
         let process = self.executor.process();
         let transport = self.network.transport(node, process);
-        let (executor, state) = (self.executor.clone(), Mutex::default());
+        let executor = self.executor.clone();
+        let state = Mutex::default();
         let notes = Arc::new(Notes { node, executor, state });
         transport.start(Arc::clone(&notes) as _, Arc::clone(&notes) as _);
         self.lives.insert(node, RunningNode { process, transport, notes });
@@ -179,8 +180,10 @@ impl Harness {
     /// Begins a call of client 0.
     fn call(&self, to: NodeId, body: &str, deadline: Duration) -> CallEnd {
         let connector = self.network.connector(0);
-        let (end, clock) = (CallEnd::default(), self.executor.clone());
-        let (result, request) = (Arc::clone(&end), propose(body));
+        let end = CallEnd::default();
+        let clock = self.executor.clone();
+        let result = Arc::clone(&end);
+        let request = propose(body);
         let task = async move {
             let answer = connector.call(to, request, deadline).await;
             *result.lock().unwrap() = Some((clock.now(), answer));

@@ -90,7 +90,8 @@ impl<M: StateMachine> Folder<M> {
         let (bookmark, image) = decode(&content)?.unzip();
         *machine = restored(&self.factory, image.as_deref())?;
         *lock(&self.committed) = Committed { image, copy: None };
-        (self.file, self.bookmark) = (Some(file), bookmark.unwrap_or_default());
+        self.file = Some(file);
+        self.bookmark = bookmark.unwrap_or_default();
         Ok(self.bookmark.clone())
     }
 
@@ -138,7 +139,8 @@ impl<M: StateMachine> Folder<M> {
 
     /// Returns the machine's own reader, or one that answers from the image of the latest commit.
     pub(super) fn reader(&self, machine: &mut M) -> Option<Reader<M::Query, M::Answer>> {
-        let (factory, committed) = (Arc::clone(&self.factory), Arc::clone(&self.committed));
+        let factory = Arc::clone(&self.factory);
+        let committed = Arc::clone(&self.committed);
         let from_image = move |query, _| {
             let Committed { image, copy } = &mut *lock(&committed);
             let restore = || restored(&factory, image.as_deref());

@@ -48,7 +48,8 @@ impl ObservedStorage {
             return Ok(());
         }
         let entries = self.inner.read(LogIndex(1), terms.last().index, usize::MAX).await?;
-        let (node, id) = (self.observer.node, WriteId(0));
+        let node = self.observer.node;
+        let id = WriteId(0);
         self.observer.emit(Event::WriteBegan {
             node,
             id,
@@ -108,7 +109,8 @@ impl Storage for ObservedStorage {
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         let (restored, lost) = self.inner.load_partial().await?;
         if let Some(lost) = lost.or(self.is_unknown.then_some(EntryId::ZERO)) {
-            let (node, start) = (self.observer.node, restored.start.last);
+            let node = self.observer.node;
+            let start = restored.start.last;
             let kept = self.inner.read(start.index.next(), restored.terms.last().index, usize::MAX);
             let entries = kept.await?.iter().flatten().map(Self::summary).collect();
             self.observer.emit(Event::Repairing { node, lost, start, entries });

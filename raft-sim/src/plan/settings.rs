@@ -37,7 +37,8 @@ fn draw_batching(random: &mut Random, setups: &mut [NodeSetup]) {
 fn draw_sizes(random: &mut Random, setups: &mut [NodeSetup]) {
     let election_timeout = MS * *random.choose(&[150, 300, 500, 600]);
     let heartbeats = *random.choose(&[3, 5, 10]);
-    let (pre_vote, check_quorum) = (random.index(4), random.index(4));
+    let pre_vote = random.index(4);
+    let check_quorum = random.index(4);
     let segment_bytes = *random.choose(&[512, 4 * 1024, 64 * 1024, 1024 * 1024]);
     let preallocate_bytes = *random.choose(&[0, 1024, 4096]);
     let snapshot_log_bytes = *random.choose(&[400, 1000, 8000, 64_000, 1024 * 1024]);

@@ -25,7 +25,8 @@ impl Overlaps {
             self.0.entry(sent.to).or_default().retain(|(open, _)| *open > round_number(round));
         }
         let Message::Heartbeat { round: Some(round), .. } = sent.message else { return false };
-        let (rounds, round) = (self.0.entry(sent.from).or_default(), round_number(round));
+        let rounds = self.0.entry(sent.from).or_default();
+        let round = round_number(round);
         if rounds.back().is_some_and(|(latest, _)| *latest == round) {
             return false;
         }

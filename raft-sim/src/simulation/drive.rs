@@ -42,7 +42,8 @@ impl<M: StateMachine> Run<M> {
             *over.lock().unwrap_or_else(PoisonError::into_inner) = true;
         };
         self.executor.spawn(WORLD, "story", task.boxed());
-        let (executor, recorder) = (self.executor.clone(), Arc::clone(&self.recorder));
+        let executor = self.executor.clone();
+        let recorder = Arc::clone(&self.recorder);
         let run = Run { executor, recorder, cluster: self.cluster.clone() };
         // The thread logs to the same subscriber as the caller.
         let logs = dispatcher::get_default(Clone::clone);
@@ -59,11 +60,13 @@ impl<M: StateMachine> Run<M> {
 
     /// Waits until the thread that runs the steps has ended, which disconnects `ended`.
     fn watch(&self, thread: JoinHandle<()>, ended: &Receiver<Infallible>) {
-        let (mut steps, mut seconds) = (0, 0);
+        let mut steps = 0;
+        let mut seconds = 0;
         while let Err(RecvTimeoutError::Timeout) = ended.recv_timeout(Duration::from_secs(1)) {
             let now = self.executor.steps();
             let is_stuck = now == steps && !self.recorder.is_busy();
-            (steps, seconds) = (now, if is_stuck { seconds + 1 } else { 0 });
+            steps = now;
+            seconds = if is_stuck { seconds + 1 } else { 0 };
             if seconds >= STEP_SECONDS_MAX {
                 let problem =
                     format!("{} has not returned for {seconds} s of real time", self.last_run());

@@ -91,7 +91,8 @@ impl Fencing {
         replica: &Replica<M>,
         leadership: Leadership,
     ) {
-        let (term, number) = (replica.status().term, leadership.fencing_number());
+        let term = replica.status().term;
+        let number = leadership.fencing_number();
         self.numbers().start(term, number);
         cluster
             .emit(Event::Fault { kind: LEADER_WORK, what: format!("node {id}, number {number}") });

@@ -20,7 +20,8 @@ pub(super) fn budgets(setups: &[NodeSetup]) -> BudgetsChecker {
         heartbeats_a_second_max: 0,
     };
     for setup in setups {
-        let (options, limits) = (&setup.options, &setup.options.core.limits);
+        let options = &setup.options;
+        let limits = &setup.options.core.limits;
         let packet_bytes = limits.message_bytes_max.max(options.snapshot_chunk_bytes);
         budgets.packet_bytes_max = budgets.packet_bytes_max.max(packet_bytes);
         let kept_bytes = (limits.kept_bytes_max as u64).saturating_mul(2);

@@ -16,7 +16,8 @@ const SPACING_MAX: Duration = Duration::from_millis(2);
 
 /// Starts bursts at random times before `until`. Each read goes to a random node.
 pub(super) fn begin<M: StateMachine>(cluster: &Cluster<M>, mut random: Random, until: Duration) {
-    let (world, cluster) = (cluster, cluster.clone());
+    let world = cluster;
+    let cluster = cluster.clone();
     drop(world.spawn(async move {
         loop {
             cluster.sleep(random.duration(&(Duration::ZERO..PAUSE_MAX))).await;

@@ -85,8 +85,10 @@ impl<M: StateMachine> Restores<M> {
         if !faults.restores || !random.chance(SHARE) {
             return None;
         }
-        let (machine, faults) = (Arc::clone(machine), faults.clone());
-        let (backups, lineages) = (Arc::default(), Vec::new());
+        let machine = Arc::clone(machine);
+        let faults = faults.clone();
+        let backups = Arc::default();
+        let lineages = Vec::new();
         let restores = Restores {
             machine,
             faults,
@@ -105,8 +107,10 @@ impl<M: StateMachine> Restores<M> {
         let place = self.lineages.len();
         for number in 0..3 {
             let mut random = self.random.fork(&format!("backup {number} of {place}"));
-            let (cluster, recorder) = (run.cluster.clone(), Arc::clone(&run.recorder));
-            let (backups, until) = (Arc::clone(&self.backups), plan.duration);
+            let cluster = run.cluster.clone();
+            let recorder = Arc::clone(&run.recorder);
+            let backups = Arc::clone(&self.backups);
+            let until = plan.duration;
             let task = async move {
                 cluster.sleep(random.duration(&(Duration::ZERO..until))).await;
                 let mut node = *random.choose(&cluster.ids());
@@ -234,7 +238,8 @@ impl<M: StateMachine> Restores<M> {
         if !run.recorder.is_violated() {
             run.recorder.finish(run.executor.now());
         }
-        let (log, difference) = (run.cluster.log(), run.cluster.told_differently());
+        let log = run.cluster.log();
+        let difference = run.cluster.told_differently();
         let report = run.end(&plan, None, BTreeMap::new()).map_err(|failure| match failure {
             Failure::Violated(found) => (found.violation.checker, found.violation.problem),
             Failure::Plan(error) => (checkers::WORKLOAD.to_owned(), error.to_string()),
@@ -263,7 +268,8 @@ impl<M: StateMachine> Restores<M> {
         let mut at = Duration::ZERO;
         for number in numbers.take(first.members() - 1) {
             at += OPERATOR_WAIT;
-            let (pick, beside) = (self.random.next(), Beside::Nothing);
+            let pick = self.random.next();
+            let beside = Beside::Nothing;
             let fault = Fault::Membership { change: Change::AddVoter, pick, beside };
             plan.faults.push(Planned { number, at, lasts: OPERATOR_WAIT, fault });
         }

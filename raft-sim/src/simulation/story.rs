@@ -152,13 +152,15 @@ pub(super) async fn catch_up<M: StateMachine>(cluster: &Cluster<M>) {
         let applied = members.iter().filter_map(|member| Some(cluster.status(member.id)?.applied));
         applied.min().filter(|applied| *applied < leader.commit)
     };
-    let (mut until, mut before) = (cluster.now() + CATCH_UP_MAX, slowest());
+    let mut until = cluster.now() + CATCH_UP_MAX;
+    let mut before = slowest();
     loop {
         if cluster.now() >= until {
             if slowest() <= before {
                 return;
             }
-            (until, before) = (until + CATCH_UP_MAX, slowest());
+            until = until + CATCH_UP_MAX;
+            before = slowest();
         }
         if let Some(leader) = cluster.leader().and_then(|id| cluster.status(id)) {
             let members = leader.configuration.members();

@@ -16,7 +16,8 @@ macro_rules! object {
 }
 
 pub(super) fn data(recording: &Recording, replay: &str) -> String {
-    let (plan, violation) = (recording.plan.as_ref(), recording.violation.as_ref());
+    let plan = recording.plan.as_ref();
+    let violation = recording.violation.as_ref();
     let rows = link(&recording.records(), plan.map_or(&[], |plan| &plan.faults));
     let steps = violation.map(|found| select(&rows, found, recording.is_last_event_wrong));
     let steps = steps.into_iter().flatten().map(|(position, Step { note, is_suspect })| {
@@ -80,8 +81,9 @@ fn event(Row { record, lane, origin }: &Row<'_>) -> String {
             ("other", None)
         }
     };
-    let (at, lane, text) =
-        (record.at.as_secs_f64(), optional(lane.map(string)), string(&record.text));
+    let at = record.at.as_secs_f64();
+    let lane = optional(lane.map(string));
+    let text = string(&record.text);
     format!("\n[{at:.6},\"{kind}\",{lane},{text},{},{}]", optional(*origin), optional(details))
 }
 

@@ -267,7 +267,8 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
     let mut rows: Vec<Row<'r>> = Vec::with_capacity(records.len());
     // The write of each node, and the operation of each client, that is in progress.
     let mut open = BTreeMap::new();
-    let (mut sent, mut entries) = (BTreeMap::new(), BTreeMap::new());
+    let mut sent = BTreeMap::new();
+    let mut entries = BTreeMap::new();
     // For each command: the latest request of each client that has sent the command.
     let mut commands = BTreeMap::<_, BTreeMap<_, usize>>::new();
     let mut faults = Vec::new();

@@ -42,7 +42,8 @@ pub(super) fn select(
 ) -> BTreeMap<usize, Step> {
     let mut selection = Selection { rows, steps: BTreeMap::new() };
     let Some(last) = rows.len().checked_sub(1) else { return selection.steps };
-    let (checker, problem) = (violation.checker.as_str(), violation.problem.as_str());
+    let checker = violation.checker.as_str();
+    let problem = violation.problem.as_str();
     let nodes = ["node", "nodes"].into_iter().flat_map(|word| numbers_after(problem, word));
     let nodes: BTreeSet<_> = nodes.map(|id| Some(Site::Node(NodeId(id)))).collect();
     match (checker, &rows[last].record.fact) {
@@ -130,12 +131,14 @@ impl<'r> Selection<'r> {
 
     /// Adds the votes and the leaders of a term, and the restarts between two votes of one node.
     fn election(&mut self, wanted: Term) {
-        let (mut votes, mut arrived) = (BTreeMap::new(), BTreeSet::new());
+        let mut votes = BTreeMap::new();
+        let mut arrived = BTreeSet::new();
         for (at, lane, fact) in self.facts() {
             match *fact {
                 Fact::Role { role: Role::Leader, term, .. } if term == wanted => {
                     let voters = votes.iter().filter(|(_, (to, _))| Some(Site::Node(*to)) == lane);
-                    let (count, members) = (voters.count(), self.members(lane, at));
+                    let count = voters.count();
+                    let members = self.members(lane, at);
                     let note = format!("{} leads term {term} with {members}.", name(lane));
                     self.steps.entry(at).or_default().note =
                         format!("{note} This page shows {count} of its votes.");
@@ -216,8 +219,10 @@ impl<'r> Selection<'r> {
 
     /// Adds the writes of the entries with this index, and the first commit of the index.
     fn entry(&mut self, index: LogIndex) {
-        let (mut holders, mut acknowledgements) = (BTreeSet::new(), Vec::new());
-        let (mut terms, mut is_committed) = (BTreeSet::new(), false);
+        let mut holders = BTreeSet::new();
+        let mut acknowledgements = Vec::new();
+        let mut terms = BTreeSet::new();
+        let mut is_committed = false;
         for (at, lane, fact) in self.facts() {
             match (fact, self.origin(at)) {
                 (Fact::Write(write), _) => {
@@ -286,7 +291,8 @@ impl<'r> Selection<'r> {
     fn machine(&mut self, node: Option<Site>, before: usize) {
         let start = self.start(node, before);
         start.into_iter().for_each(|start| self.restart(start));
-        let (mut applied, mut restores) = (None, Vec::new());
+        let mut applied = None;
+        let mut restores = Vec::new();
         let life = self.facts().take(before).skip(start.unwrap_or(0));
         for (at, _, fact) in life.filter(|(_, lane, _)| *lane == node) {
             match fact {
@@ -349,7 +355,8 @@ impl<'r> Selection<'r> {
     fn request(&mut self, request: usize) {
         let rows = self.rows;
         self.add(request, format!("{} sends a request.", name(rows[request].lane)));
-        let (mut arrivals, mut entries) = (0, BTreeSet::new());
+        let mut arrivals = 0;
+        let mut entries = BTreeSet::new();
         for (at, lane, fact) in self.facts().filter(|(at, ..)| rows[*at].origin == Some(request)) {
             match fact {
                 Fact::Arrived(_) => {

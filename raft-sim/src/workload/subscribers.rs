@@ -209,7 +209,8 @@ impl<M: StateMachine> Subscribers<M> {
             items.extend(own.iter().map(|(index, answer)| (*index, number, query, *answer)));
         }
         items.sort_by_key(|(index, ..)| *index);
-        let (mut log, mut in_force) = (self.cluster.log().into_iter().peekable(), 1);
+        let mut log = self.cluster.log().into_iter().peekable();
+        let mut in_force = 1;
         for (index, number, query, answer) in items {
             while let Some((version, told)) = log.next_if(|(_, told)| told.context.index <= index) {
                 advance(&mut copy, &mut in_force, version, &told.context);

@@ -38,7 +38,8 @@ fn same_seed_gives_same_trace() {
         subject().run(3, &bounds(), Some(trace)).unwrap();
         std::mem::take(&mut *lines.lock().unwrap())
     };
-    let (first, second) = (story(), story());
+    let first = story();
+    let second = story();
     assert!(first.len() > 100);
     assert_eq!(first, second);
 }

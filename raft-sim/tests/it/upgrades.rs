@@ -174,7 +174,8 @@ async fn add_old_program(cluster: Cluster<Stock>, as_learner_first: bool) {
 fn old_program_becomes_a_voter_only_after_its_upgrade() {
     let set_up = |setup: &mut NodeSetup| {
         if setup.options.core.id == NodeId(2) {
-            (setup.is_spare, setup.options.version_max) = (true, 2);
+            setup.is_spare = true;
+            setup.options.version_max = 2;
         }
     };
     for seed in seeds(0..10) {

@@ -133,7 +133,8 @@ async fn propose(client: &Client<Sqlite<Inventory>>, name: &str, command: Comman
 
 /// Ships one bolt. A second shipment of the same order would fail.
 async fn ship(client: &Client<Sqlite<Inventory>>, order: u64) {
-    let (order, lines) = (order.to_string(), vec![("bolt".to_owned(), 1)]);
+    let order = order.to_string();
+    let lines = vec![("bolt".to_owned(), 1)];
     propose(client, &order.clone(), Command::Ship { order, lines }).await;
 }
 
@@ -141,11 +142,14 @@ async fn ship(client: &Client<Sqlite<Inventory>>, order: u64) {
 fn killed_nodes_lose_and_double_no_command() {
     let rounds = env::var("INVENTORY_ROUNDS").map_or(4, |rounds| rounds.parse().unwrap());
     let mut site = Site::new(3);
-    let (client, shipped, is_over) =
-        (site.client.clone(), AtomicU64::new(0), AtomicBool::new(false));
+    let client = site.client.clone();
+    let shipped = AtomicU64::new(0);
+    let is_over = AtomicBool::new(false);
     block_on(propose(&client, "stock", receive("bolt", STOCK)));
     let load = |first: u64| {
-        let (client, shipped, is_over) = (&client, &shipped, &is_over);
+        let client = &client;
+        let shipped = &shipped;
+        let is_over = &is_over;
         async move {
             for order in (first..).step_by(16).take_while(|_| !is_over.load(Ordering::Relaxed)) {
                 ship(client, order).await;
@@ -253,13 +257,15 @@ fn example_has_at_most_150_lines_and_no_glue() {
 
 #[test]
 fn machine_passes_the_conformance_test() {
-    let (dir, query) = (tempfile::tempdir().unwrap(), || Query::Stock("bolt".to_owned()));
+    let dir = tempfile::tempdir().unwrap();
+    let query = || Query::Stock("bolt".to_owned());
     check_database(dir.path(), |_| Sqlite::<Inventory>::default(), |_| receive("bolt", 1), query);
 }
 
 fn draw(random: &mut Random) -> Operation<Command, Query> {
     let mut item = || (*random.choose(&["bolt", "nut", "screw"])).to_owned();
-    let (first, second) = (item(), item());
+    let first = item();
+    let second = item();
     let pieces = u32::try_from(random.within(1..1000)).unwrap();
     match random.index(8) {
         0..3 => Operation::Command(receive(&first, pieces)),

@@ -30,8 +30,8 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) fn new(count: usize) -> Nodes {
-        let (cluster, temporary) =
-            (free_members(count).parse().unwrap(), tempfile::tempdir().unwrap());
+        let cluster = free_members(count).parse().unwrap();
+        let temporary = tempfile::tempdir().unwrap();
         Nodes {
             dir: temporary.path().into(),
             client: connect(&cluster),
@@ -71,8 +71,8 @@ impl Nodes {
 
     /// Reads the file of a node with another connection.
     pub(crate) fn read(&self, id: u64, sql: &str) -> Option<String> {
-        let (path, flags) =
-            (self.path(&format!("{id}/state/state.db")), OpenFlags::SQLITE_OPEN_READ_ONLY);
+        let path = self.path(&format!("{id}/state/state.db"));
+        let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
         rows(&Connection::open_with_flags(path, flags).ok()?, sql).ok()
     }
 
@@ -164,7 +164,8 @@ fn commands_and_queries_go_on_during_a_report() {
 
 #[test]
 fn database_of_another_cluster_is_refused() {
-    let (own, other) = (Nodes::new(1), Nodes::new(1));
+    let own = Nodes::new(1);
+    let other = Nodes::new(1);
     // The same list of members gives the same cluster id.
     let twin =
         Nodes { cluster: own.cluster.clone(), client: connect(&own.cluster), ..Nodes::new(1) };
@@ -249,7 +250,8 @@ fn with_damage_in(name: &str, nodes: &Nodes) -> Vec<u8> {
 
 #[test]
 fn backup_refuses_a_database_that_cannot_be_restored() {
-    let (nodes, other) = (Nodes::new(1), Nodes::new(1));
+    let nodes = Nodes::new(1);
+    let other = Nodes::new(1);
     let file_after = |nodes: &Nodes, begin, count| {
         let raft = nodes.start(1, begin);
         nodes.add(1..=count);
@@ -265,7 +267,8 @@ fn backup_refuses_a_database_that_cannot_be_restored() {
         stop([raft]);
         fs::read(nodes.path("1/state/state.db")).unwrap()
     };
-    let (old, intact) = (file_after(&nodes, Begin::Anew, 1), file_after(&nodes, Begin::Again, 100));
+    let old = file_after(&nodes, Begin::Anew, 1);
+    let intact = file_after(&nodes, Begin::Again, 100);
     let file = Connection::open(nodes.path("1/state/state.db")).unwrap();
     file.execute_batch("CREATE INDEX by_text ON notes (text)").unwrap();
     drop(file);
@@ -330,7 +333,8 @@ fn sole_copy_of_a_damaged_database_is_left_alone() {
 }
 
 fn recover(nodes: &Nodes) -> Result<Recovered, StorageError> {
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(ThreadRuntime::new());
     let recovery = block_on(Recovery::open_accepting_loss(nodes.path("1"), fs, runtime))?;
     block_on(recovery.begin_cluster(&nodes.cluster))
 }

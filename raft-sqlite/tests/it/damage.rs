@@ -15,7 +15,8 @@ use crate::{Machine, apply, query};
 const DUMP: &str = "SELECT * FROM notes";
 
 fn filled() -> (Machine, TempDir) {
-    let (mut machine, dir) = (Machine::default(), tempfile::tempdir().unwrap());
+    let mut machine = Machine::default();
+    let dir = tempfile::tempdir().unwrap();
     machine.open(Some(dir.path())).unwrap();
     machine.save(b"saved").unwrap();
     for number in 0..40 {
@@ -84,7 +85,8 @@ fn database_whose_schema_looks_empty_is_not_taken_for_a_new_one() {
 #[test]
 fn intact_database_opens_whatever_its_checksums_have_lost() {
     let (mut machine, dir) = filled();
-    let (expected, earlier) = (query(&machine, DUMP), copy_of(dir.path()));
+    let expected = query(&machine, DUMP);
+    let earlier = copy_of(dir.path());
     apply(&mut machine, "DELETE FROM notes").unwrap();
     machine.commit(b"frame").unwrap();
     let later = fs::read(dir.path().join("checksums")).unwrap();

@@ -35,7 +35,8 @@ fn on_small_disk() {
     let Ok(dir) = env::var(SMALL_DISK) else { return };
     let mut nodes = Nodes::new(1);
     nodes.dir = dir.into();
-    let (raft, ballast) = (nodes.start(1, Begin::Anew), nodes.dir.join("ballast"));
+    let raft = nodes.start(1, Begin::Anew);
+    let ballast = nodes.dir.join("ballast");
     fs::write(&ballast, vec![1; 14 << 20]).unwrap();
     nodes.add(1..=3);
     // The command is short, so only the database finds the disk full.

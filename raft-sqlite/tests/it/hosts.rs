@@ -9,12 +9,11 @@ use crate::Machine;
 
 #[test]
 fn group_keeps_its_rows_in_a_backup_a_move_and_a_restart() {
-    let (list, dirs) = (
-        test_support::free_members(2).parse().unwrap(),
-        [(); 3].map(|()| tempfile::tempdir().unwrap()),
-    );
-    let (ids, [old, new], backup) =
-        ([1, 2].map(NodeId), [1, 2].map(GroupId), dirs[2].path().join("backup"));
+    let list = test_support::free_members(2).parse().unwrap();
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let ids = [1, 2].map(NodeId);
+    let [old, new] = [1, 2].map(GroupId);
+    let backup = dirs[2].path().join("backup");
     let start = |at: usize| {
         HostOptions::new(ClusterId(1), &list, ids[at], dirs[at].path())
             .machine(|_| <Machine>::default())
@@ -31,7 +30,8 @@ fn group_keeps_its_rows_in_a_backup_a_move_and_a_restart() {
         client.group::<Machine>(group).session().propose(&sql).await.unwrap().unwrap()
     };
     block_on(async {
-        let (first, second) = (start(0).await.unwrap(), start(1).await.unwrap());
+        let first = start(0).await.unwrap();
+        let second = start(1).await.unwrap();
         client.create::<Machine>(old, &ids[..1]).await.unwrap();
         insert(old, "a").await;
         client.group::<Machine>(old).snapshot(ids[0], Duration::from_secs(60)).await.unwrap();
@@ -62,8 +62,8 @@ fn open_databases(dir: &std::path::Path) -> usize {
 #[cfg(target_os = "linux")]
 #[test]
 fn idle_group_closes_its_files_and_opens_them_again() {
-    let (list, dir) =
-        (test_support::free_members(1).parse().unwrap(), tempfile::tempdir().unwrap());
+    let list = test_support::free_members(1).parse().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path());
     let host = block_on(options.machine(|_| <Machine>::default()).serve()).unwrap();
     let client = ConnectOptions::new(&list).deadline(Duration::from_secs(60)).connect_hosts();

@@ -123,12 +123,13 @@ fn start_completes_an_interrupted_replacement() {
 
 #[test]
 fn write_ahead_log_starts_anew_under_steady_commits() {
-    let (mut machine, dir) = (Machine::default(), tempfile::tempdir().unwrap());
+    let mut machine = Machine::default();
+    let dir = tempfile::tempdir().unwrap();
     machine.open(Some(dir.path())).unwrap();
     // The header of the file counts its restarts.
     let restarts = || {
-        let (mut wal, mut header) =
-            (fs::File::open(dir.path().join("state.db-wal")).unwrap(), [0; 16]);
+        let mut wal = fs::File::open(dir.path().join("state.db-wal")).unwrap();
+        let mut header = [0; 16];
         std::io::Read::read_exact(&mut wal, &mut header).map(|()| header[15]).unwrap()
     };
     let before = restarts();

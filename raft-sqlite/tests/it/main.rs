@@ -80,7 +80,9 @@ impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
 
 fn rows(connection: &Connection, sql: &str) -> Result<String, SqlError> {
     let mut statement = connection.prepare_cached(sql)?;
-    let (columns, mut rows, mut lines) = (statement.column_count(), statement.raw_query(), vec![]);
+    let columns = statement.column_count();
+    let mut rows = statement.raw_query();
+    let mut lines = vec![];
     while let Some(row) = rows.next()? {
         let text = |at| match row.get_ref_unwrap(at) {
             ValueRef::Null => "null".to_owned(),

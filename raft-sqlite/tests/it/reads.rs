@@ -49,7 +49,8 @@ fn with_node(
     request_timeout: Duration,
     test: impl FnOnce(&Raft<Sqlite<Search>>, &raft_rsm::Cluster),
 ) {
-    let (list, dir) = (free_members(1).parse().unwrap(), tempfile::tempdir().unwrap());
+    let list = free_members(1).parse().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options = ServeOptions::new(&list, NodeId(1), dir.path(), Begin::Anew);
     let raft = block_on(
         options.options(|it| it.request_timeout = request_timeout).serve(Sqlite::default()),

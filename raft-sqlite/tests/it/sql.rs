@@ -172,9 +172,11 @@ fn savepoint_within_a_statement_fails_only_the_command() {
 
 #[test]
 fn cached_statements_follow_the_schema() {
-    let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
+    let machine = &mut Machine::default();
+    let dir = tempfile::tempdir().unwrap();
     machine.open(Some(dir.path())).unwrap();
-    let (all, reader) = ("SELECT * FROM notes", machine.reader().unwrap());
+    let all = "SELECT * FROM notes";
+    let reader = machine.reader().unwrap();
     for (change, expected) in
         [("INSERT INTO notes VALUES (1, 'a')", "1|a"), ("ALTER TABLE notes ADD x", "1|a|null")]
     {
@@ -189,12 +191,14 @@ fn cached_statements_follow_the_schema() {
 fn wal_starts_again_although_queries_overlap() {
     const SLOW: &str = "WITH up (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM up LIMIT 50000) \
         SELECT count(*) FROM up, notes";
-    let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
+    let machine = &mut Machine::default();
+    let dir = tempfile::tempdir().unwrap();
     machine.open(Some(dir.path())).unwrap();
     apply(machine, "CREATE TABLE blobs AS SELECT 0 AS data\nINSERT INTO notes DEFAULT VALUES")
         .unwrap();
     machine.commit(b"frame").unwrap();
-    let (reader, is_done) = (machine.reader().unwrap(), AtomicBool::new(false));
+    let reader = machine.reader().unwrap();
+    let is_done = AtomicBool::new(false);
     // These bytes of the header change whenever the WAL starts again.
     let salt = || {
         let mut header = [0; 24];
@@ -236,9 +240,11 @@ fn response_does_not_depend_on_earlier_commits() {
 
 #[test]
 fn query_cannot_write_on_any_connection() {
-    let (mut machine, dir) = (Machine::<1>::default(), tempfile::tempdir().unwrap());
+    let mut machine = Machine::<1>::default();
+    let dir = tempfile::tempdir().unwrap();
     machine.open(Some(dir.path())).unwrap();
-    let (reader, sql) = (machine.reader().unwrap(), "INSERT INTO notes (text) VALUES ('a')");
+    let reader = machine.reader().unwrap();
+    let sql = "INSERT INTO notes (text) VALUES ('a')";
     let error = machine.query(sql.to_owned()).unwrap_err();
     assert!(error.message.contains("readonly"), "{error}");
     assert_eq!(reader(sql.to_owned(), Default::default()), Err(error));
@@ -447,7 +453,8 @@ fn rollback_after_a_new_schema_keeps_a_full_text_index() {
 
 #[test]
 fn added_functions_work_on_each_connection() {
-    let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
+    let machine = &mut Machine::default();
+    let dir = tempfile::tempdir().unwrap();
     machine.open(Some(dir.path())).unwrap();
     apply(machine, "CREATE INDEX own ON notes (twice(id), text COLLATE backwards)").unwrap();
     machine.save(b"saved").unwrap();

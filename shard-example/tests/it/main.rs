@@ -27,7 +27,8 @@ fn demo_ends_with_each_key_as_written() {
 
 #[test]
 fn commands_move_a_shard_of_several_chunks() {
-    let (dir, hosts) = (tempfile::tempdir().unwrap(), free_members(1));
+    let dir = tempfile::tempdir().unwrap();
+    let hosts = free_members(1);
     let command = |line: &str| {
         let mut command = Command::new(PROGRAM);
         command.args(line.split(' ')).env("RAFT_CLUSTER", &hosts).current_dir(dir.path());
@@ -61,7 +62,8 @@ fn commands_move_a_shard_of_several_chunks() {
 
 #[test]
 fn store_finds_groups_that_were_restored_under_new_ids() {
-    let (dir, hosts) = (tempfile::tempdir().unwrap(), free_members(1));
+    let dir = tempfile::tempdir().unwrap();
+    let hosts = free_members(1);
     let command = |line: &str| {
         let mut command = Command::new(PROGRAM);
         command.args(line.split(' ')).env("RAFT_CLUSTER", &hosts).current_dir(dir.path());
@@ -100,10 +102,12 @@ async fn use_keys(world: &World, number: u64, seen: &Mutex<Vec<Seen>>) {
     );
     for count in (0..).take_while(|_: &u32| world.is_busy()) {
         world.pause(&mut random, 60).await;
-        let (key, text) = (random.index(KEYS), format!("{number}.{count},"));
+        let key = random.index(KEYS);
+        let text = format!("{number}.{count},");
         let lengths =
             |seen: &[Seen]| seen.iter().filter(|it| it.key == key).map(|it| it.bytes).max();
-        let (mut least, name) = (lengths(&seen.lock().unwrap()).unwrap_or(0), key.to_string());
+        let mut least = lengths(&seen.lock().unwrap()).unwrap_or(0);
+        let name = key.to_string();
         let answer = if random.chance(0.7) {
             least += text.len();
             clerk.append(&name, &text).await.map(|bytes| (bytes, text))
@@ -126,14 +130,16 @@ fn hosts_of(world: &World, name: impl std::fmt::Display) -> Vec<NodeId> {
 
 /// Two operators work at the same time, and some of their calls are dropped halfway.
 async fn operate(world: &World, number: u64) {
-    let (hosts, mut random) = (world.client(number), world.random(&format!("operator {number}")));
+    let hosts = world.client(number);
+    let mut random = world.random(&format!("operator {number}"));
     let store = Store::new(hosts.clone());
     while store.init(&hosts_of(world, 0)).await.is_err() {}
     while world.is_busy() {
         // An id cannot return after it has left, so the ids grow.
         let group = GroupId(world.now().as_secs() / 2 + random.within(1..4));
         let kind = *random.choose(&["join", "join", "leave", "place"]);
-        let (earlier, other_hosts) = (GroupId(group.0 - 1), hosts_of(world, random.next()));
+        let earlier = GroupId(group.0 - 1);
+        let other_hosts = hosts_of(world, random.next());
         let operation = async {
             match kind {
                 "join" => store.join(group, &hosts_of(world, group)).await.is_ok(),
@@ -149,7 +155,8 @@ async fn operate(world: &World, number: u64) {
 }
 
 async fn story(world: Arc<World>) {
-    let (world, seen) = (&*world, Mutex::default());
+    let world = &*world;
+    let seen = Mutex::default();
     let users = join_all((0..4).map(|number| use_keys(world, number, &seen)));
     join3(users, join_all((4..6).map(|number| operate(world, number))), world.faults()).await;
     world.sleep(Duration::from_secs(1)).await;

@@ -52,7 +52,9 @@ impl BareNode {
         let (leader, _) = std::net::TcpListener::bind(&self.listen)?.accept()?;
         leader.set_nodelay(true)?;
         let mut reader = io::BufReader::with_capacity(1 << 20, &leader);
-        let (mut batch, mut length, mut acks) = (Vec::new(), [0; LENGTH_BYTES], Vec::new());
+        let mut batch = Vec::new();
+        let mut length = [0; LENGTH_BYTES];
+        let mut acks = Vec::new();
         loop {
             reader.read_exact(&mut length)?;
             batch.clear();
@@ -80,8 +82,10 @@ impl BareNode {
             }
         });
 
-        let (mut requests, mut batch) = (Vec::<Request>::new(), Vec::new());
-        let (mut batches_sent, mut batches_acked) = (0, vec![0; followers.len()]);
+        let mut requests = Vec::<Request>::new();
+        let mut batch = Vec::new();
+        let mut batches_sent = 0;
+        let mut batches_acked = vec![0; followers.len()];
         while queue.recv_many(&mut requests, BATCH_REQUESTS_MAX).await > 0 {
             let bytes: usize = requests.iter().map(|(data, _)| data.len()).sum();
             batch.clear();
@@ -110,7 +114,8 @@ impl BareNode {
 async fn read_requests(client: TcpStream, queue: mpsc::Sender<Request>) -> Result<()> {
     client.set_nodelay(true)?;
     let (reader, writer) = client.into_split();
-    let (mut reader, writer) = (BufReader::with_capacity(1 << 16, reader), Arc::new(writer));
+    let mut reader = BufReader::with_capacity(1 << 16, reader);
+    let writer = Arc::new(writer);
     loop {
         let bytes = reader.read_u32().await?;
         ensure!(bytes <= REQUEST_BYTES_MAX, "a request has {bytes} bytes");
@@ -145,7 +150,8 @@ impl Ring {
         while !data.is_empty() {
             let (part, rest) = data.split_at(data.len().min(FILE_BYTES - self.position));
             self.file.write_all_at(part, self.position as u64)?;
-            (self.position, data) = ((self.position + part.len()) % FILE_BYTES, rest);
+            self.position = (self.position + part.len()) % FILE_BYTES;
+            data = rest;
         }
         Ok(())
     }

@@ -207,7 +207,8 @@ impl Scenario {
     pub(super) fn units(self) -> Vec<Unit> {
         let more = |name| Unit { name, more_is_better: true };
         let less = |name| Unit { name, more_is_better: false };
-        let (puts, put_cpu) = (more("puts per second"), less("µs of the servers' CPU per put"));
+        let puts = more("puts per second");
+        let put_cpu = less("µs of the servers' CPU per put");
         match self {
             Self::Core => vec![more("entries per CPU second")],
             Self::Instructions => vec![less("instructions per entry")],

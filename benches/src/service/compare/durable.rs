@@ -180,7 +180,8 @@ impl<D: Database> Run<'_, D> {
     /// microseconds. The time is NaN if the system does not report it.
     async fn rate_and_cpu(&self, load: impl Future<Output = Result<Tally>>) -> Result<[f64; 2]> {
         let cpu_seconds = || self.database.servers().cpu_seconds().unwrap_or(f64::NAN);
-        let (before, tally) = (cpu_seconds(), load.await?);
+        let before = cpu_seconds();
+        let tally = load.await?;
         let micros = (cpu_seconds() - before) * 1e6 / tally.succeeded as f64;
         Ok([tally.rate()?, micros])
     }
@@ -199,7 +200,8 @@ impl<D: Database> Run<'_, D> {
     }
 
     async fn lone_put(&self) -> Result<Vec<f64>> {
-        let (values, mut millis) = (self.values, Vec::new());
+        let values = self.values;
+        let mut millis = Vec::new();
         let put = move |connection, number| values.put(connection, number);
         let puts = async {
             let tally;
@@ -218,7 +220,8 @@ impl<D: Database> Run<'_, D> {
         let bytes = self.values.bytes;
         let total_bytes = (self.window.as_millis() * (128 << 20) / 1000).min(1 << 30);
         let step_keys = u64::try_from(total_bytes)?.div_ceil(STEPS * bytes as u64);
-        let (before, mut ratios) = (device_written_bytes()?, Vec::new());
+        let before = device_written_bytes()?;
+        let mut ratios = Vec::new();
         for step in 0..STEPS {
             let put = move |connection: D::Connection, number| {
                 connection.put(key(step * step_keys + number), payload(number, bytes))

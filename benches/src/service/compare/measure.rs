@@ -72,7 +72,8 @@ impl Measurement {
 
     fn cores<C: Cores>(&self) -> Result<Vec<f64>> {
         let Case { concurrency: batch, payload_bytes, .. } = self.case;
-        let (mut cores, mut committed) = (C::start(batch)?, 0);
+        let mut cores = C::start(batch)?;
+        let mut committed = 0;
         let mut commit = |entries: usize| -> Result<u64> {
             let before = committed;
             for _ in 0..entries.div_ceil(batch) {
@@ -87,7 +88,9 @@ impl Measurement {
             commit(entries)?;
         } else {
             let mut rate_during = |window| -> Result<f64> {
-                let (began, cpu_before, mut entries) = (Instant::now(), cpu_seconds(), 0);
+                let began = Instant::now();
+                let cpu_before = cpu_seconds();
+                let mut entries = 0;
                 while began.elapsed() < window {
                     entries += commit(1024)?;
                 }

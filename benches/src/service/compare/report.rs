@@ -42,7 +42,8 @@ pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
 /// Chooses by the median of all rounds. A choice in each round would count noise as speed.
 fn better_openraft(unit: Unit, all: &[Figures]) -> Option<Figures> {
     let find = |contestant| all.iter().find(|figures| figures.contestant == contestant);
-    let (old, new) = (find(Contestant::Openraft09)?, find(Contestant::Openraft010)?);
+    let old = find(Contestant::Openraft09)?;
+    let new = find(Contestant::Openraft010)?;
     let has_more = median(&old.rounds) > median(&new.rounds);
     let Figures { contestant, rounds, .. } =
         if has_more == unit.more_is_better { old } else { new };

@@ -33,7 +33,8 @@ type Figures = Vec<(&'static str, f64)>;
 
 async fn figures(count: usize, idle_for: Duration) -> Result<Figures> {
     let mut hosts = Hosts::start(&std::env::current_exe()?, Kind::Host).await?;
-    let (empty_bytes, began) = (hosts.servers.resident_bytes(0)?, Instant::now());
+    let empty_bytes = hosts.servers.resident_bytes(0)?;
+    let began = Instant::now();
     let kib = |hosts: &Hosts, node| -> Result<f64> {
         let bytes = hosts.servers.resident_bytes(node)?.saturating_sub(empty_bytes);
         Ok(bytes as f64 / 1024.0 / count as f64)
@@ -124,7 +125,8 @@ pub(super) async fn shared_log() -> Result<String> {
     hosts.create(GROUPS).await?;
     hosts.write(Load::counted(256, GROUPS as u64), GROUPS, 4096).await?;
     hosts.client.create::<Machine>(STUCK, &IDS).await?;
-    let (stuck, command) = (hosts.client.group::<Machine>(STUCK), payload(0, COMMAND_BYTES));
+    let stuck = hosts.client.group::<Machine>(STUCK);
+    let command = payload(0, COMMAND_BYTES);
     let unanswered = join_all((0..256).map(|_| stuck.propose(&command)));
     timeout(Duration::from_secs(3), unanswered).await.err().context("the group is not stuck")?;
     let mut worst = (0.0, 1.0);
@@ -137,7 +139,8 @@ pub(super) async fn shared_log() -> Result<String> {
         }
     }
     hosts.check(GROUPS as u64 + STEPS * WRITES).await?;
-    let (written, (mib, live_mib)) = ((STEPS * WRITES) as f64 * COMMAND_BYTES as f64 / MIB, worst);
+    let written = (STEPS * WRITES) as f64 * COMMAND_BYTES as f64 / MIB;
+    let (mib, live_mib) = worst;
     Ok(format!(
         "{BUSY_GROUPS} of {GROUPS} groups write {written} MiB, beside a stuck group\n\
          the log has at most {:.2} times its live bytes: {mib:.0} MiB for {live_mib:.0} MiB\n",

@@ -25,14 +25,16 @@ const WAVE_ENTRIES: u64 = 64;
 
 pub(super) async fn log(exponent_max: u32, rounds: u16) -> Result<String> {
     let start = async || Subject::new(Replicas::without_compaction(&storages(3)).await?, 0).await;
-    let (mut long, mut rows) = (start().await?, Vec::new());
+    let mut long = start().await?;
+    let mut rows = Vec::new();
     // Keep the measured clusters alive, so that their memory is not reused. Otherwise only the long
     // log would pay for page faults.
     let mut used = Vec::new();
     for entries in (5..=exponent_max).map(|exponent| 10_u64.pow(exponent)) {
         eprintln!("log: {entries} entries");
         let filling = long.append(entries.saturating_sub(long.commands).max(1)).await?;
-        let (mut small, mut large) = (Vec::new(), Vec::new());
+        let mut small = Vec::new();
+        let mut large = Vec::new();
         for _ in 0..rounds {
             let mut short = start().await?;
             short.append(SHORT_ENTRIES).await?;
@@ -57,10 +59,13 @@ pub(super) async fn sessions(rounds: u16) -> Result<String> {
         let _warm_up = subject.append_in_sessions().await?;
         Ok(subject)
     };
-    let (mut single, mut rows) = (start(1).await?, Vec::new());
+    let mut single = start(1).await?;
+    let mut rows = Vec::new();
     for sessions in [1000, 100_000] {
         eprintln!("sessions: {sessions} sessions");
-        let (mut many, mut small, mut large) = (start(sessions).await?, Vec::new(), Vec::new());
+        let mut many = start(sessions).await?;
+        let mut small = Vec::new();
+        let mut large = Vec::new();
         for _ in 0..rounds {
             small.push(single.append_in_sessions().await?);
             large.push(many.append_in_sessions().await?);
@@ -102,8 +107,11 @@ impl Subject {
 
     /// Appends commands, using one session after the other.
     async fn append_in_sessions(&mut self) -> Result<f64> {
-        let (raft, sessions) = (self.replicas.nodes[self.leader].clone(), self.sessions.clone());
-        let (count, before, cpu_before) = (sessions.len() as u64, self.commands, cpu_seconds());
+        let raft = self.replicas.nodes[self.leader].clone();
+        let sessions = self.sessions.clone();
+        let count = sessions.len() as u64;
+        let before = self.commands;
+        let cpu_before = cpu_seconds();
         let client = tokio::spawn(async move {
             for wave in 0..SESSION_ENTRIES / WAVE_ENTRIES {
                 let first = before + wave * WAVE_ENTRIES;

@@ -29,7 +29,8 @@ async fn in_turn(
     rounds: u16,
     mut rate: impl AsyncFnMut(bool) -> Result<f64>,
 ) -> Result<[String; 4]> {
-    let (mut without, mut with) = (Vec::new(), Vec::new());
+    let mut without = Vec::new();
+    let mut with = Vec::new();
     for round in 1..=rounds {
         eprintln!("{name}: round {round} of {rounds}");
         for is_burdened in [round % 2 == 0, round % 2 == 1] {
@@ -48,10 +49,9 @@ async fn in_turn(
 
 pub(super) async fn tls(program: &Path, rounds: u16) -> Result<String> {
     let certs = tempfile::tempdir()?;
-    let (plain, secure) = (
-        Kv::start(program).await?,
-        Kv::start_with(program, Setup { certs: Some(certs.path()), ..Setup::default() }).await?,
-    );
+    let plain = Kv::start(program).await?;
+    let secure =
+        Kv::start_with(program, Setup { certs: Some(certs.path()), ..Setup::default() }).await?;
     let clerks = [plain.connect_and_fill().await?, secure.connect_and_fill().await?];
     let puts = in_turn("durable puts", rounds, async |has_tls| {
         let tally =
@@ -85,7 +85,8 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
     let kv =
         Kv::start_with(program, Setup { certs: Some(certs.path()), ..Setup::default() }).await?;
     let hello = client_hello(&kv).await?;
-    let (clerks, leader) = (kv.connect_and_fill().await?, kv.leader().await?.id);
+    let clerks = kv.connect_and_fill().await?;
+    let leader = kv.leader().await?.id;
     let address = kv.members.address(leader).context("the leader is not a member")?;
     let mut rows = Vec::new();
     for (count, sent) in [(0, &[][..]), (10_000, &hello[..5]), (0, &[]), (10_000, &hello)] {
@@ -107,7 +108,8 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
         let newcomers = async {
             let mut millis = Vec::new();
             while began.elapsed() < window {
-                let (clerk, asked) = (kv.clerks_of_leader(1).await?.remove(0), Instant::now());
+                let clerk = kv.clerks_of_leader(1).await?.remove(0);
+                let asked = Instant::now();
                 load::get(clerk, 0).await?;
                 millis.push(asked.elapsed().as_secs_f64() * 1e3);
                 sleep(Duration::from_millis(20)).await;
@@ -152,7 +154,8 @@ pub(super) async fn pages(program: &Path, rounds: u16) -> Result<String> {
     let puts = in_turn("durable puts", rounds, async |has_pages| {
         let mut pages = JoinSet::new();
         for _ in 0..if has_pages { 20 } else { 0 } {
-            let (mut stream, mut status) = (TcpStream::connect(address).await?, [0; 12]);
+            let mut stream = TcpStream::connect(address).await?;
+            let mut status = [0; 12];
             stream.write_all(REQUEST).await?;
             stream.read_exact(&mut status).await?;
             ensure!(status.ends_with(b"200"), "the node refuses a stream");

@@ -23,10 +23,12 @@ use crate::statistics::{median, percentile};
 /// All clients connect and join the queue at the same time.
 pub(super) async fn lock(program: &Path) -> Result<String> {
     allow_open_files()?;
-    let (kv, mut rows) = (Kv::start(program).await?, Vec::new());
+    let kv = Kv::start(program).await?;
+    let mut rows = Vec::new();
     let hold = |clerk, _| async move {
         let lock = FencedLock::new(clerk, Arc::new(TokioRuntime::current()?));
-        let (ttl, patience) = (Duration::from_secs(10), Duration::from_secs(120));
+        let ttl = Duration::from_secs(10);
+        let patience = Duration::from_secs(120);
         lock.acquire("growth", ttl, patience).await?.release().await?;
         Ok(())
     };
@@ -50,7 +52,8 @@ pub(super) async fn connections(
     window: Duration,
 ) -> Result<String> {
     let maximum = allow_open_files()?;
-    let (mut rows, mut first_rate) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut first_rate = None;
     for &count in counts {
         eprintln!("connections: {count} clients");
         if let Some(files) = maximum.filter(|files| *files < u64::from(count) + 100) {
@@ -84,7 +87,8 @@ pub(super) async fn large_values(program: &Path, window: Duration) -> Result<Str
     let put_large = |clerk, number: u64| {
         Connection::put(clerk, format!("large/{}", number % 4), payload(number, 1_000_000))
     };
-    let (mut rows, mut p99_alone) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut p99_alone = None;
     for writers in [0, 4] {
         eprintln!("large-values: {writers} writers");
         let (large, (small, millis)) = tokio::join!(
@@ -110,7 +114,8 @@ pub(super) async fn keys(program: &Path, keys: u64, pause: Duration) -> Result<S
     let kv = Kv::start(program).await?;
     let clerks = try_join_all((0..32).map(|_| kv.connect())).await?;
     let leader = kv.leader().await?;
-    let (mut term, mut bytes_loaded) = (leader.term, None);
+    let mut term = leader.term;
+    let mut bytes_loaded = None;
     let mut row = async |keys: u64, (tally, millis): (Tally, Vec<f64>)| -> Result<_> {
         let bytes = kv.servers.resident_bytes(node_of(leader.id.0))?;
         let term_before = std::mem::replace(&mut term, kv.leader().await?.term);

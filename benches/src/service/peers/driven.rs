@@ -32,10 +32,13 @@ enum Input<N: Node> {
 
 impl<N: Node> Driven<N> {
     fn spawn(&self, own: usize, mut node: N, mut inbox: UnboundedReceiver<Input<N>>) {
-        let (network, status) = (Arc::clone(&self.network), Arc::clone(&self.statuses[own]));
+        let network = Arc::clone(&self.network);
+        let status = Arc::clone(&self.statuses[own]);
         let mut clock = interval(Duration::from_millis(N::TICK_MILLIS.into()));
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut inputs, mut commands, mut clients) = (Vec::new(), Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut commands = Vec::new();
+        let mut clients = Vec::new();
         let mut proposed = VecDeque::<(u64, oneshot::Sender<u64>)>::new();
         tokio::spawn(async move {
             loop {
@@ -52,7 +55,8 @@ impl<N: Node> Driven<N> {
                         }
                     }
                 }
-                let (commands, clients) = (commands.drain(..), clients.drain(..));
+                let commands = commands.drain(..);
+                let clients = clients.drain(..);
                 if !node.leads() {
                     proposed.clear();
                 } else if commands.len() > 0

@@ -28,7 +28,8 @@ impl Etcd {
     pub(crate) async fn start(program: &Path, round_trip: Option<Duration>) -> Result<Etcd> {
         let urls = |all: &[String]| Vec::from_iter(all.iter().map(|at| format!("http://{at}")));
         let addresses = free_addresses(6)?;
-        let (for_clients, for_peers) = (&urls(&addresses[..3]), urls(&addresses[3..]));
+        let for_clients = &urls(&addresses[..3]);
+        let for_peers = urls(&addresses[3..]);
         let advertised = urls(&reachable(&addresses[3..], round_trip)?);
         let members = [0, 1, 2].map(|node| format!("{node}={}", advertised[node])).join(",");
         let mut servers = Servers::start(program, |command, node, data| {

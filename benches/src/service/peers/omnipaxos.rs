@@ -49,7 +49,8 @@ impl Node for Omnipaxos {
     const TICK_MILLIS: u16 = 10;
 
     fn committed_log(commands: impl Iterator<Item = Bytes>) -> Result<Self::Log> {
-        let (mut log, entries) = (MemoryStorage::default(), Vec::from_iter(commands.map(Command)));
+        let mut log = MemoryStorage::default();
+        let entries = Vec::from_iter(commands.map(Command));
         let ballot = Ballot { config_id: 1, n: 1, priority: 0, pid: 2 };
         log.set_promise(ballot)
             .and(log.set_accepted_round(ballot))

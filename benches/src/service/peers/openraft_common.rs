@@ -38,10 +38,12 @@ impl Openraft {
             ..Config::default()
         };
         let config = Arc::new(config.validate()?);
-        let (mut nodes, network) = (Vec::new(), Arc::new(Network::new()));
+        let mut nodes = Vec::new();
+        let network = Arc::new(Network::new());
         for (node, log) in logs.into_iter().enumerate() {
             let link = Link { network: Arc::clone(&network), from: node, to: node };
-            let (log, machine) = (Store(Arc::new(Mutex::new(log))), Store::<Machine>::default());
+            let log = Store(Arc::new(Mutex::new(log)));
+            let machine = Store::<Machine>::default();
             let raft = Raft::new(id_of(node), config.clone(), link, log, machine.clone()).await?;
             network.attach(node, raft.clone());
             nodes.push((raft, machine));

@@ -75,7 +75,8 @@ impl Connector for Stage {
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
         let State { now, nodes, questions, answers_to_lose } = &mut *self.state();
-        (*now, *questions) = (*now + CALL, *questions + 1);
+        *now = *now + CALL;
+        *questions = *questions + 1;
         let node = nodes.get(&to).filter(|node| node.up_from <= *now);
         let is_stale = read_consistency(&request) == Some(Consistency::Stale);
         let Some(node) = node.filter(|node| is_stale || node.is_up_to_date) else {
@@ -146,7 +147,8 @@ fn happen(store: &mut Store, revision: u64) {
 /// Returns a store that was restored from a snapshot taken after all events. It has the keys that
 /// the events wrote, but remembers none of the events.
 fn forgetful() -> Store {
-    let (mut image, mut store) = (Vec::new(), Store::default());
+    let mut image = Vec::new();
+    let mut store = Store::default();
     remembering(EVENTS).snapshot().write_to(&mut image).unwrap();
     store.restore(&mut &image[..]).unwrap();
     store
@@ -235,7 +237,8 @@ fn watch_recovers_lost_answer_and_polls_rarely_when_idle() {
     let lost = stage.now() - begun;
     assert!(lost < Duration::from_secs(2), "{lost:?}");
 
-    let (begun, before) = (stage.now(), stage.state().questions);
+    let begun = stage.now();
+    let before = stage.state().questions;
     while stage.now() - begun < Duration::from_secs(60) {
         assert!(block_on(watch.next_batch()).unwrap().is_empty());
     }

@@ -63,7 +63,8 @@ fn keep_alive_renews_lease_for_full_time() {
 #[test]
 fn overwritten_or_deleted_key_is_untied_from_lease() {
     let mut store = Store::default();
-    let (first, second) = (grant(&mut store, 1, 0, 5), grant(&mut store, 2, 0, 50));
+    let first = grant(&mut store, 1, 0, 5);
+    let second = grant(&mut store, 2, 0, 50);
     for key in ["put", "deleted", "moved"] {
         tie(&mut store, 3, 0, key, first);
     }
@@ -163,7 +164,8 @@ fn about_query_returns_amount_of_data() {
     let history_age = Some(Duration::from_secs(12));
     let history_bytes = store.history.bytes() as u64;
     assert!(history_bytes > 0);
-    let (history_from, history_to) = (Revision(0), Revision(3));
+    let history_from = Revision(0);
+    let history_to = Revision(3);
     let holds = Holds { keys: 2, leases: 1, history_bytes, history_from, history_to, history_age };
     assert_eq!(about.holds, holds);
 }

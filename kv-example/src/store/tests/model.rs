@@ -114,11 +114,14 @@ impl Follower {
 fn store_replica_and_watch_agree_with_model() {
     fn agrees(steps: Vec<Step>, snapshot_each: u8, look_each: u8, limit: u8) -> bool {
         let mut stores = [Store::default(), Store::default()];
-        let (mut oracle, mut follower) = (Oracle::default(), Follower::default());
-        let (mut leases, mut time) = (Vec::new(), 0);
+        let mut oracle = Oracle::default();
+        let mut follower = Follower::default();
+        let mut leases = Vec::new();
+        let mut time = 0;
         for (number, step) in (1_u64..).zip(&steps) {
             time += step.waits;
-            let (context, command) = (context(number, time), step.command(&leases));
+            let context = context(number, time);
+            let command = step.command(&leases);
             if number % (u64::from(snapshot_each) + 1) == 0 {
                 stores[1] = restored(&image_of(&stores[1])).unwrap();
             }
@@ -144,7 +147,8 @@ fn store_replica_and_watch_agree_with_model() {
 
 /// Reads all keys, with a few keys per page.
 fn all(store: &Store, limit: u8) -> BTreeMap<Arc<str>, Versioned> {
-    let (mut seen, mut after) = (BTreeMap::new(), None);
+    let mut seen = BTreeMap::new();
+    let mut after = None;
     loop {
         let page = scan(store, "", after.as_deref(), u32::from(limit % 3) + 1);
         after = page.entries.last().map(|(key, _)| key.clone());

@@ -5,7 +5,8 @@ use raft_rsm::testing::while_in_force;
 use super::*;
 
 fn put_if(store: &mut Store, index: u64, version: Version) -> Response {
-    let (key, value) = ("k".to_owned(), Bytes::from_static(b"v"));
+    let key = "k".to_owned();
+    let value = Bytes::from_static(b"v");
     apply(
         store,
         &context(index, 0),
@@ -21,7 +22,8 @@ fn delete_at(store: &mut Store, index: u64) {
 #[test]
 fn recreated_key_fulfils_no_earlier_condition() {
     let mut store = Store::default();
-    let (first, unique) = (Version::written_at(Revision(1)), Version(1).unique());
+    let first = Version::written_at(Revision(1));
+    let unique = Version(1).unique();
     assert_eq!(put_if(&mut store, 1, Version::ABSENT), written(1));
     delete_at(&mut store, 2);
     assert_eq!(put_if(&mut store, 3, first), Response::NoKey);
@@ -48,7 +50,9 @@ fn key_that_was_never_deleted_has_unique_versions() {
 fn end_of_lease_counts_as_deletion() {
     let mut store = Store::default();
     apply(&mut store, &context(1, 0), Command::Grant { ttl: Duration::from_secs(5) });
-    let (key, value, lease) = ("k".to_owned(), Bytes::new(), Some(LeaseId(1)));
+    let key = "k".to_owned();
+    let value = Bytes::new();
+    let lease = Some(LeaseId(1));
     apply(&mut store, &context(2, 0), Command::Set { key, value, version: None, lease });
     // One log entry both ends the lease and creates the key again.
     let create =
@@ -60,7 +64,8 @@ fn end_of_lease_counts_as_deletion() {
 /// The lost nodes may have acknowledged another write that also gave the key version 2.
 #[test]
 fn versions_after_recovery_are_not_unique() {
-    let (mut store, after) = (Store::default(), (1 << 32) + 10);
+    let mut store = Store::default();
+    let after = (1 << 32) + 10;
     assert_eq!(put_if(&mut store, 1, Version::ABSENT), written(1));
     assert_eq!(put_if(&mut store, after, Version(1).unique()), written(2));
     assert_eq!(put_if(&mut store, after + 1, Version(2).unique()), mismatch(2));

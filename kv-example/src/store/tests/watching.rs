@@ -99,14 +99,17 @@ fn long_answer_continues_within_same_revision() {
         let transaction = Transaction { conditions: vec![], writes };
         apply(&mut store, &context(index, 0), Command::Transact(transaction));
     }
-    let (mut all, mut cursor, mut answers) = (Vec::new(), from(1), 0);
+    let mut all = Vec::new();
+    let mut cursor = from(1);
+    let mut answers = 0;
     loop {
         let (told, next) = events(&store, "x/", cursor);
         if told.is_empty() {
             break;
         }
         all.extend(told);
-        (cursor, answers) = (next, answers + 1);
+        cursor = next;
+        answers = answers + 1;
     }
     assert_eq!((all.len(), answers), (12, 4));
     all.dedup();
@@ -279,7 +282,8 @@ fn idle_watch_advances_before_its_position_is_forgotten() {
     let limits = Limits { history_bytes_max: 2000, ..Limits::default() };
     let mut store = Store::new(limits);
     put_at(&mut store, 1, "a");
-    let (mut cursor, mut answers) = (from(2), 0);
+    let mut cursor = from(2);
+    let mut answers = 0;
     for index in 2..=100 {
         let key = format!("b/{index}");
         put_at(&mut store, index, &key);
@@ -287,7 +291,8 @@ fn idle_watch_advances_before_its_position_is_forgotten() {
             let (told, next) = events(&store, "a", cursor);
             assert_eq!((told.len(), next), (0, from(index + 1)));
             assert!(!is_ready(&store, "a", next, index), "it waits again");
-            (cursor, answers) = (next, answers + 1);
+            cursor = next;
+            answers = answers + 1;
         }
     }
     // The watch gets an answer each time that new events fill half of the history, and at no other

@@ -53,9 +53,11 @@ impl Nodes {
 
     /// Starts a node, and does not wait for it.
     pub(super) fn start(&mut self, id: usize) {
-        let (data, http) = (self.data(id), self.http.entry(id).or_insert_with(free_address));
+        let data = self.data(id);
+        let http = self.http.entry(id).or_insert_with(free_address);
         fs::create_dir_all(&data).unwrap();
-        let (number, path) = (id.to_string(), data.to_str().unwrap());
+        let number = id.to_string();
+        let path = data.to_str().unwrap();
         let args = ["node", "--auto", "--id", &number, "--cluster", &self.members];
         let args = args.into_iter().chain(["--data", path, "--http", http]).map(str::to_owned);
         let args: Vec<_> = args.chain(self.options.iter().cloned()).collect();
@@ -133,7 +135,8 @@ impl Nodes {
         eventually("the configuration names all nodes as voters", || {
             let members = self.run(&["members", "--json"]).stdout;
             let members: Value = serde_json::from_slice(&members).ok()?;
-            let (voters, status) = (members["members"].as_array()?, self.status());
+            let voters = members["members"].as_array()?;
+            let status = self.status();
             let is_named = |(node, voter): (&Value, &Value)| {
                 node["leader"].is_u64()
                     && node["leader"] == members["leader"]

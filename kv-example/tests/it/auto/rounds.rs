@@ -157,14 +157,15 @@ impl Round<'_> {
 fn run_rounds(count: usize) {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let (rounds, seed) = (
-        number("AUTO_ROUNDS").unwrap_or(short_or_long(1, 3)),
-        number("AUTO_SEED").unwrap_or_else(now),
-    );
+    let rounds = number("AUTO_ROUNDS").unwrap_or(short_or_long(1, 3));
+    let seed = number("AUTO_SEED").unwrap_or_else(now);
     println!("{count} nodes, seed {seed}");
-    let (mut random, mut counts) = (Random::new(seed), Counts::default());
+    let mut random = Random::new(seed);
+    let mut counts = Counts::default();
     for _ in 0..rounds {
-        let (nodes, ids, clusters) = (Nodes::new(count), (1..=count).collect(), BTreeSet::new());
+        let nodes = Nodes::new(count);
+        let ids = (1..=count).collect();
+        let clusters = BTreeSet::new();
         Round { nodes, ids, clusters, random: &mut random, counts: &mut counts }.run();
     }
     println!("{count} nodes, {rounds} rounds: {counts:?}");

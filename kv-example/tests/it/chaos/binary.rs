@@ -16,7 +16,8 @@ use crate::process::PROGRAM;
 /// Runs `bench` for the duration of the test, and returns its report.
 pub(super) fn bench(chaos: &Chaos, history: &Path) -> serde_json::Value {
     let members = chaos.cluster().members.clone();
-    let (clients, keys) = (READERS_AND_WRITERS.to_string(), KEYS.to_string());
+    let clients = READERS_AND_WRITERS.to_string();
+    let keys = KEYS.to_string();
     let seconds = seconds().as_secs_f64().to_string();
     let mut command = Command::new(PROGRAM);
     command.args([

@@ -32,7 +32,8 @@ impl Joining {
             assert!(put(&node, &format!("/v1/kv/{key}"), &vec![7; 500_000]).status < 300);
         }
         cluster.run(&["snapshot"]).ok();
-        let (target, link) = (cluster.moves(2), TcpListener::bind("127.0.0.1:0").unwrap());
+        let target = cluster.moves(2);
+        let link = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = link.local_addr().unwrap().to_string();
         cluster.restart_with(2, &["--join", "--advertise", &address]);
         let is_slow = Arc::new(AtomicBool::new(true));

@@ -177,7 +177,8 @@ fn watchers_that_do_not_read_hold_little_memory() {
 fn largest_requests_within_default_limits_succeed() {
     let cluster = cluster(1, &[]);
     let node = leader(&cluster);
-    let (key, value) = ("k".repeat(4096), vec![b'v'; 1024 * 1024]);
+    let key = "k".repeat(4096);
+    let value = vec![b'v'; 1024 * 1024];
     let name = "n".repeat(255);
     let headers = [("idempotency-key", name.as_str())];
     ask(node, "PUT", &format!("/v1/kv/{key}"), &headers, &value).is(201);

@@ -65,7 +65,8 @@ fn is_like(shown: &str, printed: &str) -> bool {
     let mut last = None;
     for part in parts {
         let Some((_, after)) = rest.split_once(part) else { return false };
-        (rest, last) = (after, Some(part));
+        rest = after;
+        last = Some(part);
     }
     rest.is_empty() || last == Some("")
 }
@@ -90,8 +91,12 @@ fn http_examples_match_manual_with_test_client() {
         let line = line.replace("$KV", "");
         let mut words = words(&line).into_iter();
         assert_eq!(words.next().as_deref(), Some("curl"), "{line}");
-        let (mut method, mut path, mut headers) = (None, String::new(), Vec::new());
-        let (mut body, mut with_head, mut ends) = (String::new(), false, false);
+        let mut method = None;
+        let mut path = String::new();
+        let mut headers = Vec::new();
+        let mut body = String::new();
+        let mut with_head = false;
+        let mut ends = false;
         while let Some(word) = words.next() {
             match word.as_str() {
                 "-s" => {}
@@ -142,7 +147,9 @@ fn stream(address: &str, path: &str) -> String {
 
 /// Splits a command into words like a shell, as far as the examples need it.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     for c in line.chars() {
         match (quote, c) {
             (Some(open), c) if c == open => quote = None,

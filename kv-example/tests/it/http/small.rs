@@ -35,7 +35,8 @@ fn with_node(limits: Limits, change: impl FnOnce(&mut Options), test: impl FnOnc
             Arc::clone(&runtime),
         );
         let storage = Arc::new(storage.await.unwrap());
-        let (store, transport) = (Store::new(limits), network.transport(ONE));
+        let store = Store::new(limits);
+        let transport = network.transport(ONE);
         let raft = Raft::start(options, store, storage, transport, Arc::clone(&runtime));
         let raft = raft.await.unwrap();
         let listen = "127.0.0.1:0".to_owned();

@@ -99,7 +99,8 @@ pub(super) fn play_seed<F: Future<Output = ()> + Send + 'static>(
 /// Sets the nodes to take a snapshot each time the log has grown by `threshold` bytes.
 pub(super) fn compact(setup: &mut NodeSetup, threshold: Option<u64>) {
     if let Some(threshold) = threshold {
-        (setup.options.snapshot_log_bytes, setup.options.snapshot_log_ratio) = (threshold, 1);
+        setup.options.snapshot_log_bytes = threshold;
+        setup.options.snapshot_log_ratio = 1;
         // A node keeps some trailing entries that its snapshot already covers. They count towards
         // the size of the log, so they need a limit too.
         setup.options.core.limits.kept_bytes_max = usize::try_from(threshold).unwrap();

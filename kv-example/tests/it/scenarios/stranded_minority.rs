@@ -26,8 +26,9 @@ async fn one_partition(harness: Harness) {
         (ids[..2].to_vec(), ids[2..].to_vec())
     };
     harness.split(&minority);
-    let (with_majority, putting, getting) =
-        (harness.client(2), harness.client(3), harness.client(4));
+    let with_majority = harness.client(2);
+    let putting = harness.client(3);
+    let getting = harness.client(4);
     let network = harness.cluster.network();
     network.separate(&[Site::Client(2)], &sites(&minority));
     network.separate(&[Site::Client(3), Site::Client(4)], &sites(&majority));

@@ -144,7 +144,8 @@ fn node_with_peers_stops_only_for_final_problem() {
         ("leaf -addext extendedKeyUsage=serverAuth", "needs serverAuth and clientAuth", true),
     ] {
         let folder = folder(script);
-        let (data, tls) = (folder.path("data"), folder.path(""));
+        let data = folder.path("data");
+        let tls = folder.path("");
         let node = ["node", "--id", "1", "--init", "--data", &data, "--tls", &tls, "--cluster"];
         if is_final {
             run(&[&node[..], &["1=127.0.0.1:0,2=127.0.0.1:1"]].concat())

@@ -56,7 +56,8 @@ fn evicted_holder_notices_loss_and_lock_passes_on() {
         for way in WAYS {
             let lock = format!("{way:?}");
             let guard = first.fenced().acquire(&lock, TTL, TIME_LIMIT).await.unwrap();
-            let (locks, name) = (second.fenced(), lock.clone());
+            let locks = second.fenced();
+            let name = lock.clone();
             let mut next = second.spawn(async move { locks.acquire(&name, TTL, TIME_LIMIT).await });
             evict(&operator, &lock, 0, way).await;
             harness.sleep(TTL / 3 + 100 * MS).await;
@@ -77,7 +78,8 @@ fn evicted_waiter_queues_again() {
         for way in WAYS {
             let lock = format!("{way:?}");
             let guard = first.fenced().acquire(&lock, TTL, TIME_LIMIT).await.unwrap();
-            let (locks, name) = (second.fenced(), lock.clone());
+            let locks = second.fenced();
+            let name = lock.clone();
             let mut next = second.spawn(async move { locks.acquire(&name, TTL, TIME_LIMIT).await });
             evict(&operator, &lock, 1, way).await;
             harness.sleep(TTL / 3 + 100 * MS).await;

@@ -24,9 +24,11 @@ fn contend(clients: u64, conditions: Conditions) {
             harness.cluster.network().set_conditions(conditions);
             let until = harness.cluster.now() + 2 * SECOND;
             let work = (1..=clients).map(|number| {
-                let (client, harness) = (harness.client(number), harness.clone());
+                let client = harness.client(number);
+                let harness = harness.clone();
                 harness.cluster.clone().spawn(async move {
-                    let (locks, mut tokens) = (client.fenced(), Vec::new());
+                    let locks = client.fenced();
+                    let mut tokens = Vec::new();
                     while harness.cluster.now() < until {
                         let guard = locks.acquire("l", TTL, TIME_LIMIT).await.unwrap();
                         client.use_alone().await;
@@ -117,7 +119,8 @@ fn fenced_lock_serves_clients_in_queue_order() {
         let first = clients[0].fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         let mut waiting = Vec::new();
         for client in &clients[1..] {
-            let (locks, there) = (client.fenced(), harness.clone());
+            let locks = client.fenced();
+            let there = harness.clone();
             waiting.push(client.spawn(async move {
                 let guard = locks.acquire("l", TTL, TIME_LIMIT).await.unwrap();
                 let since = there.cluster.now();
@@ -197,7 +200,8 @@ fn lock_of_killed_holder_passes_on_after_lease_time() {
 fn paused_holder_loses_lock_and_fence_refuses_it() {
     play(3, |harness| async move {
         let [first, second] = [1, 2].map(|number| harness.client(number));
-        let (locks, mut fence) = (first.fenced(), Fence::default());
+        let locks = first.fenced();
+        let mut fence = Fence::default();
         let guard = first.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
         let guard = guard.await.unwrap();
         fence.admit(guard.token()).unwrap();
@@ -340,7 +344,8 @@ fn try_acquire_reports_no_answer_if_own_lease_expires() {
         // Until the client's first lease has expired, each command takes effect at once, but its
         // answer is lost.
         let gate = client.lossy.gate.lock().await;
-        let (locks, ttl) = (client.fenced(), 500 * MS);
+        let locks = client.fenced();
+        let ttl = 500 * MS;
         client.lossy.answers_to_lose.store(usize::MAX, Ordering::SeqCst);
         let trying = client.spawn(async move { locks.try_acquire("l", ttl, TIME_LIMIT).await });
         harness.sleep(3 * SECOND).await;

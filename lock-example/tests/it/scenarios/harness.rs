@@ -85,7 +85,8 @@ impl Harness {
         options.deadline = deadline;
         options.call_timeout = CALL_TIMEOUT;
         let client = Client::new(Arc::clone(&lossy) as _, Arc::clone(&runtime), options);
-        let (clerk, harness) = (Clerk::new(client), self.clone());
+        let clerk = Clerk::new(client);
+        let harness = self.clone();
         TestClient { number, process, clerk, runtime, lossy, harness }
     }
 

@@ -19,9 +19,11 @@ fn contend(clients: u64, conditions: Conditions) {
             harness.cluster.network().set_conditions(conditions);
             let until = harness.cluster.now() + 2 * SECOND;
             let work = (1..=clients).map(|number| {
-                let (client, harness) = (harness.client(number), harness.clone());
+                let client = harness.client(number);
+                let harness = harness.clone();
                 harness.cluster.clone().spawn(async move {
-                    let (mut lock, mut turns) = (client.versioned(), 0);
+                    let mut lock = client.versioned();
+                    let mut turns = 0;
                     while harness.cluster.now() < until {
                         match lock.acquire(TIME_LIMIT).await {
                             Ok(()) => {}
@@ -98,8 +100,10 @@ fn lock_release_maybe() {
 fn unanswered_release_then_acquire_finds_lock_taken() {
     for gives_up in [false, true] {
         play(3, |harness| async move {
-            let (first, second) = (harness.client_within(1, SECOND), harness.client(2));
-            let (mut lock, mut seconds) = (first.versioned(), second.versioned());
+            let first = harness.client_within(1, SECOND);
+            let second = harness.client(2);
+            let mut lock = first.versioned();
+            let mut seconds = second.versioned();
             lock.acquire(TIME_LIMIT).await.unwrap();
             // The release takes effect, but all answers to it are lost.
             first.lossy.answers_to_lose.store(usize::MAX, Ordering::SeqCst);
@@ -127,8 +131,10 @@ fn unanswered_release_then_acquire_finds_lock_taken() {
 #[test]
 fn unanswered_release_then_acquire_takes_free_lock() {
     play(3, |harness| async move {
-        let (first, second) = (harness.client_within(1, SECOND), harness.client(2));
-        let (mut lock, mut seconds) = (first.versioned(), second.versioned());
+        let first = harness.client_within(1, SECOND);
+        let second = harness.client(2);
+        let mut lock = first.versioned();
+        let mut seconds = second.versioned();
         lock.acquire(TIME_LIMIT).await.unwrap();
         harness.cluster.network().isolate(Site::Client(1));
         lock.release().await.unwrap_err();
@@ -149,7 +155,8 @@ fn unanswered_release_then_acquire_takes_free_lock() {
 fn versioned_acquire_reports_no_answer_when_isolated() {
     play(3, |harness| async move {
         let [first, second] = [1, 2].map(|number| harness.client(number));
-        let (mut lock, mut seconds) = (first.versioned(), second.versioned());
+        let mut lock = first.versioned();
+        let mut seconds = second.versioned();
         lock.acquire(TIME_LIMIT).await.unwrap();
         let waiting = second.spawn(async move { seconds.acquire(10 * SECOND).await });
         harness.sleep(5 * SECOND).await;
@@ -164,7 +171,8 @@ fn versioned_acquire_reports_no_answer_when_isolated() {
 fn lock_acquire_maybe() {
     play(3, |harness| async move {
         let [first, second] = [1, 2].map(|number| harness.client(number));
-        let (mut lock, mut seconds) = (first.versioned(), second.versioned());
+        let mut lock = first.versioned();
+        let mut seconds = second.versioned();
         for lost in [1, 2, 5] {
             first.lossy.answers_to_lose.store(lost, Ordering::SeqCst);
             lock.acquire(TIME_LIMIT).await.unwrap();
@@ -184,7 +192,8 @@ fn lock_acquire_maybe() {
 fn acquire_that_times_out_may_hold_lock() {
     play(3, |harness| async move {
         let [first, second] = [1, 2].map(|number| harness.client(number));
-        let (mut lock, mut seconds) = (first.versioned(), second.versioned());
+        let mut lock = first.versioned();
+        let mut seconds = second.versioned();
         first.lossy.answers_to_lose.store(1, Ordering::SeqCst);
         let gate = first.lossy.gate.lock().await;
         let given_up = lock.acquire(SECOND).await;
@@ -211,9 +220,11 @@ fn late_acquire_request_does_not_take_free_lock() {
         slow.requests.hold = 0.5;
         slow.requests.hold_time = raft_sim::network::Delay::Uniform(500 * MS..2 * SECOND);
         let id = harness.cluster.wait_for_leader().await;
-        let (from, to) = (Site::Client(1), Site::Node(id));
+        let from = Site::Client(1);
+        let to = Site::Node(id);
         harness.cluster.network().set_link_conditions(from, to, Some(slow));
-        let (mut lock, mut seconds) = (first.versioned(), second.versioned());
+        let mut lock = first.versioned();
+        let mut seconds = second.versioned();
         for _ in 0..30 {
             // This fails if a delayed request exceeds the time limit. The test allows both results.
             let _ = lock.acquire(150 * MS).await;

@@ -43,7 +43,8 @@ fn only_worker_retries_failed_task_after_a_rest() {
 fn worker_retries_failed_task_when_others_are_idle() {
     let mut table = Table::default();
     table.submit(spec(2, 1, 9));
-    let (anns, bobs) = (table.begin(ANN, &[], 1), table.begin(BOB, &[], 1));
+    let anns = table.begin(ANN, &[], 1);
+    let bobs = table.begin(BOB, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
     table.wait(2 * SECOND);
     assert!(!table.is_ready_for(ANN, &[]));
@@ -55,7 +56,8 @@ fn worker_retries_failed_task_when_others_are_idle() {
 fn failed_task_returns_to_its_worker_if_others_stay_busy() {
     let mut table = Table::default();
     let job = table.submit(spec(2, 1, 9));
-    let (anns, bobs) = (table.begin(ANN, &[], 1), table.begin(BOB, &[], 1));
+    let anns = table.begin(ANN, &[], 1);
+    let bobs = table.begin(BOB, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
     let almost = limits::FAILED_REST_MAX - Duration::from_nanos(1);
     while table.time < almost {
@@ -85,7 +87,8 @@ fn failed_task_returns_to_its_worker_if_others_stay_busy() {
 fn one_broken_worker_of_two_fails_no_job() {
     let mut table = Table::default();
     let jobs = [table.submit(spec(20, 5, 2)), table.submit(spec(3, 1, 2))];
-    let (mut anns, mut bobs) = (table.begin(ANN, &[], 2), table.begin(BOB, &[], 2));
+    let mut anns = table.begin(ANN, &[], 2);
+    let mut bobs = table.begin(BOB, &[], 2);
     while jobs.iter().any(|job| table.state(*job) == JobState::Unfinished) {
         table.wait(SECOND / 2);
         let reports = anns.iter().flat_map(|id| failed(*id)).collect();
@@ -173,7 +176,8 @@ fn two_jobs_that_always_fail_both_end() {
 #[test]
 fn job_that_always_fails_does_not_fail_another_job() {
     let mut table = Table::default();
-    let (bad, good) = (table.submit(spec(2, 1, 4)), table.submit(spec(6, 1, 4)));
+    let bad = table.submit(spec(2, 1, 4));
+    let good = table.submit(spec(6, 1, 4));
     let anns = table.begin(ANN, &[], 2);
     assert_eq!(anns, [id(bad, TaskId::Map(0), 1), id(good, TaskId::Map(0), 1)]);
     table.work(ANN, &anns[1..], failed(anns[0]), 0);
@@ -193,7 +197,8 @@ fn job_that_always_fails_does_not_fail_another_job() {
 fn suspect_gets_failed_tasks_when_others_are_idle() {
     let mut table = Table::default();
     let job = table.submit(spec(3, 1, 9));
-    let (anns, bobs) = (table.begin(ANN, &[], 1), table.begin(BOB, &[], 1));
+    let anns = table.begin(ANN, &[], 1);
+    let bobs = table.begin(BOB, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
     let carls = table.begin(CARL, &[], 1);
     assert_eq!(carls, [id(job, TaskId::Map(0), 2)]);
@@ -210,7 +215,8 @@ fn suspect_gets_failed_tasks_when_others_are_idle() {
 fn suspect_is_cleared_when_it_finishes_a_task() {
     let mut table = Table::default();
     table.submit(spec(4, 1, 9));
-    let (anns, _bobs) = (table.begin(ANN, &[], 2), table.begin(BOB, &[], 1));
+    let anns = table.begin(ANN, &[], 2);
+    let _bobs = table.begin(BOB, &[], 1);
     let carls = table.begin(CARL, &[], 1);
     table.work(CARL, &[], failed(carls[0]), 0);
     table.work(ANN, &anns[1..], failed(anns[0]), 0);

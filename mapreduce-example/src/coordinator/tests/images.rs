@@ -38,7 +38,8 @@ fn restored_coordinator_equals_the_original() {
 #[test]
 fn snapshot_ignores_later_commands() {
     let mut table = Table { coordinator: table(), index: 100, time: 10 * SECOND };
-    let (before, view) = (table.coordinator.clone(), table.coordinator.snapshot());
+    let before = table.coordinator.clone();
+    let view = table.coordinator.snapshot();
     table.submit(spec(2, 2, 2));
     table.begin(ANN, &[], 5);
     let mut image = Vec::new();

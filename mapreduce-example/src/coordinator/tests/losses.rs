@@ -8,7 +8,8 @@ fn reducing() -> (Table, JobId, Vec<AttemptId>, Vec<AttemptId>) {
     let job = table.submit(spec(2, 3, 2));
     let maps = table.begin(ANN, &[], 2);
     table.finish(ANN, &maps);
-    let (first, second) = (table.begin(ANN, &[], 1), table.begin(BOB, &[], 1));
+    let first = table.begin(ANN, &[], 1);
+    let second = table.begin(BOB, &[], 1);
     (table, job, first, second)
 }
 
@@ -59,7 +60,8 @@ fn one_worker_that_cannot_read_repeats_no_map_task() {
     let job = table.submit(spec(2, 40, 2));
     let maps = table.begin(ANN, &[], 2);
     table.finish(ANN, &maps);
-    let (mut anns, mut bobs) = (table.begin(ANN, &[], 1), table.begin(BOB, &[], 1));
+    let mut anns = table.begin(ANN, &[], 1);
+    let mut bobs = table.begin(BOB, &[], 1);
     for second in 1_u32.. {
         table.wait(SECOND);
         let reports = cannot_read(&table, &anns);
@@ -102,7 +104,8 @@ fn each_lost_output_needs_reports_of_two_workers() {
 #[test]
 fn worker_that_cannot_read_fails_no_job_if_others_are_busy() {
     let (mut table, job, first, second) = reducing();
-    let (mut anns, mut again) = (first, 0);
+    let mut anns = first;
+    let mut again = 0;
     for _ in 0..200 {
         table.wait(SECOND);
         table.work(BOB, &second, vec![], 0);

@@ -50,7 +50,8 @@ impl Known {
         let job = self.jobs.iter().rev().nth(draw(4).into()).copied().unwrap_or(JobId(0));
         match step.kind {
             0..=25 => {
-                let (maps, reducers) = (u64::from(draw(6)), u32::from(draw(4)));
+                let maps = u64::from(draw(6));
+                let reducers = u32::from(draw(4));
                 let failures_max = u32::from(draw(4));
                 let token = u128::from(draw(200));
                 Command::Submit { token, spec: spec(maps, reducers, failures_max) }
@@ -61,7 +62,8 @@ impl Known {
             34..=36 => Command::Open,
             37 => Command::Leave { worker, reports: vec![] },
             _ => {
-                let (mut running, mut reports) = (Vec::new(), Vec::new());
+                let mut running = Vec::new();
+                let mut reports = Vec::new();
                 let mut kept = Vec::new();
                 for (of, id) in self.given.drain(..) {
                     // Now and then, a worker reports an attempt of another worker.
@@ -171,15 +173,17 @@ fn check_table(table: &Table, oracle: &Oracle) {
 }
 
 fn play(steps: Vec<Step>) -> bool {
-    let (mut table, mut oracle, mut known) =
-        (Table::default(), Oracle::default(), Known::default());
+    let mut table = Table::default();
+    let mut oracle = Oracle::default();
+    let mut known = Known::default();
     for step in steps {
         let command = known.command(&step);
         table.time += Duration::from_millis(500 * step.waits);
         oracle.advance(table.time);
         table.wait(Duration::ZERO);
         let worker = WorkerId(step.worker);
-        let (running, is_free) = (vec![], true);
+        let running = vec![];
+        let is_free = true;
         let query = Query::WorkFor { worker, running, is_free };
         let was_ready = table.coordinator.is_ready(&query, LogIndex(0));
         let is_plain = matches!(&command, Command::Work { reports, running, slots: 1.., .. }

@@ -22,7 +22,8 @@ fn file_of(parts: &[&[u8]]) -> NamedTempFile {
 
 /// Returns the sorted lines of a short file, or the reason for its refusal.
 fn read(file: &NamedTempFile) -> Result<Vec<u8>, String> {
-    let (stores, path) = (Stores::new(), file.path().to_str().unwrap());
+    let stores = Stores::new();
+    let path = file.path().to_str().unwrap();
     splits(&stores, &[path.to_owned()], 1 << 20).map_err(|error| error.to_string())?;
     let asked = JobRequest {
         job: "sort",
@@ -74,7 +75,8 @@ fn members_in_different_formats_are_read() {
 #[test]
 fn unknown_bytes_after_a_member_fail_by_name() {
     for (name, pack) in FORMATS {
-        let (a, b) = (pack(b"a\n"), pack(b"b\n"));
+        let a = pack(b"a\n");
+        let b = pack(b"b\n");
         let rests: [[&[u8]; 2]; 4] =
             [[b"", b"text\n"], [&[0; 12], &b[12..]], [&[0; 500], &b], [&[0; 70_000], b"x"]];
         for [gap, rest] in rests {
@@ -89,7 +91,8 @@ fn unknown_bytes_after_a_member_fail_by_name() {
 #[test]
 fn damaged_second_member_is_not_taken_for_a_trailer() {
     for (name, pack) in FORMATS {
-        let (a, b) = (pack(b"a\n"), pack(b"b\n"));
+        let a = pack(b"a\n");
+        let b = pack(b"b\n");
         for at in [0, 1, 2, b.len() - 3] {
             for byte in [0, !b[at]].into_iter().filter(|byte| *byte != b[at]) {
                 let error = read(&file_of(&[&a, &b[..at], &[byte], &b[at + 1..]])).unwrap_err();

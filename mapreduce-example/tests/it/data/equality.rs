@@ -49,7 +49,8 @@ fn results_equal_sequential_run_on_real_text() {
 }
 
 fn assert_same(harness: &Harness, job: &str) {
-    let (found, expected) = (harness.parts(), harness.expected());
+    let found = harness.parts();
+    let expected = harness.expected();
     let is_same = match job {
         // For these jobs, the concatenated result files must already be in the correct order.
         "sort" | "top-n" => found == expected,

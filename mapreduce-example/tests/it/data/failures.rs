@@ -194,7 +194,8 @@ fn stopped_task_leaves_no_output() {
     for (task, inputs, name) in
         [(TaskId::Map(0), &[][..], "map-00000-1"), (TaskId::Reduce(0), &[1], "reduce-00000-1")]
     {
-        let (mut stopped, before) = (0, left());
+        let mut stopped = 0;
+        let before = left();
         for looks in 0.. {
             let stop = Arc::new(After(AtomicU32::new(looks)));
             match harness.execute_until(task, 1, inputs, stop) {

@@ -246,7 +246,8 @@ fn input_errors_name_the_url() {
 fn parts_of_a_file_have_its_plain_url() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, "line\n".repeat(6)).unwrap();
-    let (stores, path) = (Stores::new(), file.path().display().to_string());
+    let stores = Stores::new();
+    let path = file.path().display().to_string();
     let url = stores.locate(&path).unwrap().url().to_owned();
     let parts = splits(&stores, &[path], 10).unwrap();
     assert_eq!(parts.iter().map(|part| &part.input).collect::<Vec<_>>(), [&url; 3]);

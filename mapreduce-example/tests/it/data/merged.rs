@@ -43,7 +43,8 @@ fn is_in_order(job: &str, arguments: &[(&str, &str)], reducers: u32) {
     };
     let harness = Harness::new(&Stores::new(), &asked, Limits::default());
     harness.run();
-    let (merged, expected) = (harness.merged(), harness.expected());
+    let merged = harness.merged();
+    let expected = harness.expected();
     assert!(!expected.is_empty());
     assert_eq!(String::from_utf8_lossy(&merged), String::from_utf8_lossy(&expected), "{job}");
 }

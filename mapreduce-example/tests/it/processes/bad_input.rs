@@ -5,7 +5,8 @@ use super::cluster::{Cluster, job_of};
 use super::{Folder, OWN_JOBS, run, start};
 
 fn runs(folder: &Folder, job: &str, more: &[&str]) -> test_support::Ran {
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     run(&[&["run", "--job", job, "--input", &pattern, "--output", &output], more].concat())
 }
 
@@ -65,7 +66,9 @@ fn job_error_names_task_and_input_or_key() {
         ("error in line", &in_reduce, "it would not"),
     ] {
         let folder = Folder::of_the_book(2, 1);
-        let (pattern, output, how) = (folder.pattern(), folder.output(), format!("how={how}"));
+        let pattern = folder.pattern();
+        let output = folder.output();
+        let how = format!("how={how}");
         let args = ["run", "--job", "clumsy", "--arg", &how, "--input", &pattern];
         let more = ["--output", &output, "--failures", "1", "--reducers", "1"];
         let ran = start(OWN_JOBS, &[&args[..], &more].concat()).end();
@@ -79,7 +82,8 @@ fn job_error_names_task_and_input_or_key() {
 #[test]
 fn panic_in_line_comparison_fails_merge() {
     let folder = Folder::of_the_book(2, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["run", "--job", "clumsy", "--arg", "how=panic in merge", "--input", &pattern];
     let ran = start(OWN_JOBS, &[&args[..], &["--output", &output]].concat()).end();
     ran.fails_last(2, &[&output, "cannot be merged (clumsy): it panicked: on purpose"]);
@@ -92,7 +96,8 @@ fn panic_in_line_comparison_fails_merge() {
 #[test]
 fn job_error_names_task_that_kills_workers() {
     let folder = Folder::of_the_book(30, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["run", "--job", "clumsy", "--arg", "how=exit in each map", "--input", &pattern];
     let more = ["--output", &output, "--failures", "1", "--workers", "2"];
     let ran = start(OWN_JOBS, &[&args[..], &more].concat()).end();
@@ -104,7 +109,8 @@ fn job_error_names_task_that_kills_workers() {
 fn status_prints_each_error_on_one_line() {
     let cluster = Cluster::of(OWN_JOBS, 1);
     let folder = Folder::of_the_book(2, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["--job", "clumsy", "--arg", "how=panic of two lines", "--input", &pattern];
     let args = [&args[..], &["--output", &output, "--failures", "1", "--json"]].concat();
     let job = job_of(&cluster.run("submit", &args).ok());
@@ -152,7 +158,8 @@ fn cli_rejects_invalid_options() {
 #[test]
 fn cli_reports_unreachable_coordinator() {
     let folder = Folder::of_the_book(1, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let cluster = ["--cluster", "1=127.0.0.1:1", "--timeout", "0.5"];
     let submit = ["--job", "word-count", "--input", &pattern, "--output", &output];
     run(&[&["submit"], &cluster[..], &submit].concat()).fails_last(2, &["127.0.0.1:1"]);

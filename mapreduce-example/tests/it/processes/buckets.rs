@@ -67,7 +67,8 @@ impl Server {
 
     /// Starts `run` for a word count whose inputs and results are in the bucket.
     fn run(&self, input: &str, environment: &[(&str, &str)]) -> Process {
-        let (job, output) = ("word-count", "s3://texts/word-count");
+        let job = "word-count";
+        let output = "s3://texts/word-count";
         let mut command = Command::new(PROGRAM);
         command.args(["run", "--workers", "1", "--job", job, "--reducers", "1"]);
         command.args(["--input", input, "--output", output]);
@@ -92,7 +93,8 @@ impl Server {
 #[test]
 #[ignore = "needs the programs weed (SeaweedFS) and curl"]
 fn word_count_on_bucket_equals_local_count() {
-    let (server, folder) = (Server::start(), Folder::of_the_book(3, 1));
+    let server = Server::start();
+    let folder = Folder::of_the_book(3, 1);
     server.upload(&folder);
     for marker in ["/in/empty/", "/in/empty/below/", "/word-count/"] {
         server.request("PUT", marker, None).unwrap();
@@ -108,7 +110,8 @@ fn word_count_on_bucket_equals_local_count() {
 #[test]
 #[ignore = "needs the programs weed (SeaweedFS) and curl"]
 fn worker_killed_during_upload_leaves_bucket_results_whole() {
-    let (server, folder) = (Server::start(), Folder::of_the_book(3, 1));
+    let server = Server::start();
+    let folder = Folder::of_the_book(3, 1);
     for file in 0..3 {
         let words = (0..45_000).map(|number| format!("{}{file}x{number}\n", "long".repeat(50)));
         std::fs::write(folder.input(file), words.collect::<String>()).unwrap();

@@ -157,7 +157,8 @@ impl Cluster {
     }
 
     pub(super) fn submit(&self, folder: &Folder, more: &[&str]) -> Ran {
-        let (pattern, output) = (folder.pattern(), folder.output());
+        let pattern = folder.pattern();
+        let output = folder.output();
         let args = ["--job", "word-count", "--input", &pattern, "--output", &output];
         self.run("submit", &[&args[..], more].concat())
     }
@@ -267,7 +268,8 @@ fn workers_exit_only_after_output_is_final() {
 fn submit_names_job_when_coordinator_is_lost() {
     let mut cluster = Cluster::start();
     let folder = Folder::of_the_book(1, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["submit", "--cluster", &cluster.text, "--job", "word-count", "--input", &pattern];
     let more = ["--output", &output, "--wait", "--timeout", "5"];
     let waiting = start(PROGRAM, &[&args[..], &more].concat());

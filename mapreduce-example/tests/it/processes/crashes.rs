@@ -16,7 +16,8 @@ fn folder() -> Folder {
 }
 
 fn count_words(folder: &Folder, more: &[&str]) -> Process {
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
     let split_bytes = (20_000 * copies()).to_string();
     start(PROGRAM, &[&args[..], &["--split-bytes", &split_bytes], more].concat())

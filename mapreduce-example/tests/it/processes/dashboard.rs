@@ -16,7 +16,8 @@ fn page_address(process: &Process) -> String {
 
 /// Returns the whole response. It is empty if the server closes the connection.
 fn get(address: &str, path: &str, host: &str) -> String {
-    let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+    let mut stream = TcpStream::connect(address).unwrap();
+    let mut response = String::new();
     stream.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     let _ = write!(stream, "GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     let _ = stream.read_to_string(&mut response);
@@ -32,8 +33,9 @@ fn page_of_run_shows_straggler_and_end_of_job() {
         fs::create_dir(stage.join(name)).unwrap();
     }
     fs::write(stage.join("held/map-2"), "").unwrap();
-    let (argument, input, output) =
-        (format!("stage={}", stage.display()), folder.pattern(), folder.output());
+    let argument = format!("stage={}", stage.display());
+    let input = folder.pattern();
+    let output = folder.output();
     let job =
         ["run", "--job", "staged", "--arg", &argument, "--input", &input, "--output", &output];
     let args = [&job[..], &["--workers", "1", "--http", "127.0.0.1:0"]].concat();
@@ -53,7 +55,8 @@ fn page_of_coordinator_shows_file_name_as_text() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::of(OWN_JOBS, 1);
     browser.open(&format!("http://{}/", page_address(cluster.restart_with_page(1))));
-    let (_worker, folder) = (cluster.worker("1"), Folder::of_the_book(1, 0));
+    let _worker = cluster.worker("1");
+    let folder = Folder::of_the_book(1, 0);
     let inputs = folder.dir.path().join(NAME);
     fs::create_dir(&inputs).unwrap();
     fs::write(inputs.join("1.txt"), "word\n").unwrap();
@@ -76,8 +79,10 @@ fn page_behind_nginx_shows_errors_and_names_on_a_phone() {
     let Some(browser) = Browser::start() else { return };
     browser.resize(375, 800);
     browser.open(&format!("http://{}/jobs", nginx.address));
-    let (_worker, folder) = (cluster.worker("1"), Folder::of_the_book(2, 1));
-    let (pattern, output) = (folder.pattern(), folder.dir.path().join(NAME).display().to_string());
+    let _worker = cluster.worker("1");
+    let folder = Folder::of_the_book(2, 1);
+    let pattern = folder.pattern();
+    let output = folder.dir.path().join(NAME).display().to_string();
     let job = ["--job", "clumsy", "--arg", "how=error in map", "--failures", "1"];
     cluster.run("submit", &[&job[..], &["--input", &pattern, "--output", &output]].concat()).ok();
     browser.shows("#details", &format!("output {output}"));
@@ -114,8 +119,10 @@ fn page_server_checks_host_and_limits_connections() {
 
 #[test]
 fn coordinator_with_taken_page_port_creates_no_data() {
-    let (taken, dir) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::tempdir().unwrap());
-    let (address, data) = (taken.local_addr().unwrap().to_string(), dir.path().join("node"));
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    let data = dir.path().join("node");
     let node = ["coordinator", "--id", "1", "--cluster", "1=127.0.0.1:0", "--init"];
     let ran = run(&[&node[..], &["--data", data.to_str().unwrap(), "--http", &address]].concat());
     ran.fails_last(2, &[&address, "--http"]);

@@ -63,7 +63,8 @@ fn full_disk_fails_job_in_reduce_phase() {
     let cluster = Cluster::start();
     let _worker = full_worker(&cluster, 1000);
     let folder = Folder::of_the_book(8, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["--job", "sort", "--input", &pattern, "--output", &output, "--reducers", "1"];
     let submit = cluster.run("submit", &[&args[..], &["--json", "--failures", "2"]].concat());
     let status = cluster.end_of(&job_of(&submit.ok()));
@@ -98,7 +99,9 @@ fn healthy_worker_takes_over_after_full_disk() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_keeps_results_when_merge_fills_disk() {
     let folder = Folder::of_the_book(8, 1);
-    let (pattern, output, script) = (folder.pattern(), folder.output(), on_a_full_disk(1000));
+    let pattern = folder.pattern();
+    let output = folder.output();
+    let script = on_a_full_disk(1000);
     let command = ["-c", &script, PROGRAM, "run", "--job", "sort", "--reducers", "8"];
     let args = [&command[..], &["--input", &pattern, "--output", &output]].concat();
     let ran = start("sh", &args).end();

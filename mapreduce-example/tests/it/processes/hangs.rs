@@ -12,7 +12,8 @@ fn worker_reports_hung_call_and_exits() {
     let cluster = Cluster::start();
     let folder = Folder::of_the_book(3, 1);
     let job = job_of(&cluster.submit(&folder, &["--json"]).ok());
-    let (pipe, text) = (folder.input(1), std::fs::read(folder.input(1)).unwrap());
+    let pipe = folder.input(1);
+    let text = std::fs::read(folder.input(1)).unwrap();
     std::fs::remove_file(&pipe).unwrap();
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     let ended = cluster.worker_with(&["--slots", "1", "--hang-seconds", "10"]).end();

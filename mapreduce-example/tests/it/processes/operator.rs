@@ -20,7 +20,8 @@ fn command(dir: &Path, cluster: &str, line: &str) -> Command {
 
 /// Returns the status code of the response.
 fn request(address: &str, line: &str) -> u16 {
-    let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+    let mut stream = TcpStream::connect(address).unwrap();
+    let mut response = String::new();
     stream.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     let head = format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).unwrap();
@@ -30,7 +31,8 @@ fn request(address: &str, line: &str) -> u16 {
 
 #[test]
 fn coordinator_rejoins_with_its_jobs_after_loss_of_disk() {
-    let (dir, cluster) = (tempfile::tempdir().unwrap(), free_members(3));
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = free_members(3);
     let run = |line: &str| Ran::of(&mut command(dir.path(), &cluster, line));
     let repeat =
         |line: &str| eventually(line, || Some(run(line)).filter(|ran| ran.code == Some(0)));
@@ -57,7 +59,8 @@ fn coordinator_rejoins_with_its_jobs_after_loss_of_disk() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn coordinator_page_is_read_only_and_plain_without_tokens() {
-    let (dir, cluster) = (tempfile::tempdir().unwrap(), free_members(1));
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = free_members(1);
     let command = |line: &str| command(dir.path(), &cluster, line);
     let start = |line: &str| {
         let process = Process::start(&mut command(&format!("{line} --json")));

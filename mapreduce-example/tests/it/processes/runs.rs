@@ -11,7 +11,8 @@ use super::{Folder, OWN_JOBS, PROGRAM, run, start, start_command};
 #[track_caller]
 fn runs(job: &str, arguments: &[(&str, &str)], more: &[&str]) {
     let folder = Folder::of_the_book(8, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let told: Vec<String> =
         arguments.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let mut args = vec!["run", "--job", job, "--input", &pattern, "--output", &output];
@@ -58,7 +59,8 @@ fn run_supports_grep_top_n_and_sort() {
 #[test]
 fn run_reads_folder_of_mixed_files() {
     let folder = Folder::of_the_book(1, 1);
-    let (input, output) = (folder.dir.path().join("mixed"), folder.output());
+    let input = folder.dir.path().join("mixed");
+    let output = folder.output();
     std::fs::create_dir(&input).unwrap();
     let mut packed = GzEncoder::new(Vec::new(), Compression::default());
     packed.write_all(b"one two\n").unwrap();
@@ -77,7 +79,8 @@ fn run_reads_folder_of_mixed_files() {
 #[test]
 fn sorted_result_files_are_in_order() {
     let folder = Folder::of_the_book(3, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     run(&["run", "--job", "sort", "--input", &pattern, "--output", &output, "--reducers", "5"])
         .ok();
     let parts = (0..5).map(|n| std::fs::read_to_string(format!("{output}/part-{n:05}")).unwrap());
@@ -90,7 +93,8 @@ fn sorted_result_files_are_in_order() {
 #[test]
 fn run_prints_json_report() {
     let folder = Folder::of_the_book(2, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output, "--json"];
     let report = run(&args).ok().json();
     assert_eq!((&report["maps"], &report["reduces"]), (&2.into(), &10.into()), "{report}");
@@ -101,7 +105,8 @@ fn run_prints_json_report() {
 #[test]
 fn run_clears_output_folder_only_with_force() {
     let folder = Folder::of_the_book(1, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     std::fs::create_dir(&output).unwrap();
     std::fs::write(format!("{output}/old"), "old").unwrap();
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
@@ -119,9 +124,11 @@ fn run_clears_output_folder_only_with_force() {
 #[test]
 fn rejected_run_deletes_no_inputs_or_results() {
     let folder = Folder::of_the_book(2, 1);
-    let (link, inputs) = (folder.dir.path().join("link"), folder.dir.path().join("in"));
+    let link = folder.dir.path().join("link");
+    let inputs = folder.dir.path().join("in");
     std::os::unix::fs::symlink(&inputs, &link).unwrap();
-    let (pattern, link) = (folder.pattern(), link.display().to_string());
+    let pattern = folder.pattern();
+    let link = link.display().to_string();
     let linked = format!("{link}/*.txt");
     for (input, output) in [(&pattern, link), (&linked, inputs.display().to_string())] {
         let args = ["run", "--job", "word-count", "--input", input, "--output", &output, "--force"];
@@ -135,7 +142,8 @@ fn rejected_run_deletes_no_inputs_or_results() {
     // the limit.
     std::fs::write(folder.input(0), "x".repeat(95_000)).unwrap();
     std::fs::write(folder.input(1), "").unwrap();
-    let (output, many) = (folder.output(), ["--split-bytes", "1", "--reducers", "10000"]);
+    let output = folder.output();
+    let many = ["--split-bytes", "1", "--reducers", "10000"];
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output, "--force"];
     run(&[&args[..], &many].concat()).fails_last(1, &["at most 100000 tasks"]);
     let nowhere = folder.dir.path().join("nowhere");
@@ -151,7 +159,8 @@ fn rejected_run_deletes_no_inputs_or_results() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_ends_while_child_process_of_job_lives() {
     let folder = Folder::of_the_book(2, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["run", "--job", "clumsy", "--arg", "how=process stays", "--input", &pattern];
     let mut running = start(OWN_JOBS, &[&args[..], &["--output", &output]].concat());
     running.wait();
@@ -163,7 +172,8 @@ fn run_ends_while_child_process_of_job_lives() {
 #[test]
 fn run_forwards_large_output_of_job() {
     let folder = Folder::of_the_book(2, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["run", "--job", "clumsy", "--arg", "how=prints", "--input", &pattern, "--json"];
     let mut running = start(OWN_JOBS, &[&args[..], &["--output", &output]].concat());
     running.wait();
@@ -180,7 +190,8 @@ fn run_forwards_large_output_of_job() {
 #[test]
 fn run_accepts_output_before_ready_line() {
     let folder = Folder::of_the_book(2, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
     let mut command = Command::new(OWN_JOBS);
     let ran = start_command(command.args(args).env("GREETING", "good\nmorning, ")).end();
@@ -195,7 +206,8 @@ fn run_accepts_output_before_ready_line() {
 fn run_accepts_paths_with_parent_folders() {
     let folder = Folder::of_the_book(2, 1);
     let dir = folder.dir.path().display().to_string();
-    let (input, output) = (format!("{dir}/in/../in/*.txt"), format!("{dir}/in/../out"));
+    let input = format!("{dir}/in/../in/*.txt");
+    let output = format!("{dir}/in/../out");
     run(&["run", "--job", "word-count", "--input", &input, "--output", &output]).ok();
     folder.assert_is_done("word-count", &[]);
 }
@@ -205,7 +217,8 @@ fn run_accepts_paths_with_parent_folders() {
 #[cfg_attr(not(target_os = "linux"), ignore = "it needs /dev/full")]
 fn command_fails_if_stdout_is_full() {
     let folder = Folder::of_the_book(1, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let ran = Command::new(PROGRAM)
         .args(["run", "--job", "word-count", "--input", &pattern, "--output", &output])
@@ -224,7 +237,8 @@ fn command_fails_if_stdout_is_full() {
 #[test]
 fn run_continues_with_closed_stderr() {
     let folder = Folder::of_the_book(2, 1);
-    let (pattern, output) = (folder.pattern(), folder.output());
+    let pattern = folder.pattern();
+    let output = folder.output();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let status = Command::new(PROGRAM)

@@ -45,8 +45,10 @@ impl Stage {
 
     /// The command line arguments of the job.
     fn args(&self) -> Vec<String> {
-        let (stage, reducers) = (format!("stage={}", self.dir.display()), REDUCERS.to_string());
-        let (input, output) = (self.folder.pattern(), self.folder.output());
+        let stage = format!("stage={}", self.dir.display());
+        let reducers = REDUCERS.to_string();
+        let input = self.folder.pattern();
+        let output = self.folder.output();
         let args = ["--job", "staged", "--arg", &stage, "--input", &input, "--output", &output];
         let args = [&args[..], &["--reducers", &reducers, "--json"]].concat();
         args.into_iter().map(str::to_owned).collect()

@@ -8,7 +8,8 @@ use super::{Folder, PROGRAM, run, start, start_command};
 
 #[test]
 fn job_runs_over_tls() {
-    let (dir, folder) = (tempfile::tempdir().unwrap(), Folder::of_the_book(1, 1));
+    let dir = tempfile::tempdir().unwrap();
+    let folder = Folder::of_the_book(1, 1);
     let path = |name: &str| dir.path().join(name).display().to_string();
     let certs = ["kv-example", "certs", "--cluster", "1=127.0.0.1:1", "--out", &path("")];
     raft_rsm::block_on(kv_example::cli::run(certs.map(Into::into)));

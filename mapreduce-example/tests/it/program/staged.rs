@@ -105,7 +105,8 @@ impl Staged {
     /// the call, such as `map-3`.
     fn call(&self, what: &str) -> Result<(), String> {
         self.mark(what).map_err(|error| format!("{}: {error}", self.stage.display()))?;
-        let (held, begun) = (self.stage.join("held").join(what), Instant::now());
+        let held = self.stage.join("held").join(what);
+        let begun = Instant::now();
         while fs::exists(&held).unwrap_or(true) {
             if begun.elapsed() > TIME_LIMIT {
                 return Err(format!("{what} is held for ever"));

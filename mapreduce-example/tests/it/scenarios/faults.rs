@@ -123,7 +123,8 @@ fn slow_task_gets_backup_attempt() {
         };
         drop(harness.crew(1, luck).keep(2));
         let spec = job(1, 6, 2, 1);
-        let (id, begun) = (harness.submit(&spec).await, harness.now());
+        let id = harness.submit(&spec).await;
+        let begun = harness.now();
         harness.expect(id, &spec).await;
         assert!(harness.now() - begun < 20 * SECOND, "after {:?}", harness.now() - begun);
         let third = harness.done(id, |task| task == TaskId::Map(3));
@@ -159,7 +160,8 @@ fn only_lost_map_task_runs_again() {
 #[test]
 fn cancelled_job_stops_and_frees_its_workers() {
     play(3, |harness| async move {
-        let (long, short) = (job(1, 4, 1, 1), job(2, 4, 1, 1));
+        let long = job(1, 4, 1, 1);
+        let short = job(2, 4, 1, 1);
         let long_job = long.clone();
         let luck = move |work: &Work| match *work.spec == long_job {
             true => Call { takes: 3600 * SECOND, fate: Fate::Goes },
@@ -182,7 +184,8 @@ fn cancelled_job_stops_and_frees_its_workers() {
 #[test]
 fn repeated_task_failure_fails_only_its_job() {
     play(1, |harness| async move {
-        let (bad, good) = (job(1, 3, 1, 3), job(2, 3, 1, 3));
+        let bad = job(1, 3, 1, 3);
+        let good = job(2, 3, 1, 3);
         let bad_job = bad.clone();
         let luck = move |work: &Work| {
             let fails = *work.spec == bad_job && work.id.task == TaskId::Map(1);
@@ -190,7 +193,8 @@ fn repeated_task_failure_fails_only_its_job() {
             Call { takes: 200 * MS, fate }
         };
         drop(harness.crew(1, luck).keep(2));
-        let (first, second) = (harness.submit(&bad).await, harness.submit(&good).await);
+        let first = harness.submit(&bad).await;
+        let second = harness.submit(&good).await;
         let JobState::Failed(why) = harness.end(first).await else {
             panic!("the job did not fail")
         };
@@ -208,7 +212,8 @@ fn job_fails_quickly_when_all_calls_fail() {
     play(1, |harness| async move {
         let fails = |_: &Work| Call { takes: SECOND, fate: Fate::Fails };
         drop(harness.crew(1, fails).keep(3));
-        let (id, begun) = (harness.submit(&job(1, 200, 1, 4)).await, harness.now());
+        let id = harness.submit(&job(1, 200, 1, 4)).await;
+        let begun = harness.now();
         let JobState::Failed(why) = harness.end(id).await else { panic!("the job did not fail") };
         assert!(why.contains("failed 4 times"), "{why}");
         assert!(harness.now() - begun < 30 * SECOND, "after {:?}", harness.now() - begun);
@@ -257,7 +262,8 @@ fn single_worker_retries_failed_tasks() {
         };
         drop(harness.crew(1, luck).keep(1));
         let spec = job(1, 2, 1, 3);
-        let (id, begun) = (harness.submit(&spec).await, harness.now());
+        let id = harness.submit(&spec).await;
+        let begun = harness.now();
         harness.expect(id, &spec).await;
         // In each of the three phases, tasks fail twice. After each failure, the coordinator
         // withholds the task from the worker for one second. There must be no other delays.
@@ -278,7 +284,8 @@ fn worker_reports_hung_attempt_and_ends() {
         let crew = harness.crew(2, luck).with_hang_max(30 * SECOND);
         let (_, ended) = crew.hire(1, 0);
         let spec = job(1, 2, 1, 2);
-        let (id, begun) = (harness.submit(&spec).await, harness.now());
+        let id = harness.submit(&spec).await;
+        let begun = harness.now();
         let patience = pin!(harness.sleep(TIME_LIMIT));
         let Either::Left((Ok(Ended::Hung(hung)), _)) = select(ended, patience).await else {
             panic!("the hang was not reported")

@@ -70,7 +70,8 @@ impl Harness {
         slots: u32,
         luck: impl Fn(&Work) -> Call + Send + Sync + 'static,
     ) -> Crew {
-        let (cluster, store) = (self.cluster.clone(), self.store.clone());
+        let cluster = self.cluster.clone();
+        let store = self.store.clone();
         Crew::new(cluster, store, Arc::new(luck), self.random.fork("crew"), slots)
     }
 

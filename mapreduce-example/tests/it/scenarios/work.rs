@@ -82,10 +82,12 @@ fn workers_end_only_after_output_is_final() {
 fn small_job_does_not_wait_for_large_job() {
     play(1, |harness| async move {
         drop(harness.crew(1, takes(SECOND)).keep(2));
-        let (large, small) = (job(1, 60, 1, 1), job(2, 2, 1, 1));
+        let large = job(1, 60, 1, 1);
+        let small = job(2, 2, 1, 1);
         let first = harness.submit(&large).await;
         harness.sleep(5 * SECOND).await;
-        let (second, begun) = (harness.submit(&small).await, harness.now());
+        let second = harness.submit(&small).await;
+        let begun = harness.now();
         harness.expect(second, &small).await;
         // The coordinator alternates between the two jobs. The four tasks of the small job
         // therefore wait only for a few tasks of the large job.
@@ -106,7 +108,8 @@ fn small_job_does_not_wait_with_one_slot() {
             ids.push(harness.submit(spec).await);
         }
         harness.sleep(5 * SECOND).await;
-        let (small, begun) = (job(3, 2, 1, 1), harness.now());
+        let small = job(3, 2, 1, 1);
+        let begun = harness.now();
         let id = harness.submit(&small).await;
         harness.expect(id, &small).await;
         // The small job has four tasks. Before each of them, the worker runs about one task of each
@@ -141,7 +144,8 @@ fn idle_workers_send_no_commands() {
         let commands = harness.cluster.told().iter().filter(|told| told.command.is_some()).count();
         assert_eq!(commands, 5);
         // The idle workers take a new job at once.
-        let (spec, begun) = (job(1, 5, 1, 1), harness.now());
+        let spec = job(1, 5, 1, 1);
+        let begun = harness.now();
         let id = harness.submit(&spec).await;
         harness.expect(id, &spec).await;
         assert!(harness.now() - begun < SECOND, "after {:?}", harness.now() - begun);

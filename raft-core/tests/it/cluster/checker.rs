@@ -43,7 +43,9 @@ impl Checker {
         if node.role() != Role::Leader {
             return;
         }
-        let (term, last, commit) = (node.term(), node.last(), node.commit());
+        let term = node.term();
+        let last = node.last();
+        let commit = node.commit();
         happened.elections += u64::from(!self.leaders.contains_key(&term));
         let own = (id, node.incarnation());
         let leader = *self.leaders.entry(term).or_insert(own);

@@ -127,7 +127,8 @@ fn late_acknowledgement_does_not_end_wait_for_snapshot() {
 #[test]
 fn answer_after_failed_snapshot_transfer_resumes_replication() {
     let mut leader = leader_that_sends_a_snapshot_to_3();
-    let (to, outcome) = (NodeId(3), SnapshotOutcome::Failed);
+    let to = NodeId(3);
+    let outcome = SnapshotOutcome::Failed;
     leader.step(Input::SnapshotSent { to, outcome });
     assert_eq!((leader.snapshots.len(), leader.sent_to(3)), (0, vec![]));
     // This late answer to an earlier message shows that node 3 needs no snapshot.

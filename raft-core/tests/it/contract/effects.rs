@@ -28,7 +28,9 @@ fn drain_clears_the_effects_of_the_previous_one() {
 fn effects_are_empty_only_without_work_of_any_kind() {
     let none = Effects::default;
     assert!(none().is_empty());
-    let (entries, to, last) = (entries(0, &[1]).into(), NodeId(2), id(1, 1));
+    let entries = entries(0, &[1]).into();
+    let to = NodeId(2);
+    let last = id(1, 1);
     let write = Write { id: WriteId(1), reset: None, compact: None, entries, hard_state: None };
     let applies = Applies { entries: write.entries.clone(), configuration: voters(3) };
     let message = envelope(NodeId(1), to, Term(1), heartbeat(0, 1));
@@ -52,7 +54,9 @@ fn effects_are_empty_only_without_work_of_any_kind() {
 fn stopped_node_hands_out_no_pending_effects() {
     let mut replica = Replica::with_log(&[1, 1, 1], 1, 3);
     let fetch = replica.fetches.pop().unwrap();
-    let (from, to, term) = (NodeId(2), NodeId(1), Term(5));
+    let from = NodeId(2);
+    let to = NodeId(1);
+    let term = Term(5);
     let message = heartbeat(0, 1);
     replica.node.step(Input::Receive(envelope(from, to, term, message)));
     replica.node.step(Input::Fetched { id: fetch.id, result: Fetched::Failed });

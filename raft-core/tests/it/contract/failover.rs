@@ -157,7 +157,8 @@ fn election_after_disconnect_takes_two_round_trips() {
             for pattern in 0..4_usize.pow(survivors) {
                 let closes: Vec<usize> =
                     (0..survivors).map(|node| pattern / 4_usize.pow(node) % 4).collect();
-                let (first, last) = (closes.iter().min().unwrap(), closes.iter().max().unwrap());
+                let first = closes.iter().min().unwrap();
+                let last = closes.iter().max().unwrap();
                 let rounds = Survivors::of(count, lag).rounds_to_a_leader(&closes);
                 let max = if first == last { 4 } else { 5 };
                 assert!(rounds <= last + max, "{rounds} rounds, {lag:?} lags, {closes:?}");

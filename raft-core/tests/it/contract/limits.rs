@@ -64,7 +64,8 @@ fn a_message_is_limited_in_bytes_but_holds_at_least_one_entry() {
 #[test]
 fn window_is_limited_in_messages_and_moves_with_answers() {
     let mut leader = leader_with(|limits| {
-        (limits.inflight_messages_max, limits.message_entries_max) = (2, 1);
+        limits.inflight_messages_max = 2;
+        limits.message_entries_max = 1;
     });
     propose_at_once(&mut leader, 5);
     assert_eq!(leader.appends_to(2), [[2], [3]]);
@@ -82,7 +83,8 @@ fn window_is_limited_in_messages_and_moves_with_answers() {
 #[test]
 fn window_is_limited_in_bytes_and_moves_with_answers() {
     let mut leader = leader_with(|limits| {
-        (limits.inflight_bytes_max, limits.message_entries_max) = (2 * COST, 1);
+        limits.inflight_bytes_max = 2 * COST;
+        limits.message_entries_max = 1;
     });
     propose_at_once(&mut leader, 5);
     assert_eq!(leader.appends_to(2), [[2], [3]]);
@@ -344,7 +346,8 @@ fn a_write_is_limited_in_bytes_and_the_next_one_goes_on() {
 #[test]
 fn a_fetch_is_limited_like_a_message() {
     let limits = |limits: &mut Limits| {
-        (limits.message_entries_max, limits.message_bytes_max) = (4, 3 * (COST + 2));
+        limits.message_entries_max = 4;
+        limits.message_bytes_max = 3 * (COST + 2);
     };
     let disk = Disk::with_log(voters(3), &[1; 10], 1, 0);
     let mut leader = Replica::start(options(limits), disk);

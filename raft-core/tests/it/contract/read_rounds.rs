@@ -34,7 +34,8 @@ fn fast_link(round_trip_ms: u64) -> Link {
 
 /// Begins a read at each `STEP`, and returns the mean time of a read. `links` lead to nodes 2 and 3.
 fn load(leader: &mut Replica, links: &mut [Link; 2], duration: Duration) -> Duration {
-    let (mut began, mut times) = (BTreeMap::new(), Vec::new());
+    let mut began = BTreeMap::new();
+    let mut times = Vec::new();
     let end = leader.now + duration;
     while leader.now < end {
         leader.now += STEP;
@@ -125,7 +126,8 @@ fn fast_link_carries_one_heartbeat_in_each_round_trip() {
 /// The link is fast, but the machines are so busy that a round takes 8 ms.
 #[test]
 fn rounds_do_not_overlap_if_a_fast_link_answers_late() {
-    let (mut leader, mut links) = (Replica::leader_of(3), [fast_link(1), fast_link(1)]);
+    let mut leader = Replica::leader_of(3);
+    let mut links = [fast_link(1), fast_link(1)];
     load(&mut leader, &mut links, ms(10));
     links.iter_mut().for_each(|link| (link.delay, link.heartbeats) = (ms(8), 0));
     load(&mut leader, &mut links, ms(80));
@@ -155,7 +157,8 @@ fn follower_behind_the_quorum_gets_few_overlapping_rounds() {
 
 #[test]
 fn rounds_overlap_after_the_near_follower_has_failed() {
-    let (mut leader, mut links) = (Replica::leader_of(3), [fast_link(1), fast_link(10)]);
+    let mut leader = Replica::leader_of(3);
+    let mut links = [fast_link(1), fast_link(10)];
     load(&mut leader, &mut links, ms(50));
     links[0].delay = ms(1_000_000);
     assert!(load(&mut leader, &mut links, ms(10_000)) < ms(16));

@@ -16,7 +16,9 @@ fn answers_of_non_members_are_counted() {
 fn misaddressed_messages_are_counted() {
     let mut follower = Replica::first_of(3);
     for (from, to) in [(2, 3), (1, 1)] {
-        let (from, to, message) = (NodeId(from), NodeId(to), heartbeat(0, 1));
+        let from = NodeId(from);
+        let to = NodeId(to);
+        let message = heartbeat(0, 1);
         follower.step(Input::Receive(envelope(from, to, Term(9), message)));
     }
     assert_eq!(follower.node.counters().misaddressed, 2);
@@ -48,7 +50,8 @@ fn answers_to_unsent_messages_do_not_keep_a_leader_in_office() {
     for _ in 0..10 {
         leader.tick(100);
         let round = leader.last_round(2).unwrap_or(0);
-        let (ahead, received) = (round + 1, LogIndex(9));
+        let ahead = round + 1;
+        let received = LogIndex(9);
         for answer in [
             Message::HeartbeatResponse { round: ahead, received: LogIndex(1) },
             Message::HeartbeatResponse { round, received },

@@ -10,7 +10,8 @@ use crate::harness::*;
 /// Asserts that a proposal is refused and has no effect, and returns the error.
 fn refused(replica: &mut Replica, command: &str) -> ProposeError {
     let before = replica.node.status();
-    let (sent, write) = (replica.sent.clone(), replica.write.clone());
+    let sent = replica.sent.clone();
+    let write = replica.write.clone();
     let error =
         replica.node.propose(command.to_owned().into()).expect_err("the proposal must be refused");
     assert_eq!(replica.node.status(), before);
@@ -132,7 +133,8 @@ fn invalid_envelopes(term: u64) -> Vec<Envelope> {
         messages.push(accepted(a));
         messages.push(Message::Heartbeat { commit: LogIndex(a), round: None });
         for b in numbers {
-            let (last, campaign) = (id(a, b), Term(a));
+            let last = id(a, b);
+            let campaign = Term(a);
             messages.push(Message::RequestVote { last, transfer: false });
             messages.push(Message::PreVote { campaign, last });
             messages.push(Message::PreVoteResponse { campaign, granted: b > 1 });
@@ -195,7 +197,8 @@ fn in_state((state, disk): (State, usize)) -> Replica {
         State::New => {}
         State::Following => replica.receive(2, heartbeat(0, 1)),
         State::Replicating => {
-            let (last, term) = (replica.node.last(), replica.node.term().0 + 1);
+            let last = replica.node.last();
+            let term = replica.node.term().0 + 1;
             replica.receive_in(term, 2, append(last, entries(last.index.0, &[term; 5]), 0));
             replica.persist_all();
         }
@@ -286,7 +289,8 @@ fn inputs_with_unknown_ids_are_ignored() {
         let before = replica.node.status();
         replica.step(Input::Persisted(WriteId(77)));
         replica.step(Input::Disconnected(NodeId(77)));
-        let (to, outcome) = (NodeId(77), SnapshotOutcome::Failed);
+        let to = NodeId(77);
+        let outcome = SnapshotOutcome::Failed;
         replica.step(Input::SnapshotSent { to, outcome });
         let result = Fetched::Entries(entries(7, &[9]));
         replica.step(Input::Fetched { id: FetchId(77), result });

@@ -29,7 +29,8 @@ fn acknowledge_all(leader: &mut Replica) {
 fn answer_heartbeat_after(leader: &mut Replica, milliseconds: u64) {
     leader.receive(3, accepted(1));
     leader.tick(100);
-    let (round, received) = (leader.last_round(2).unwrap(), LogIndex(leader.peer(2).next.0 - 1));
+    let round = leader.last_round(2).unwrap();
+    let received = LogIndex(leader.peer(2).next.0 - 1);
     leader.receive(3, accepted(1));
     leader.tick(milliseconds);
     leader.receive(2, Message::HeartbeatResponse { round, received });

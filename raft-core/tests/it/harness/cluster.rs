@@ -67,7 +67,8 @@ impl Cluster {
         let wire = core::mem::take(&mut self.wire);
         let count = wire.len();
         for envelope in wire {
-            let (from, to) = (envelope.from.0, envelope.to.0);
+            let from = envelope.from.0;
+            let to = envelope.to.0;
             if self.cut.contains(&(from, to)) || self.dead.contains(&to) {
                 continue;
             }

@@ -155,7 +155,8 @@ impl Replica {
     }
 
     pub(crate) fn receive_in(&mut self, term: u64, from: u64, message: Message) {
-        let (from, to) = (NodeId(from), self.node.id());
+        let from = NodeId(from);
+        let to = self.node.id();
         self.step(Input::Receive(envelope(from, to, Term(term), message)));
     }
 

@@ -200,7 +200,8 @@ fn removed_server_campaigns_until_its_removal_is_committed() {
     cluster.run(5_000);
     assert_eq!((cluster.leaders(), cluster.in_force(2)), (vec![2], "2".to_owned()));
     assert_eq!(cluster.role(3), Role::Follower);
-    let (commit, last) = (cluster.at(2).commit(), cluster.at(2).node.last().index.0);
+    let commit = cluster.at(2).commit();
+    let last = cluster.at(2).node.last().index.0;
     assert_eq!(commit, last);
 }
 

@@ -190,7 +190,8 @@ fn learners_do_not_confirm_reads() {
 fn answer_of_an_unnamed_incarnation_confirms_no_read() {
     let mut leader = Replica::leader_of(3);
     let id = read(&mut leader);
-    let (round, received) = (round(&leader), LogIndex(1));
+    let round = round(&leader);
+    let received = LogIndex(1);
     let message = Message::HeartbeatResponse { round, received };
     let honest = envelope(NodeId(2), NodeId(1), Term(1), message);
     let wiped = Envelope { incarnation: Incarnation(7), ..honest.clone() };
@@ -207,7 +208,8 @@ fn answer_of_an_unnamed_incarnation_confirms_no_read() {
 fn read_index_is_the_commit_index_when_its_round_starts() {
     let mut leader = Replica::leader_of(3);
     let first = read(&mut leader);
-    let (own, second) = (round(&leader), read(&mut leader));
+    let own = round(&leader);
+    let second = read(&mut leader);
     leader.propose("a");
     leader.persist_all();
     leader.receive(2, accepted(2));
@@ -258,7 +260,8 @@ fn answer_of_an_earlier_term_confirms_no_read() {
     leader.receive(2, accepted(2));
     assert_eq!(leader.node.commit(), LogIndex(2));
     let id = read(&mut leader);
-    let (round, received) = (round(&leader), LogIndex(2));
+    let round = round(&leader);
+    let received = LogIndex(2);
     for term in 0..5 {
         leader.receive_in(term, 2, Message::HeartbeatResponse { round, received });
         leader.receive_in(term, 3, Message::HeartbeatResponse { round, received });
@@ -398,7 +401,8 @@ fn new_incarnation_does_not_confirm_reads_for_the_old_one() {
     leader.drain();
     assert!(leader.node.configuration().is_joint());
     let id = read(&mut leader);
-    let (round, received) = (round(&leader), LogIndex(2));
+    let round = round(&leader);
+    let received = LogIndex(2);
     let message = Message::HeartbeatResponse { round, received };
     let incarnation = Incarnation(7);
     let from_5 = envelope(NodeId(5), NodeId(1), Term(1), message);

@@ -316,7 +316,8 @@ fn heartbeat_answer_with_leases_waits_for_the_first_write() {
     assert_eq!(crashed.sent_to(3), [GRANTED]);
     replica.persist();
     replica.receive_in(1, 2, heartbeat(0, 2));
-    let (round, received) = (2, LogIndex(0));
+    let round = 2;
+    let received = LogIndex(0);
     assert_eq!(replica.sent_to(2), [Message::HeartbeatResponse { round, received }]);
     replica.crash();
     replica.receive_in(2, 3, request_vote(false));

@@ -85,7 +85,9 @@ fn the_current_term_number_increases_monotonically_over_time() {
 /// other's, then it updates its current term to the larger value."
 #[test]
 fn message_of_a_later_term_raises_the_current_term() {
-    let (campaign, received, round) = (Term(4), LogIndex(0), 1);
+    let campaign = Term(4);
+    let received = LogIndex(0);
+    let round = 1;
     for message in [
         append(id(0, 0), vec![], 0),
         heartbeat(0, 1),

@@ -254,7 +254,8 @@ fn log_repair_takes_one_message_per_conflicting_term() {
     leader.options = raft_core::Options::new(NodeId(1));
     leader.elect();
     leader.drain();
-    let (mut appends, mut probes) = (0, 0);
+    let mut appends = 0;
+    let mut probes = 0;
     leader.persist_all();
     leader.step(raft_core::Input::Disconnected(NodeId(2)));
     while follower.node.last() != leader.node.last() {

@@ -42,8 +42,9 @@ fn consistency_check_works_at_the_end_of_the_snapshot() {
     let follower = || {
         let start = snapshot(id(1, 5), &voters(3));
         let mut disk = Disk::with_log(voters(3), &[], 1, 0);
-        (disk.start, disk.snapshot, disk.hard_state.commit) =
-            (start.clone(), Some(start), LogIndex(5));
+        disk.start = start.clone();
+        disk.snapshot = Some(start);
+        disk.hard_state.commit = LogIndex(5);
         Replica::start(Options::new(NodeId(1)), disk)
     };
     let mut right = follower();

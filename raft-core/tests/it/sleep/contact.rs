@@ -22,7 +22,8 @@ fn exchange(a: &mut Contact, b: &mut Contact) {
 }
 
 fn connected() -> (Contact, Contact) {
-    let (mut a, mut b) = (Contact::new(1), Contact::new(2));
+    let mut a = Contact::new(1);
+    let mut b = Contact::new(2);
     exchange(&mut a, &mut b);
     assert_eq!((open(&a), open(&b)), (Some(1), Some(1)));
     (a, b)
@@ -35,7 +36,8 @@ fn open(contact: &Contact) -> Option<u64> {
 
 #[test]
 fn beats_in_one_direction_open_no_session() {
-    let (a, mut b) = (Contact::new(1), Contact::new(2));
+    let a = Contact::new(1);
+    let mut b = Contact::new(2);
     (0..5).for_each(|_| beat(&a, &mut b));
     assert_eq!((b.hears(), open(&b)), (true, None));
 }
@@ -124,7 +126,8 @@ fn repeated_notice_counts_once() {
 #[test]
 fn reordered_notices_end_the_session() {
     let (mut a, mut b) = connected();
-    let (first, second) = (a.stamp_notice(), a.stamp_notice());
+    let first = a.stamp_notice();
+    let second = a.stamp_notice();
     assert_eq!([b.receive_notice(second), b.receive_notice(first)], [false, false]);
     assert_eq!(open(&b), None);
 }

@@ -201,7 +201,8 @@ impl Hosts {
         act: impl FnOnce(&mut Replica),
         signal: Option<(NodeId, u64, Signal)>,
     ) {
-        let (now, mut events) = (self.now, Vec::new());
+        let now = self.now;
+        let mut events = Vec::new();
         let Host { replica, sleeper, contacts, replica_runs: true, disk_hangs, .. } = self.at(id)
         else {
             return;
@@ -290,7 +291,8 @@ impl Hosts {
 
     fn receive(&mut self, from: u64, to: u64, packet: Packet) {
         let announces_reminders = self.announces_reminders;
-        let (now, contact) = (self.now, self.contact(to, from));
+        let now = self.now;
+        let contact = self.contact(to, from);
         let before = contact.clone();
         let signal = match packet {
             Packet::Raft(envelope) => return self.receive_message(envelope),
@@ -319,7 +321,8 @@ impl Hosts {
     }
 
     fn receive_message(&mut self, envelope: Envelope) {
-        let (now, to) = (self.now, envelope.to.0);
+        let now = self.now;
+        let to = envelope.to.0;
         if let Message::AppendResponse(_) | Message::HeartbeatResponse { .. } = envelope.message {
             self.at(to).sleeper.answered(envelope.from, now);
         }
@@ -354,14 +357,16 @@ impl Hosts {
         let host = self.at(id);
         host.replica.now = now;
         host.replica.crash();
-        (host.sleeper, host.replica_runs) = (Sleeper::default(), true);
+        host.sleeper = Sleeper::default();
+        host.replica_runs = true;
         self.round(id, |_| {});
     }
 
     /// Stops the host. The other hosts notice only that its beats stop.
     pub(super) fn crash(&mut self, id: u64) {
         let host = self.at(id);
-        (host.is_up, host.replica_runs) = (false, false);
+        host.is_up = false;
+        host.replica_runs = false;
     }
 
     pub(super) fn restart(&mut self, id: u64) {

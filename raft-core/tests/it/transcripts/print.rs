@@ -54,7 +54,8 @@ impl Printer {
         for (id, replica) in &cluster.replicas {
             let printed = self.nodes.entry(*id).or_default();
             printed.write = replica.write.as_ref().map(|write| write.id);
-            (printed.fetches, printed.snapshots) = (replica.fetches.len(), replica.snapshots.len());
+            printed.fetches = replica.fetches.len();
+            printed.snapshots = replica.snapshots.len();
         }
     }
 

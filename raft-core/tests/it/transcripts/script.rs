@@ -191,7 +191,8 @@ impl Story {
         if arrives {
             let envelopes = core::mem::take(&mut cluster.wire);
             for envelope in envelopes {
-                let (from, to) = (envelope.from.0, envelope.to.0);
+                let from = envelope.from.0;
+                let to = envelope.to.0;
                 if !is_lost(cluster, from, to) {
                     cluster.at(to).step(raft_core::Input::Receive(envelope));
                 }

@@ -136,7 +136,8 @@ fn nodes_with_mixed_settings_elect_a_leader_after_disconnects() {
         let mut cluster = Cluster::new((1..=3).map(start));
         cluster.run(5000);
         let first = cluster.leaders()[0];
-        let (term, others) = (cluster.at(first).node.term(), [first % 3 + 1, (first + 1) % 3 + 1]);
+        let term = cluster.at(first).node.term();
+        let others = [first % 3 + 1, (first + 1) % 3 + 1];
         for other in others {
             cluster.at(other).step(Input::Disconnected(NodeId(first)));
             cluster.run(500);
@@ -343,7 +344,8 @@ fn follower_gets_acknowledged_entries_again_that_it_has_lost() {
             cluster.at(1).propose("new");
         }
         cluster.run(500);
-        let (leader, follower) = (cluster.at(1).disk.clone(), &cluster.at(2).disk);
+        let leader = cluster.at(1).disk.clone();
+        let follower = &cluster.at(2).disk;
         assert!(follower.last().index > last);
         assert_eq!(follower.entries, leader.entries);
         assert_eq!(cluster.at(1).peer(2).matched, leader.last().index);
@@ -418,7 +420,8 @@ fn milliseconds_until_campaign(mut node: Replica) -> Option<u64> {
 
 #[test]
 fn other_refused_candidates_postpone_no_election() {
-    let (own, other) = (voted(1), voted(2));
+    let own = voted(1);
+    let other = voted(2);
     // Node 2 is a voter, and node 3 is unknown.
     for (vote, from, last) in [(own, 2, id(1, 2)), (own, 3, id(1, 1)), (other, 3, id(1, 2))] {
         let start = || {

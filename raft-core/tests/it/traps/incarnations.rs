@@ -165,7 +165,8 @@ fn late_response_of_a_lost_disk_does_not_shut_out_the_new_one() {
         }
         assert_eq!(leader.node.configuration(), &with);
         leader.tick(100);
-        let (round, received) = (leader.last_round(3).unwrap(), LogIndex(0));
+        let round = leader.last_round(3).unwrap();
+        let received = LogIndex(0);
         leader.receive_from_new(3, 6, Message::HeartbeatResponse { round, received });
         assert_eq!(leader.node.configuration().learners(), [incarnated(3, 6)]);
     }
@@ -364,8 +365,10 @@ fn two_incarnations_of_a_node_do_not_both_lead_a_term() {
         disk.incarnation = Incarnation(incarnation);
         Replica::start(Options { pre_vote: false, ..Options::new(NodeId(node)) }, disk)
     };
-    let (mut one, mut three) = (replica(1, 0, true), replica(3, 0, false));
-    let (mut former, mut anew) = (replica(2, 0, false), replica(2, 1, true));
+    let mut one = replica(1, 0, true);
+    let mut three = replica(3, 0, false);
+    let mut former = replica(2, 0, false);
+    let mut anew = replica(2, 1, true);
     for candidate in [&mut former, &mut anew] {
         candidate.time_out();
         candidate.persist_all();
@@ -478,7 +481,8 @@ fn failed_replacement_leaves_the_old_incarnation_a_voter() {
     assert_eq!((id, members(&in_force).as_str()), (NodeId(2), "1 2 3"));
     assert_eq!(leader.in_force(), "1 2 3");
     leader.persist_all();
-    let (before, last) = (leader.commit(), leader.node.last().index.0);
+    let before = leader.commit();
+    let last = leader.node.last().index.0;
     leader.receive_as(2, 7, accepted(last));
     assert_eq!(leader.commit(), before);
     leader.receive(2, accepted(last));

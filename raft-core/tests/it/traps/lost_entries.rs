@@ -70,7 +70,9 @@ fn damaged_node_votes_although_its_log_names_its_former_self() {
     let mut node = Node::new(Options::new(NodeId(1)), restored).unwrap();
     node.set_lost(id(2, 3));
     node.step(Input::Tick(Duration::from_secs(60)));
-    let (from, to, incarnation) = (NodeId(2), NodeId(1), Incarnation(0));
+    let from = NodeId(2);
+    let to = NodeId(1);
+    let incarnation = Incarnation(0);
     let message = Message::PreVote { campaign: Term(4), last: id(2, 3) };
     let term = Term(3);
     node.step(Input::Receive(Envelope { from, incarnation, is_meant: true, to, term, message }));

@@ -110,7 +110,8 @@ fn removed_member_gets_no_entry_after_its_removal() {
             cluster.run(50);
         }
         assert_eq!((cluster.in_force(1), cluster.in_force(4)), ("1 2 3".into(), "1 2 3".into()));
-        let (leader, left) = (&cluster.at(1).disk.entries.clone(), &cluster.at(4).disk.entries);
+        let leader = &cluster.at(1).disk.entries.clone();
+        let left = &cluster.at(4).disk.entries;
         assert_eq!(left[..], leader[..left.len()]);
         assert!(matches!(left.last().unwrap().payload, Payload::Configuration(_)), "{left:?}");
         assert!(cluster.at(4).node.configuration_is_committed());

@@ -85,7 +85,8 @@ fn answer_from_before_a_restart_confirms_no_read() {
     follower.receive_in(1, 2, heartbeat(0, 2));
     let asked: Vec<ReadId> = (0..10).map(|_| read(&mut follower)).collect();
     assert!(!asked.contains(&former));
-    let (context, outcome) = (former.0, ReadOutcome::Confirmed(LogIndex(0)));
+    let context = former.0;
+    let outcome = ReadOutcome::Confirmed(LogIndex(0));
     follower.receive(2, Message::ReadIndexResponse { context, outcome });
     assert_eq!(follower.reads, []);
 }
@@ -330,7 +331,8 @@ impl Story {
             let place = if self.random.below(4) == 0 { self.random.below(len) } else { 0 };
             let place = usize::try_from(place).unwrap();
             let envelope = self.cluster.wire.remove(place).unwrap();
-            let (from, to) = (envelope.from.0, envelope.to.0);
+            let from = envelope.from.0;
+            let to = envelope.to.0;
             if self.random.below(50) == 0 {
                 self.cluster.wire.push_back(envelope.clone());
             }
@@ -379,7 +381,8 @@ impl Story {
 #[test]
 fn every_accepted_read_has_one_outcome_and_none_is_stale() {
     let stories = std::env::var("STORIES").map_or(60, |count| count.parse().unwrap());
-    let (mut confirmed, mut by_lease) = (0, 0);
+    let mut confirmed = 0;
+    let mut by_lease = 0;
     for seed in 0..stories {
         let told = std::panic::catch_unwind(|| {
             let mut story = Story::new(seed);

@@ -269,7 +269,8 @@ fn unknown_follower_gets_the_snapshot_of_a_compacted_log() {
     let last = snapshot(id(2, 10), &configuration);
     let mut disk = Disk::with_log(configuration, &[], 2, 0);
     disk.hard_state.commit = LogIndex(10);
-    (disk.start, disk.snapshot) = (last.clone(), Some(last));
+    disk.start = last.clone();
+    disk.snapshot = Some(last);
     let mut cluster = Cluster::new([
         Replica::start(Options::new(NodeId(1)), disk),
         Replica::start(Options::new(NodeId(2)), Disk::empty(voters(3))),

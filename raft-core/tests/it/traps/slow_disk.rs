@@ -156,7 +156,8 @@ fn leader_with_a_slow_disk_does_not_step_down() {
         for _ in 0..10 {
             leader.sent.clear();
             leader.tick(100);
-            let (round, received) = (leader.last_round(2).unwrap(), LogIndex(1));
+            let round = leader.last_round(2).unwrap();
+            let received = LogIndex(1);
             leader.receive(2, Message::HeartbeatResponse { round, received });
         }
         if second % 4 == 3 {

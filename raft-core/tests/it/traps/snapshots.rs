@@ -187,7 +187,8 @@ fn failed_snapshot_transfer_is_retried_once_a_heartbeat() {
     let mut transfers = 0;
     for _ in 0..5 {
         transfers += leader.snapshots.drain(..).count();
-        let (to, outcome) = (NodeId(3), SnapshotOutcome::Failed);
+        let to = NodeId(3);
+        let outcome = SnapshotOutcome::Failed;
         leader.step(Input::SnapshotSent { to, outcome });
         assert_eq!(leader.snapshots, [], "the retry waits for a heartbeat");
         leader.sent.clear();
@@ -197,7 +198,8 @@ fn failed_snapshot_transfer_is_retried_once_a_heartbeat() {
         leader.receive(2, Message::HeartbeatResponse { round, received: LogIndex(2) });
     }
     assert_eq!(transfers, 5);
-    let (to, outcome) = (NodeId(3), SnapshotOutcome::Delivered(id(1, 2)));
+    let to = NodeId(3);
+    let outcome = SnapshotOutcome::Delivered(id(1, 2));
     leader.step(Input::SnapshotSent { to, outcome });
     leader.receive(3, accepted(2));
     assert_eq!(leader.peer(3).replication, Replication::Replicate);
@@ -210,7 +212,8 @@ fn failed_snapshot_transfer_is_retried_once_a_heartbeat() {
 fn follower_is_probed_after_an_impossible_snapshot_outcome() {
     let mut leader = leader_that_sends_a_snapshot_to_3();
     leader.sent.clear();
-    let (to, outcome) = (NodeId(3), SnapshotOutcome::Delivered(id(1, 99)));
+    let to = NodeId(3);
+    let outcome = SnapshotOutcome::Delivered(id(1, 99));
     leader.step(Input::SnapshotSent { to, outcome });
     assert_eq!(leader.sent_to(3), [append(id(1, 2), vec![], 2)], "the leader probes the follower");
 }
@@ -250,7 +253,8 @@ fn a_snapshot_that_takes_a_minute_to_send_causes_no_election() {
     assert_eq!((cluster.leaders(), cluster.at(1).node.term()), (vec![1], Term(1)));
     assert_eq!(cluster.at(3).node.leader(), Some(NodeId(1)));
     cluster.at(3).receive_snapshot(id(1, 2));
-    let (to, outcome) = (NodeId(3), SnapshotOutcome::Delivered(id(1, 2)));
+    let to = NodeId(3);
+    let outcome = SnapshotOutcome::Delivered(id(1, 2));
     cluster.at(1).step(Input::SnapshotSent { to, outcome });
     cluster.run(300);
     assert_eq!(cluster.at(3).node.commit(), LogIndex(2));

@@ -98,7 +98,8 @@ impl World {
 #[async_trait::async_trait]
 impl Connector for World {
     async fn call(&self, to: NodeId, request: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        let (at, not_sent) = (self.at(to), CallError::NotSent { to, reason: "refused".to_owned() });
+        let at = self.at(to);
+        let not_sent = CallError::NotSent { to, reason: "refused".to_owned() };
         let (At::Leader(cluster)
         | At::Slow(cluster)
         | At::LeaderOfAll(cluster)

@@ -257,7 +257,8 @@ fn waiting_command_moves_on_when_session_ends() {
 fn dropped_waiter_passes_its_turn_on() {
     let (session, _node) = session();
     let (id, mut pending) = full(&session);
-    let (mut first, mut second) = (begin(&session, id), begin(&session, id));
+    let mut first = begin(&session, id);
+    let mut second = begin(&session, id);
     assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
     drop(pending.remove(0));
     drop(first);

@@ -149,7 +149,8 @@ impl Own<'_> {
 
     /// Returns the other nodes that have data, unless they are outside the pinned cluster.
     fn running<'r>(&self, round: &'r Round) -> impl Iterator<Item = (ClusterId, &'r Status)> {
-        let (own, pinned) = (self.incarnation, self.pinned);
+        let own = self.incarnation;
+        let pinned = self.pinned;
         round.values().filter_map(move |(_, answer)| match answer {
             Answer::Running(cluster, status) if status.incarnation != own => {
                 pinned.is_none_or(|pinned| pinned == *cluster).then_some((*cluster, &**status))

@@ -102,7 +102,8 @@ impl Automatic {
             return format!("the end of the other process that answers at {}", place.address);
         }
         let member = Member { incarnation: Some(own.incarnation), ..place.clone() };
-        let (connector, wait) = (&*asker.running, self.patience);
+        let connector = &*asker.running;
+        let wait = self.patience;
         match request::<Configuration>(connector, leader.id, Kind::Rejoin, &member, wait).await {
             Some(Err(Failure::Unreadable { .. })) => {
                 "an operator: the program of the leader is too old to admit this node; add the node"
@@ -152,7 +153,8 @@ mod tests {
 
     fn with_node_2(check: impl FnOnce(&Own<'_>)) {
         let list = "2=h:2".parse().unwrap();
-        let (id, incarnation) = (NodeId(2), Incarnation(20));
+        let id = NodeId(2);
+        let incarnation = Incarnation(20);
         check(&Own { id, incarnation, address: None, list: &list, pinned: None });
     }
 

@@ -41,7 +41,8 @@ impl Connector for Scripted {
         }
         Ok(match (self.script)(self.rounds.load(Ordering::Relaxed)) {
             Other::Empty(incarnation) => {
-                let (incarnation, list) = (Incarnation(incarnation), list().default_id());
+                let incarnation = Incarnation(incarnation);
+                let list = list().default_id();
                 protocol::encode_response(Ok(&Empty { incarnation, list, pinned: None }))
             }
             Other::Running(first) => {
@@ -98,8 +99,10 @@ fn chooses(
     id: u64,
     script: impl Fn(u64, &EmptyNode) -> Other + Send + Sync + 'static,
 ) -> Configuration {
-    let (cluster, incarnation) = (list(), Incarnation(10 * id));
-    let (other, id) = (NodeId(3 - id), NodeId(id));
+    let cluster = list();
+    let incarnation = Incarnation(10 * id);
+    let other = NodeId(3 - id);
+    let id = NodeId(id);
     let own = Own { id, incarnation, address: cluster.address(id), list: &cluster, pinned: None };
     let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
     let node = Arc::clone(&empty);

@@ -9,7 +9,8 @@ pub(crate) struct AnyPacket(pub(crate) Packet);
 
 impl Arbitrary for AnyPacket {
     fn arbitrary(g: &mut Gen) -> AnyPacket {
-        let (from, to) = (NodeId(u64::arbitrary(g)), NodeId(u64::arbitrary(g)));
+        let from = NodeId(u64::arbitrary(g));
+        let to = NodeId(u64::arbitrary(g));
         let transfer = u64::arbitrary(g);
         AnyPacket(match u8::arbitrary(g) % 8 {
             0 => Packet::SnapshotChunk(SnapshotChunk {

@@ -69,8 +69,9 @@ mod tests {
 
     /// Returns for each accepted proposal whether it has stayed in a shared buffer.
     fn accept(decisions: impl Iterator<Item = bool>) -> Vec<bool> {
-        let (mut shared, mut unused, mut log) =
-            (BytesMut::new(), UnusedBytes::default(), Vec::new());
+        let mut shared = BytesMut::new();
+        let mut unused = UnusedBytes::default();
+        let mut log = Vec::new();
         for is_accepted in decisions {
             let mut draft = Draft::encoded_command(Deduplicated::Not, 1, &[7; 91]);
             draft.move_into(&mut shared, false);

@@ -42,7 +42,8 @@ impl HostClient {
         self.refuse_used_id(id, &[]).await?;
         let (label, items) = self.read(backup.to_owned(), contents).await?;
         check_machine(label.as_ref(), machine)?;
-        let (mut sent, bytes) = (0, items.iter().filter_map(|(_, bytes)| *bytes).sum());
+        let mut sent = 0;
+        let bytes = items.iter().filter_map(|(_, bytes)| *bytes).sum();
         let request = |step| Request::Upload(id, machine.to_owned(), step);
         let send = |step: Upload| {
             self.repeat(move || self.ask(host, request(step.clone()), self.options.deadline))
@@ -81,11 +82,13 @@ impl HostClient {
 fn contents(backup: &Path) -> io::Result<(Option<GroupLabel>, Vec<Item>)> {
     let found = Inspection::of(backup).map_err(io::Error::other)?;
     found.damage.map_or(Ok(()), Err).map_err(io::Error::other)?;
-    let (mut items, mut folders) = (Vec::new(), vec![Vec::new()]);
+    let mut items = Vec::new();
+    let mut folders = vec![Vec::new()];
     while let Some(folder) = folders.pop() {
         let dir = backup.join(PathBuf::from_iter(&folder));
         for name in ReadOnly.list(&dir)?.into_iter().filter(|name| name != "lost+found") {
-            let (found, names) = (dir.join(&name).metadata()?, [&folder[..], &[name]].concat());
+            let found = dir.join(&name).metadata()?;
+            let names = [&folder[..], &[name]].concat();
             folders.extend(found.is_dir().then(|| names.clone()));
             items.push((names, found.is_file().then_some(found.len())));
         }

@@ -37,7 +37,8 @@ impl Silence {
             Some(it) if Arc::strong_count(&it.error) > 1 => return Err((*it.error).clone()),
             silent => silent.map(|it| Arc::clone(&it.error)),
         };
-        let (outcome, now) = (call.await, runtime.now());
+        let outcome = call.await;
+        let now = runtime.now();
         match &outcome {
             Err(error @ GroupError::Unavailable(_))
                 if now.saturating_sub(began_at) >= timeout / 4 =>

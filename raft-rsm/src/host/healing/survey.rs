@@ -122,7 +122,8 @@ async fn survey(healer: &Healer, host: NodeId) -> Result<(), GroupError> {
 
 /// The other replica may be outdated itself. So a difference only leads to an examination.
 fn compare(healer: &Healer, theirs: &GroupStatus) {
-    let (host, members) = (healer.host(), &theirs.configuration);
+    let host = healer.host();
+    let members = &theirs.configuration;
     let own = healer.groups.replica(theirs.id).ok().filter(|it| it.stored.origin == theirs.origin);
     if !members.contains(host) {
         // A sole voter on an old copy shows no other sign.

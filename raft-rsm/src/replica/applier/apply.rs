@@ -85,7 +85,8 @@ impl Applier {
                 return Err(StopReason::Internal { problem });
             } else if index == self.applied.index && entry.id != self.applied {
                 // The start could not see this, because the log was under repair.
-                let (own, id) = (self.applied, entry.id);
+                let own = self.applied;
+                let id = entry.id;
                 let problem = format!("its database has entry {own}, but the cluster has {id}");
                 return Err(StopReason::Machine { problem });
             } else if caller.is_some() {
@@ -161,7 +162,8 @@ impl Applier {
         if needs > self.own_version.max(versions::FIRST) {
             return Err(unreadable(PayloadError::TooNew { needs, own: self.own_version }));
         }
-        (self.time, self.has_new_time) = (self.time.max(payload.time), true);
+        self.time = self.time.max(payload.time);
+        self.has_new_time = true;
         if let Some(date) = payload.date {
             self.rules.date_offset = date.wrapping_sub(nanos(self.time));
         }

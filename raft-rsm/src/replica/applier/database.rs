@@ -68,7 +68,8 @@ impl Applier {
     /// Continues from the state in the machine's database. `log_bytes` is the value of
     /// [`crate::Options::snapshot_log_bytes`].
     pub(crate) fn continue_from(&mut self, Opened { bookmark, cluster }: Opened, log_bytes: u64) {
-        (self.has_database, self.cluster) = (true, cluster);
+        self.has_database = true;
+        self.cluster = cluster;
         let frames = bookmark.as_ref().and_then(|bookmark| bookmark.frames);
         if let Some(Bookmark { meta, header, sessions, .. }) = bookmark {
             self.set_state(meta, header, sessions);
@@ -98,15 +99,21 @@ impl Applier {
         header: ImageHeader,
         sessions: Sessions,
     ) {
-        (self.version, self.skipped, self.time) = (header.version, header.skipped, header.time);
+        self.version = header.version;
+        self.skipped = header.skipped;
+        self.time = header.time;
         self.rules = Rules { library: header.library, date_offset: header.date_offset };
-        (self.sessions, self.has_new_time) = (sessions, true);
+        self.sessions = sessions;
+        self.has_new_time = true;
         self.checksum.restored(header.checksum);
-        (self.applied, self.configuration) = (meta.last, meta.configuration);
+        self.applied = meta.last;
+        self.configuration = meta.configuration;
     }
 
     pub(super) fn position(&self) -> (SnapshotMeta, ImageHeader) {
-        let (version, skipped, time) = (self.version, self.skipped, self.time);
+        let version = self.version;
+        let skipped = self.skipped;
+        let time = self.time;
         let header = ImageHeader {
             version,
             library: self.rules.library,
@@ -175,7 +182,8 @@ impl Applier {
         };
         *latest = index;
         drop(latest);
-        (commits.committed, commits.frames) = (self.applied.index, Some(frames));
+        commits.committed = self.applied.index;
+        commits.frames = Some(frames);
         commits.configuration = position.0.configuration;
         self.sessions.begin_changes();
         self.set_full(false);
@@ -190,7 +198,8 @@ impl Applier {
     }
 
     fn failure(&self, error: &io::Error) -> StopReason {
-        let (last, cause) = (self.applied, with_causes(error));
+        let last = self.applied;
+        let cause = with_causes(error);
         StopReason::Machine { problem: format!("it cannot save its state up to {last}: {cause}") }
     }
 

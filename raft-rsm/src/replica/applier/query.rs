@@ -171,7 +171,8 @@ impl Applier {
 
     /// Answers a query from the machine, between two commands.
     pub(super) fn answer_here(&self, query: Query) {
-        let (id, form) = (query.id, query.form);
+        let id = query.id;
+        let form = query.form;
         let output = self.guarded(id, || {
             let answer = match query.seen {
                 None => self.run_query(id, query.value)?,

@@ -330,7 +330,8 @@ impl Queue {
     /// Closes the queue, and drops all work except commits. Returns the applier if it is idle.
     pub(crate) fn close(&self) -> Option<Box<Applier>> {
         let mut inner = lock(&self.inner);
-        (inner.closed, inner.driver) = (true, None);
+        inner.closed = true;
+        inner.driver = None;
         inner.work.retain(|work| matches!(work, Work::Commit));
         inner.reads.clear();
         inner.scopes.iter().for_each(|(_, scope)| scope.abandon());
@@ -404,7 +405,8 @@ impl Queue {
     /// keeps the applier until [`Queue::take_idle`]. A closed queue drops it. In all cases, the
     /// driver is woken to take the queued answers.
     pub(super) fn park(&self, applier: Box<Applier>) -> Option<(Box<Applier>, usize)> {
-        let (mut inner, mut applier) = (lock(&self.inner), Some(applier));
+        let mut inner = lock(&self.inner);
+        let mut applier = Some(applier);
         let count = if inner.is_paused { 0 } else { inner.work.len() };
         if count == 0 && !inner.closed {
             inner.idle = applier.take();

@@ -108,7 +108,8 @@ impl Applier {
     }
 
     pub(super) fn freeze(&self) -> Frozen {
-        let ((meta, header), sessions) = (self.position(), Some(self.sessions.freeze()));
+        let (meta, header) = self.position();
+        let sessions = Some(self.sessions.freeze());
         let _rules = self.rules.put_in_force();
         let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
         Frozen { meta, header, sessions, view, needs }

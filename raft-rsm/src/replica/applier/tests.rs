@@ -195,7 +195,8 @@ fn marks_of_ten() -> Vec<ChecksumPoint> {
 }
 
 fn reports(applier: &Applier) -> Vec<Report> {
-    let (mut reports, waker) = (Vec::new(), std::task::Waker::noop());
+    let mut reports = Vec::new();
+    let waker = std::task::Waker::noop();
     let _ =
         applier.shared.queue.poll_reports(&mut std::task::Context::from_waker(waker), &mut reports);
     reports
@@ -378,7 +379,8 @@ fn disabled_check_makes_no_marks_and_stores_no_checksum() {
 }
 
 fn query(wait_until: Option<Duration>, deadline: Duration) -> Query {
-    let (value, arrived_at) = (Value::new(()), Duration::ZERO);
+    let value = Value::new(());
+    let arrived_at = Duration::ZERO;
     Query { id: QueryId(1), value, form: Form::Value, seen: None, arrived_at, wait_until, deadline }
 }
 
@@ -456,8 +458,8 @@ fn command_of_a_session_is_applied_once() {
 
 #[test]
 fn commands_of_many_sessions_are_applied_once() {
-    let (mut applier, limits) =
-        (applier(), TableLimits { count_max: 5000, bytes_max: 1 << 20, ..LIMITS });
+    let mut applier = applier();
+    let limits = TableLimits { count_max: 5000, bytes_max: 1 << 20, ..LIMITS };
     let opens = (0..5000).map(|_| Draft::open(limits));
     // The sessions after the 5,000th do not exist.
     let commands = || (1..=5100).map(|id| in_session(SessionId(id), 0, 7));

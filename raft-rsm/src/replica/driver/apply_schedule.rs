@@ -85,7 +85,8 @@ impl ApplySchedule {
         if !mem::take(&mut self.is_urgent) && (!self.has_entries || can_wait) {
             return None;
         }
-        (self.has_entries, self.start_at) = (false, state.after(state.options.batch_delay_max));
+        self.has_entries = false;
+        self.start_at = state.after(state.options.batch_delay_max);
         let (applier, items) = self.queue.take_idle()?;
         self.is_started = true;
         let inline_max = state.options.apply_inline_max;
@@ -146,8 +147,9 @@ mod tests {
 
     #[test]
     fn follower_delays_only_entries_without_callers() {
-        let (mut schedule, state, callers) =
-            (ApplySchedule::default(), follower(), Callers::default());
+        let mut schedule = ApplySchedule::default();
+        let state = follower();
+        let callers = Callers::default();
         let entries = || Applies {
             entries: Entries::new(),
             configuration: state.node.configuration().clone(),

@@ -94,7 +94,8 @@ impl Callers {
         let wait = wait.min(timeout);
         let wait_until = (!wait.is_zero()).then(|| self.watch(state.after(wait)));
         let deadline = self.watch(state.after(timeout.saturating_add(wait)));
-        let (id, form) = (self.queries.next_id(), caller.form());
+        let id = self.queries.next_id();
+        let form = caller.form();
         let query =
             Query { id, value, form, seen: None, arrived_at: state.now, wait_until, deadline };
         self.queries.add(&query, len_bytes, caller);
@@ -309,9 +310,13 @@ mod tests {
 
     #[test]
     fn every_kind_of_caller_gets_an_error_at_its_deadline() {
-        let (mut callers, mut state) = (Callers::default(), leader());
-        let (proposal, query, change, transfer, snapshot) =
-            (caller(), caller(), caller(), caller(), caller());
+        let mut callers = Callers::default();
+        let mut state = leader();
+        let proposal = caller();
+        let query = caller();
+        let change = caller();
+        let transfer = caller();
+        let snapshot = caller();
         state.options_mut().snapshot_timeout = state.options.request_timeout;
         let deadline = state.after(state.options.request_timeout);
         callers.add_proposal(state.node.last(), Proposer::Command(proposal.0), &state);
@@ -337,7 +342,8 @@ mod tests {
 
     #[test]
     fn proposal_is_given_up_after_a_long_time_without_a_leader() {
-        let (mut callers, mut state) = (Callers::default(), follower());
+        let mut callers = Callers::default();
+        let mut state = follower();
         let (caller, mut receipt) = caller();
         callers.add_proposal(state.node.last(), Proposer::Command(caller), &state);
         callers.expire(&state);

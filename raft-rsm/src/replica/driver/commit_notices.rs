@@ -98,10 +98,14 @@ mod tests {
 
     #[test]
     fn later_message_replaces_a_notice_or_follows_it() {
-        let (mut notices, mut state) = (CommitNotices::default(), follower());
+        let mut notices = CommitNotices::default();
+        let mut state = follower();
         let heartbeat = |commit, round| Message::Heartbeat { commit: LogIndex(commit), round };
         let mut pass = |message: Option<Message>, state: &State| {
-            let (from, to, incarnation, term) = (NodeId(1), NodeId(2), Incarnation(0), Term(1));
+            let from = NodeId(1);
+            let to = NodeId(2);
+            let incarnation = Incarnation(0);
+            let term = Term(1);
             let wrap = |message| Envelope { from, incarnation, is_meant: true, to, term, message };
             let mut sent = Vec::new();
             notices.pass(&mut message.map(wrap).into_iter().collect(), state, |it| {

@@ -46,7 +46,8 @@ impl CommitSchedule {
         }
         self.queued_at = state.now;
         if !state.is_ahead_of_disk() {
-            (self.covered, self.uncovered_since) = (state.queued, None);
+            self.covered = state.queued;
+            self.uncovered_since = None;
         }
         true
     }
@@ -77,7 +78,8 @@ mod tests {
 
     #[test]
     fn commits_are_spaced_unless_a_query_waits() {
-        let (mut schedule, mut state) = (CommitSchedule::default(), leader());
+        let mut schedule = CommitSchedule::default();
+        let mut state = leader();
         state.queued = state.node.durable();
         state.now += PAUSE;
         assert!(schedule.take_due(&state, false));
@@ -90,7 +92,8 @@ mod tests {
 
     #[test]
     fn leader_waits_for_its_disk_only_if_that_allows_a_commit() {
-        let (mut schedule, mut state) = (CommitSchedule::default(), leader());
+        let mut schedule = CommitSchedule::default();
+        let mut state = leader();
         state.queued = state.node.durable().next();
         schedule.take_due(&state, false);
         assert!(!schedule.waits_for_disk(&state, false) && schedule.waits_for_disk(&state, true));

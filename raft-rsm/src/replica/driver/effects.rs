@@ -59,7 +59,8 @@ impl Driver {
     }
 
     pub(super) fn start_actions(&mut self) {
-        let (io, id) = (&mut self.io, self.state.node.id());
+        let io = &mut self.io;
+        let id = self.state.node.id();
         for action in self.state.actions.drain(..) {
             match action {
                 Action::Send(to, _) if self.on_host.as_ref().is_some_and(|it| it.ignores(to)) => {}
@@ -92,7 +93,9 @@ impl Driver {
         if !self.state.actions.is_empty() {
             self.start_actions();
         }
-        let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
+        let state = &mut self.state;
+        let duties = &mut self.duties;
+        let callers = &mut self.callers;
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
             effects;
 
@@ -159,15 +162,23 @@ impl Driver {
 
     /// Updates the status and the fencing number that the handles of this node read.
     fn publish(&mut self) {
-        let (state, node) = (&self.state, &self.state.node);
+        let state = &self.state;
+        let node = &self.state.node;
         self.published_role = Some((node.role(), node.term()));
         self.io.handle().published.change(|status| {
-            let (before, diverged) = ((status.role, status.term, status.leader), status.diverged);
+            let before = (status.role, status.term, status.leader);
+            let diverged = status.diverged;
             let knew_removal = status.knows_removal;
-            (status.role, status.term, status.leader) = (node.role(), node.term(), node.leader());
-            (status.commit, status.applied) = (node.commit(), state.applied);
-            (status.last, status.durable, status.lost) = (node.last(), node.durable(), node.lost());
-            (status.log_bytes, status.tail_bytes) = (state.log_bytes, node.tail_bytes() as u64);
+            status.role = node.role();
+            status.term = node.term();
+            status.leader = node.leader();
+            status.commit = node.commit();
+            status.applied = state.applied;
+            status.last = node.last();
+            status.durable = node.durable();
+            status.lost = node.lost();
+            status.log_bytes = state.log_bytes;
+            status.tail_bytes = node.tail_bytes() as u64;
             status.remembered.update(&state.usage, state.log_time());
             status.refused = state.refused;
             status.version = state.active_version;

@@ -58,11 +58,13 @@ mod tests {
 
     #[test]
     fn fetches_are_limited_in_number_and_length() {
-        let (mut fetches, mut state, mut effects) =
-            (Fetches::default(), follower(), Effects::default());
+        let mut fetches = Fetches::default();
+        let mut state = follower();
+        let mut effects = Effects::default();
         let mut restored = Restored::first_start(state.node.configuration().clone());
         assert!(restored.terms.extend(Term(1), 9000));
-        (restored.hard_state.term, restored.hard_state.commit) = (Term(1), LogIndex(9000));
+        restored.hard_state.term = Term(1);
+        restored.hard_state.commit = LogIndex(9000);
         state.node = Node::new(state.options.core.clone(), restored).unwrap();
         state.node.drain(&mut effects);
         let mut started = Vec::new();

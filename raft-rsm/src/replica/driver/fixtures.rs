@@ -31,7 +31,8 @@ pub(crate) fn leader() -> State {
 }
 
 pub(crate) fn leader_with_followers() -> (State, Vec<Node>) {
-    let (mut state, mut others) = (follower(), vec![node(2), node(3)]);
+    let mut state = follower();
+    let mut others = vec![node(2), node(3)];
     state.node.step(Input::Tick(state.now));
     state.now = state.node.next_tick();
     state.node.step(Input::Tick(state.now));
@@ -39,14 +40,16 @@ pub(crate) fn leader_with_followers() -> (State, Vec<Node>) {
     assert_eq!(state.node.role(), Role::Leader);
     state.clock.own_term_applied(state.node.term(), Duration::ZERO, state.now);
     state.up_to_date_in = Some(state.node.term());
-    (state.applied, state.queued) = (state.node.commit(), state.node.commit());
+    state.applied = state.node.commit();
+    state.queued = state.node.commit();
     (state, others)
 }
 
 /// Finishes all writes and delivers all messages, until no node has an effect.
 pub(crate) fn exchange(state: &mut State, others: &mut [Node]) {
     let mut nodes: Vec<&mut Node> = [&mut state.node].into_iter().chain(others).collect();
-    let (mut effects, mut is_busy) = (Effects::default(), true);
+    let mut effects = Effects::default();
+    let mut is_busy = true;
     while std::mem::take(&mut is_busy) {
         for at in 0..nodes.len() {
             nodes[at].drain(&mut effects);

@@ -71,7 +71,8 @@ impl Driver {
     /// Tells the core the time, and logs the reason if this ends the node's leadership.
     fn tick(&mut self) {
         let state = &mut self.state;
-        let (led, was_transferring) = (state.leads(), state.node.transferring().is_some());
+        let led = state.leads();
+        let was_transferring = state.node.transferring().is_some();
         state.node.step(Input::Tick(state.now));
         let node = state.node.id();
         if let Some(to) = state.node.transferring().filter(|_| !was_transferring) {
@@ -94,7 +95,8 @@ impl Driver {
     }
 
     fn take_report(&mut self, report: Report) -> Result<(), StopReason> {
-        let (state, duties) = (&mut self.state, &mut self.duties);
+        let state = &mut self.state;
+        let duties = &mut self.duties;
         if !matches!(report, Report::Applied { .. }) {
             duties.request_review();
         }
@@ -143,7 +145,8 @@ impl Driver {
         if library_version > state.library_version {
             tracing::info!(node = %state.node.id(), version = library_version, "a version of the library is in force");
         }
-        (state.usage, state.active_version) = (usage, version);
+        state.usage = usage;
+        state.active_version = version;
         state.library_version = library_version;
         if has_new_time {
             state.clock.time_applied(time);
@@ -154,7 +157,8 @@ impl Driver {
     }
 
     fn take_completion(&mut self, completion: Completion) -> Result<(), StopReason> {
-        let (state, duties) = (&mut self.state, &mut self.duties);
+        let state = &mut self.state;
+        let duties = &mut self.duties;
         duties.request_review();
         match completion {
             Completion::SnapshotReceived { meta, image_bytes } => {
@@ -206,7 +210,8 @@ impl Driver {
     }
 
     fn take_packet(&mut self, packet: Packet) -> Result<(), StopReason> {
-        let (state, from) = (&mut self.state, packet.from());
+        let state = &mut self.state;
+        let from = packet.from();
         if packet.to() != state.node.id() || from == state.node.id() {
             state.refused.packets_senseless += 1;
             return Ok(());
@@ -234,7 +239,8 @@ impl Driver {
     }
 
     fn take_message(&mut self, envelope: Envelope) {
-        let (state, duties) = (&mut self.state, &mut self.duties);
+        let state = &mut self.state;
+        let duties = &mut self.duties;
         let Envelope { from, incarnation, term, .. } = envelope;
         duties.membership.heard(from, incarnation);
         duties.catch_ups.take_message(&envelope, state);
@@ -273,7 +279,8 @@ impl Driver {
     }
 
     fn take_peer_message(&mut self, from: NodeId, message: PeerMessage) -> Result<(), StopReason> {
-        let (state, duties) = (&mut self.state, &mut self.duties);
+        let state = &mut self.state;
+        let duties = &mut self.duties;
         let is_member = state.is_member(from);
         match message {
             PeerMessage::Checksum(point) if is_member => {

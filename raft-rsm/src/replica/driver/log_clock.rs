@@ -128,7 +128,8 @@ impl LogClock {
         if is_told || self.due != due {
             self.ticked_at = None;
         }
-        (self.told, self.due) = (told, due);
+        self.told = told;
+        self.due = due;
         self.disturbed_at = due.and(self.disturbed_at);
     }
 
@@ -229,7 +230,8 @@ mod tests {
 
     #[test]
     fn early_ticks_are_frequent_only_after_a_disturbance() {
-        let (mut clock, due) = (clock(), Some(3600 * SECOND));
+        let mut clock = clock();
+        let due = Some(3600 * SECOND);
         clock.told(Duration::ZERO, due);
         clock.start(Term(1), Duration::ZERO);
         assert_eq!(clock.tick_at(Term(1)), Some(5 * SECOND));
@@ -284,10 +286,12 @@ mod tests {
     fn log_clock_advances_despite_frequent_leader_changes() {
         let mut clock = clock();
         let due = Some(30 * SECOND);
-        let (mut told, mut ticks) = (10 * SECOND, Vec::new());
+        let mut told = 10 * SECOND;
+        let mut ticks = Vec::new();
         // Each leader leads for 6 seconds. A new leader knows only the log time that is in the log.
         for change in 1..=10_u32 {
-            let (term, begin) = (Term(change.into()), 100 * change * SECOND);
+            let term = Term(change.into());
+            let begin = 100 * change * SECOND;
             clock.told(told, due);
             clock.own_term_applied(term, told, begin);
             while let Some(at) = clock.tick_at(term).filter(|at| *at <= begin + 6 * SECOND) {

@@ -77,12 +77,14 @@ enum Offering {
 
 impl OnHost {
     pub(super) fn new(link: Arc<HostLink>, state: &mut State) -> Box<OnHost> {
-        let (interval, timeout) = (state.options.core.heartbeat_interval, state.election_timeout());
+        let interval = state.options.core.heartbeat_interval;
+        let timeout = state.election_timeout();
         let mut timing = lock(&link.host.timing);
         *timing =
             Some(timing.map_or((interval, timeout), |it| (it.0.min(interval), it.1.min(timeout))));
         drop(timing);
-        (state.is_on_host, state.may_offer) = (true, false);
+        state.is_on_host = true;
+        state.may_offer = false;
         link.host.share(&mut state.options);
         let mut sleeper = Sleeper::default();
         if !link.host.contacts.reminds {
@@ -151,7 +153,9 @@ impl OnHost {
         duties: &mut Duties,
         batch: &mut Batch,
     ) {
-        let (link, now, term) = (&*self.link, state.now, state.node.term());
+        let link = &*self.link;
+        let now = state.now;
+        let term = state.node.term();
         if mem::replace(&mut self.changes, link.host.contacts.changes()) != self.changes {
             duties.versions.ask_again(now);
             duties.request_review();
@@ -211,7 +215,8 @@ impl OnHost {
         if state.is_throttled {
             Sleeper::postpone_timers(&mut state.node, now);
         }
-        let (State { node, clock, .. }, priority) = (state, self.published.priority);
+        let State { node, clock, .. } = state;
+        let priority = self.published.priority;
         let hidden = self.returns.hidden_sessions(&self.sleeper);
         let session_of = |host| {
             let hidden = hidden.iter().find(|(peer, _)| *peer == host);
@@ -259,7 +264,8 @@ impl OnHost {
         if self.held.is_some() {
             return;
         }
-        let (link, node) = (&*self.link, &state.node);
+        let link = &*self.link;
+        let node = &state.node;
         for Delivered { from, session, signal, priority } in mem::take(&mut self.inputs.signals) {
             let session_of = |host| link.host.contacts.session(host);
             let send = send(link, self.published.priority);
@@ -276,7 +282,8 @@ impl OnHost {
 
     /// Asks for the right to send offers, or gives it back.
     fn plan_offers(&mut self, state: &State, duties: &Duties) {
-        let (node, at) = (&state.node, duties.priorities.silent_until());
+        let node = &state.node;
+        let at = duties.priorities.silent_until();
         let wants_to_lead = self.leader_priority < state.priority
             && node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
             && node.configuration().is_voter_as(node.id(), node.incarnation())
@@ -293,7 +300,8 @@ impl OnHost {
 
     /// The preferred voter of a new group campaigns first, which saves a transfer.
     fn plan_first_election(&self, state: &mut State) {
-        let (group, own) = (self.link.group, state.priority);
+        let group = self.link.group;
+        let own = state.priority;
         let voters = state.node.configuration().voters();
         if voters.len() > 1 && own == group.priority_on(state.node.id()) {
             let rank: u32 = voters.iter().map(|it| u32::from(group.priority_on(it.id) > own)).sum();
@@ -437,8 +445,9 @@ impl OnHost {
 
     pub(super) fn stop(&mut self) {
         self.sleeper.stop(send(&self.link, self.published.priority));
-        (self.turn, self.offering, self.inputs) =
-            (Turn::default(), Offering::No, HostInputs::default());
+        self.turn = Turn::default();
+        self.offering = Offering::No;
+        self.inputs = HostInputs::default();
         self.granted = None;
         self.count_tail(0);
         count(&self.link.host.busy_leaders, &mut self.busy_leaders, 0);

@@ -127,7 +127,8 @@ mod tests {
             (PeerMessage::Chosen, u64::MAX - 4, 0),
             (PeerMessage::Resend, u64::MAX - 5, 0),
         ] {
-            let (from, to) = (NodeId(1), NodeId(2));
+            let from = NodeId(1);
+            let to = NodeId(2);
             let packet = Checksum { from, to, index: LogIndex(index), checksum };
             assert_eq!(message.encode(from, to), Packet::Checksum(packet));
             assert_eq!(PeerMessage::decode(packet), message);

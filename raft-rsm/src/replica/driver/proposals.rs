@@ -119,7 +119,8 @@ impl Proposals {
     /// Returns the next proposal of the batch. [`Proposals::count`] must follow.
     pub(super) fn pop(&mut self, state: &State) -> Option<Proposal> {
         let Some(mut proposal) = self.batch.pop_front() else {
-            (self.batch_bytes, self.release_at) = (0, state.after(state.options.batch_delay_max));
+            self.batch_bytes = 0;
+            self.release_at = state.after(state.options.batch_delay_max);
             self.batch_released(state);
             return None;
         };
@@ -133,7 +134,8 @@ impl Proposals {
     }
 
     fn batch_released(&mut self, state: &State) {
-        let (ends, last) = (&mut self.batch_ends, state.node.last().index);
+        let ends = &mut self.batch_ends;
+        let last = state.node.last().index;
         if ends.back() != Some(&last) {
             ends.push_back(last);
         }
@@ -208,7 +210,8 @@ mod tests {
 
     #[test]
     fn batch_waits_during_a_write_until_it_is_late_or_large() {
-        let (mut proposals, mut state) = (Proposals::default(), leader());
+        let mut proposals = Proposals::default();
+        let mut state = leader();
         push(&mut proposals, 1, &mut state);
         assert!(proposals.release_short(&mut state));
         assert_eq!(pop_all(&mut proposals, &state), [1]);
@@ -222,8 +225,10 @@ mod tests {
 
     #[test]
     fn proposals_during_a_founding_are_limited_in_bytes_and_time() {
-        let (mut proposals, mut state) = (Proposals::default(), leader());
-        (state.is_founded, state.options_mut().requests_pending_bytes_max) = (false, 1000);
+        let mut proposals = Proposals::default();
+        let mut state = leader();
+        state.is_founded = false;
+        state.options_mut().requests_pending_bytes_max = 1000;
         let mut late = push(&mut proposals, 600, &mut state);
         let late_at = state.after(state.options.request_timeout);
         state.now += SECOND;

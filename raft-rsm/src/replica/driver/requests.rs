@@ -24,8 +24,11 @@ impl Driver {
     }
 
     fn take_new_requests(&mut self, requests: &mut Vec<Request>) {
-        let (mut linearizable, mut by_lease, mut stale) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut proposals, mut confirmations) = (0, Vec::new());
+        let mut linearizable = Vec::new();
+        let mut by_lease = Vec::new();
+        let mut stale = Vec::new();
+        let mut proposals = 0;
+        let mut confirmations = Vec::new();
         for request in requests.drain(..) {
             if !matches!(
                 request,
@@ -34,7 +37,9 @@ impl Driver {
                 self.propose_all();
                 self.duties.request_review();
             }
-            let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
+            let state = &mut self.state;
+            let duties = &mut self.duties;
+            let callers = &mut self.callers;
             match request {
                 Request::Propose { draft, respond } => {
                     proposals += 1;
@@ -107,9 +112,11 @@ impl Driver {
         while let Some(Proposal { mut draft, respond, arrived_at }) =
             self.proposals.pop(&self.state)
         {
-            let (state, duties) = (&mut self.state, &mut self.duties);
+            let state = &mut self.state;
+            let duties = &mut self.duties;
             let admitted = duties.admit(&mut draft, state);
-            let (overhead, bytes) = (draft.overhead(), draft.overhead() + draft.encoded().len());
+            let overhead = draft.overhead();
+            let bytes = draft.overhead() + draft.encoded().len();
             let result = admitted.and_then(|()| {
                 state.propose(draft).map_err(|error| convert(error, overhead, state))
             });
@@ -129,7 +136,8 @@ impl Driver {
     /// remote clients are sent there, because only a leader can have a lease. Returns the remaining
     /// queries, which need a read index.
     fn read_by_lease(&mut self, mut queries: Vec<Query>) -> Vec<Query> {
-        let (node, waiting) = (&self.state.node, &mut self.callers.queries);
+        let node = &self.state.node;
+        let waiting = &mut self.callers.queries;
         if queries.is_empty() {
             return queries;
         }

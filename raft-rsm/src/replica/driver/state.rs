@@ -189,7 +189,8 @@ impl State {
     /// Tells the clock where the log ends. Starts the clock if this node leads, and has applied all
     /// entries except the first one of its term, which has no time.
     pub(super) fn update_clock(&mut self) {
-        let (last, term) = (self.node.last(), self.node.term());
+        let last = self.node.last();
+        let term = self.node.term();
         self.clock.log_ends_at(last, self.now);
         if self.leads() && last == EntryId::new(term, self.applied.next()) {
             self.clock.start(term, self.now);

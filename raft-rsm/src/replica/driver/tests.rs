@@ -49,7 +49,8 @@ impl Runtime for World {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let (at, now) = (self.now() + duration, Arc::clone(&self.now));
+        let at = self.now() + duration;
+        let now = Arc::clone(&self.now);
         Box::pin(poll_fn(move |_| if *lock(&now) >= at { Poll::Ready(()) } else { Poll::Pending }))
     }
 
@@ -145,8 +146,10 @@ impl Harness {
     }
 
     fn query(&mut self) -> Receipt<Value, QueryError> {
-        let ((respond, receipt), query) = (caller(), Value::new(()));
-        let (consistency, wait) = (Consistency::Linearizable, Duration::ZERO);
+        let (respond, receipt) = caller();
+        let query = Value::new(());
+        let consistency = Consistency::Linearizable;
+        let wait = Duration::ZERO;
         let request =
             Request::Query { query, consistency, wait, seen: None, len_bytes: 1, respond };
         self.driver().io.handle().intake.request(request);
@@ -158,7 +161,8 @@ impl Harness {
 #[test]
 fn callers_get_the_results_of_the_applier() {
     let mut harness = Harness::new();
-    let (mut proposal, mut query) = (harness.propose(), harness.query());
+    let mut proposal = harness.propose();
+    let mut query = harness.query();
     assert!(proposal.result().is_none() && query.result().is_none());
     harness.run_applier();
     assert!(matches!((proposal.result(), query.result()), (Some(Ok(_)), Some(Ok(_)))));
@@ -168,7 +172,8 @@ fn callers_get_the_results_of_the_applier() {
 #[test]
 fn callers_time_out_while_the_machine_hangs() {
     let mut harness = Harness::new();
-    let (mut proposal, mut query) = (harness.propose(), harness.query());
+    let mut proposal = harness.propose();
+    let mut query = harness.query();
     let timeout = harness.driver().state.options.request_timeout;
     harness.pass(timeout);
     assert_eq!(proposal.error(), Some(ProposeError::Maybe(Uncertain::TimedOut)));
@@ -230,7 +235,8 @@ fn answered_caller_is_not_refused_for_its_own_request() {
 #[test]
 fn dropped_driver_answers_its_callers_and_reports_the_stop() {
     let mut harness = Harness::new();
-    let (mut proposal, mut query) = (harness.propose(), harness.query());
+    let mut proposal = harness.propose();
+    let mut query = harness.query();
     let stopped = Arc::clone(&harness.driver().io.handle().stopped);
     drop(harness.worker);
     assert_eq!(proposal.error(), Some(ProposeError::Maybe(Uncertain::Stopped)));

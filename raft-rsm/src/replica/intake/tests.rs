@@ -20,7 +20,8 @@ fn intake(change: impl FnOnce(&mut Options)) -> Intake {
 /// Returns whether the intake accepted the query.
 fn ask(intake: &Intake, len_bytes: usize) -> bool {
     let (sender, answer) = oneshot::channel();
-    let (respond, consistency) = (Responder::Local(sender), Consistency::Stale);
+    let respond = Responder::Local(sender);
+    let consistency = Consistency::Stale;
     let wait = Duration::ZERO;
     intake.request(Request::Query {
         query: Value::new(()),
@@ -66,8 +67,11 @@ fn pending(queries: (usize, usize), others: usize) -> Pending {
 }
 
 fn packet() -> Packet {
-    let (from, to, incarnation) = (NodeId(2), NodeId(1), Incarnation(0));
-    let (term, message) = (Term(1), Message::TimeoutNow);
+    let from = NodeId(2);
+    let to = NodeId(1);
+    let incarnation = Incarnation(0);
+    let term = Term(1);
+    let message = Message::TimeoutNow;
     Packet::Raft(Envelope { from, incarnation, is_meant: true, to, term, message })
 }
 
@@ -167,7 +171,8 @@ fn intake_frees_memory_after_a_burst() {
 
 #[test]
 fn short_proposals_share_a_buffer_and_keep_their_bytes() {
-    let (intake, mut batch) = (intake(|_| ()), Box::<Batch>::default());
+    let intake = intake(|_| ());
+    let mut batch = Box::<Batch>::default();
     let lengths = [0, 1, 5000, 300].into_iter().chain([1000; 40]);
     assert!(lengths.clone().all(|len_bytes| propose(&intake, len_bytes)));
     assert!(take(&intake, &mut batch, Pending::default()));

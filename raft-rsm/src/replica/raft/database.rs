@@ -59,7 +59,8 @@ impl Loaded {
         let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.host(), log));
         let may_be_ahead = home == Home::OwnDatabase && is_new_replica;
         // A repair also cuts off entries, but the node gets those again.
-        let (storage, whole_log) = (Arc::clone(storage), lost.is_none().then(|| log.clone()));
+        let storage = Arc::clone(storage);
+        let whole_log = lost.is_none().then(|| log.clone());
         let work = move || {
             let clusters = folder.as_ref().map(StateFolder::clusters).unwrap_or_default();
             let bookmark = match saved {
@@ -195,7 +196,8 @@ fn move_to(
     meta: SnapshotMeta,
     clusters: &[ClusterId],
 ) -> Result<Bookmark, Unusable> {
-    let (contains, log) = (bookmark.index().0, meta.last.index.0);
+    let contains = bookmark.index().0;
+    let log = meta.last.index.0;
     tracing::warn!(contains, log, "the database keeps the entries that the recovery has cut off");
     let saved = bookmark.move_to(meta, clusters.first().copied());
     saved.and_then(|it| machine.save_with_bookmark(&it)).map_err(|it| Unusable::other(&it))?;

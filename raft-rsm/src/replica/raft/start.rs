@@ -152,7 +152,8 @@ impl<M: StateMachine> Starting<M> {
         connector: Option<Arc<dyn Connector>>,
     ) -> Result<(), StartError> {
         let own_storage = self.own_storage.take();
-        let (handle, options) = (&self.raft.handle, self.options.clone());
+        let handle = &self.raft.handle;
+        let options = self.options.clone();
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (mut restored, lost) = storage.load_partial().await?;
         let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
@@ -191,7 +192,8 @@ impl<M: StateMachine> Starting<M> {
             Server { handle: Arc::clone(handle), gate, backups, has_refused_forward: false.into() };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
         let Some((stop, worker)) = self.stop.take().zip(self.worker.take()) else { return Ok(()) };
-        let (link, intake) = (transport.host_link(), Arc::clone(&handle.intake));
+        let link = transport.host_link();
+        let intake = Arc::clone(&handle.intake);
         let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
         let stored = Stored { snapshot, database, home, free_bytes, was_member };
         let io = Io::new(parts, stop, &options);

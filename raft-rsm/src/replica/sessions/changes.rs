@@ -105,10 +105,12 @@ mod tests {
 
     /// Does one of the things that an entry can do to the table.
     fn apply(table: &mut Sessions, index: u64, (kind, number): (u8, u8)) {
-        let (time, session) = (Duration::from_nanos(index), SessionId((number % 8).into()));
+        let time = Duration::from_nanos(index);
+        let session = SessionId((number % 8).into());
         let limits = TableLimits { age_max_nanos: 10 + u64::from(number % 64), ..LIMITS };
         table.expire(time);
-        let (name, sequence) = ([number % 8], index / 2);
+        let name = [number % 8];
+        let sequence = index / 2;
         let (turn, key) = match kind % 8 {
             0 if table.open.get(&session).is_none() => {
                 return table.open(LogIndex(session.0), time, limits).map(drop).unwrap();
@@ -130,8 +132,9 @@ mod tests {
     #[test]
     fn changes_lead_to_the_same_table() {
         fn check(batches: Vec<Vec<(u8, u8)>>) {
-            let (mut table, mut copy, mut indexes) =
-                (Sessions::default(), Sessions::default(), 1..);
+            let mut table = Sessions::default();
+            let mut copy = Sessions::default();
+            let mut indexes = 1..;
             for batch in batches {
                 table.begin_changes();
                 for (step, index) in batch.into_iter().take(6).zip(&mut indexes) {
@@ -150,7 +153,8 @@ mod tests {
     #[test]
     fn changes_do_not_grow_with_the_number_of_sessions() {
         let bytes = [1, 10_000].map(|sessions| {
-            let (mut table, mut changes) = (Sessions::default(), Vec::new());
+            let mut table = Sessions::default();
+            let mut changes = Vec::new();
             for id in 1..=sessions {
                 table.open(LogIndex(id), Duration::ZERO, LIMITS).unwrap();
             }

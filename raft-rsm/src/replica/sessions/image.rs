@@ -52,11 +52,13 @@ impl Sessions {
             ..Sessions::default()
         };
         for _ in 0..read_number(image)? {
-            let (id, open) = (SessionId(read_number(image)?), read_open(image, version)?);
+            let id = SessionId(read_number(image)?);
+            let open = read_open(image, version)?;
             sessions.take_in(id, open).ok_or_else(|| invalid("it contains a session twice"))?;
         }
         for _ in 0..read_number(image)? {
-            let (name, named) = (read_name(image)?, read_named(image, version)?);
+            let name = read_name(image)?;
+            let named = read_named(image, version)?;
             sessions
                 .take_in_name(name, named)
                 .ok_or_else(|| invalid("it contains a name twice"))?;
@@ -138,7 +140,8 @@ fn write_answer(image: &mut dyn Write, answer: Option<&Answer>, active: u32) -> 
 }
 
 pub(super) fn read_open(image: &mut dyn Read, active: u32) -> io::Result<Open> {
-    let (active_at_nanos, answered_below) = (read_number(image)?, read_number(image)?);
+    let active_at_nanos = read_number(image)?;
+    let answered_below = read_number(image)?;
     let [count] = read_array(image)?;
     if u64::from(count) > IN_FLIGHT_MAX {
         return Err(invalid("a session has too many responses"));

@@ -78,7 +78,8 @@ fn session_limits_its_commands_in_flight() {
 #[test]
 fn idle_session_expires_and_refuses_commands() {
     let mut sessions = Sessions::default();
-    let (idle, busy) = (opened(&mut sessions, 1, 0), opened(&mut sessions, 2, 0));
+    let idle = opened(&mut sessions, 1, 0);
+    let busy = opened(&mut sessions, 2, 0);
     carry_out(&mut sessions, request(busy, 0, 0), 30, b"x");
     sessions.expire(seconds(59));
     assert_eq!(sessions.open.len(), 2);
@@ -210,7 +211,8 @@ fn sessions_and_names_have_separate_limits() {
     assert_eq!(sessions.open(LogIndex(4), seconds(1), LIMITS), Err(SessionRefusal::Full));
     // Sessions and names also have separate limits for their bytes. With one common limit, there
     // would be no room for the last response.
-    let (mut keeps, answer) = (ids.iter().cycle(), [7; 100]);
+    let mut keeps = ids.iter().cycle();
+    let answer = [7; 100];
     for sequence in 0..2 {
         for id in keeps.by_ref().take(3) {
             assert_eq!(
@@ -240,7 +242,8 @@ fn fill_predicts_whether_a_session_is_refused() {
     {
         let mut sessions = Sessions::default();
         for step in 0..500 {
-            let (at, index) = (step * 7, step + 1);
+            let at = step * 7;
+            let index = step + 1;
             let mut would =
                 Sessions::read_from(&mut image(&sessions).as_slice(), sessions.version).unwrap();
             let refused = would.open(LogIndex(index), seconds(at), limits).is_err();
@@ -300,7 +303,8 @@ fn damaged_table_image_is_an_error() {
 #[test]
 fn frozen_table_hides_later_changes() {
     let mut sessions = table();
-    let (before, frozen) = (image(&sessions), sessions.freeze());
+    let before = image(&sessions);
+    let frozen = sessions.freeze();
     carry_out(&mut sessions, request(SessionId(1), 2, 2), 9, b"two");
     opened(&mut sessions, 2, 9);
     let _ = sessions.named(b"b", b"two", None, seconds(9), LIMITS);
@@ -366,7 +370,9 @@ impl Arbitrary for Step {
 fn restored_table_behaves_like_the_original() {
     fn property(steps: Vec<Step>) -> bool {
         let mut replicas = [Sessions::default(), Sessions::default()];
-        let (mut ids, mut now, mut carried_out) = (Vec::new(), 0, BTreeSet::new());
+        let mut ids = Vec::new();
+        let mut now = 0;
+        let mut carried_out = BTreeSet::new();
         for (index, step) in (1..).zip(steps) {
             let id = |which: u8| ids.get(usize::from(which)).copied().unwrap_or(SessionId(0));
             let answers = replicas.each_mut().map(|sessions| match step {

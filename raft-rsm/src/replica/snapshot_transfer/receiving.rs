@@ -70,7 +70,8 @@ pub(crate) struct Reception {
 impl Default for Chunks {
     fn default() -> Chunks {
         let queue = BatchQueue::new(CHUNKS_MAX, CHUNK_BYTES_MAX);
-        let (damaged, too_long) = (AtomicU64::new(0), AtomicU64::new(0));
+        let damaged = AtomicU64::new(0);
+        let too_long = AtomicU64::new(0);
         Chunks { queue, damaged, too_long, reception: Mutex::new(None) }
     }
 }
@@ -180,8 +181,8 @@ impl Receiving {
                 // A damaged chunk is handled like a lost one: the sender repeats it.
                 Some(Ok(chunk)) if !chunk.is_sound() => self.count_damaged(&chunk),
                 Some(Ok(chunk)) => {
-                    let (name, image_bytes) =
-                        (Name { from: chunk.from, transfer: chunk.transfer }, chunk.image_bytes);
+                    let name = Name { from: chunk.from, transfer: chunk.transfer };
+                    let image_bytes = chunk.image_bytes;
                     // The box keeps the task small while no snapshot arrives.
                     match Box::pin(self.take(chunk, incoming.take(), &mut over)).await {
                         Ok(still) => incoming = still,
@@ -316,7 +317,8 @@ impl Receiving {
         if data.is_empty() {
             return Ok(current);
         }
-        let (name, status) = (current.name, current.status(Some(current.written)));
+        let name = current.name;
+        let status = current.status(Some(current.written));
         let work = move || {
             let result = current.writer.write_all(&data);
             current.written += data.len() as u64;

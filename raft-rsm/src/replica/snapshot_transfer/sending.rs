@@ -144,7 +144,8 @@ impl Sending {
             opened?.filter(|reader| !self.has_database || reader.len_bytes() != STUB_BYTES);
         let Some(reader) = reader else { return Ok(TransferResult::Failed) };
         let meta = reader.meta().clone();
-        let (last, image) = (meta.last, Arc::new(Mutex::new(Image::Stored(reader))));
+        let last = meta.last;
+        let image = Arc::new(Mutex::new(Image::Stored(reader)));
         self.send_all(&image, &meta).await.map_err(|error| StopReason::Storage {
             problem: format!("cannot read the snapshot up to {last}: {}", with_causes(&error)),
         })
@@ -162,7 +163,8 @@ impl Sending {
             Either::Left((Ok(frozen), _)) => frozen,
             Either::Left(_) | Either::Right(_) => return Ok(TransferResult::Failed),
         };
-        let (meta, answers) = (frozen.meta.clone(), Arc::clone(&self.answers));
+        let meta = frozen.meta.clone();
+        let answers = Arc::clone(&self.answers);
         let failed = |error: io::Error| StopReason::Machine {
             problem: format!(
                 "it cannot write its state up to {}: {}",

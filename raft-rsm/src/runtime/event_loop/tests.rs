@@ -93,7 +93,8 @@ crate::runtime_conformance!(@tests Arc::new(event_loop());
 
 #[test]
 fn tasks_share_one_thread() {
-    let (event_loop, (wake, woken)) = (without("standby"), oneshot::channel());
+    let event_loop = without("standby");
+    let (wake, woken) = oneshot::channel();
     let first = spawn(&event_loop, woken.map(|other| (thread::current().id(), other.unwrap())));
     spawn(&event_loop, async { wake.send(thread::current().id()) });
     let (first, second) = first.recv_timeout(HANG).unwrap();
@@ -103,11 +104,13 @@ fn tasks_share_one_thread() {
 #[test]
 fn blocked_tasks_stop_neither_sockets_nor_timers() {
     const BLOCKED: usize = 20;
-    let (event_loop, all) = (event_loop(), Arc::new(Barrier::new(BLOCKED + 1)));
+    let event_loop = event_loop();
+    let all = Arc::new(Barrier::new(BLOCKED + 1));
     let (socket, mut other) = pair(&event_loop);
     let (has_blocked, blocked) = channel();
     for _ in 0..BLOCKED {
-        let (all, has_blocked) = (Arc::clone(&all), has_blocked.clone());
+        let all = Arc::clone(&all);
+        let has_blocked = has_blocked.clone();
         spawn(&event_loop, async move { (has_blocked.send(()), all.wait()) });
     }
     let timer = event_loop.clone();
@@ -124,7 +127,8 @@ fn blocked_tasks_stop_neither_sockets_nor_timers() {
 
 #[test]
 fn tasks_run_on_the_loop_if_they_get_no_thread() {
-    let (event_loop, (sender, receiver)) = (without("task"), channel());
+    let event_loop = without("task");
+    let (sender, receiver) = channel();
     let blocked = spawn(&event_loop, async move { receiver.recv() });
     spawn(&event_loop, async move { sender.send(7) });
     assert_eq!(blocked.recv_timeout(HANG), Ok(Ok(7)));
@@ -133,7 +137,8 @@ fn tasks_run_on_the_loop_if_they_get_no_thread() {
 #[test]
 fn standby_thread_starts_after_a_failed_attempt() {
     let threads = Without("standby", ThreadRuntime::new(), 1.into());
-    let (event_loop, (sender, receiver)) = (EventLoop::new(Arc::new(threads)).unwrap(), channel());
+    let event_loop = EventLoop::new(Arc::new(threads)).unwrap();
+    let (sender, receiver) = channel();
     let other = event_loop.clone();
     let blocked = spawn(&event_loop, async move {
         // The loop runs the task a few times in one round, and tries again before the next round.
@@ -157,8 +162,10 @@ fn task_is_dropped_if_the_loop_gets_no_thread() {
 
 #[test]
 fn task_that_is_always_ready_does_not_stop_timers() {
-    let (event_loop, has_slept) = (without("standby"), Arc::new(AtomicBool::new(false)));
-    let (flag, sleep) = (Arc::clone(&has_slept), event_loop.sleep(Duration::from_millis(2)));
+    let event_loop = without("standby");
+    let has_slept = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&has_slept);
+    let sleep = event_loop.sleep(Duration::from_millis(2));
     let ended = spawn(&event_loop, async move {
         while !flag.load(Ordering::Relaxed) {
             yield_now().await;
@@ -170,7 +177,8 @@ fn task_that_is_always_ready_does_not_stop_timers() {
 
 #[test]
 fn panic_ends_only_its_task() {
-    let (event_loop, (sender, receiver)) = (event_loop(), oneshot::channel::<()>());
+    let event_loop = event_loop();
+    let (sender, receiver) = oneshot::channel::<()>();
     let other = spawn(&event_loop, receiver);
     spawn::<()>(&event_loop, async move {
         let _sender = sender;
@@ -194,10 +202,12 @@ fn threads_leave_the_loop_after_its_last_task() {
 
 #[test]
 fn sleep_of_another_thread_outlives_the_loop() {
-    let (event_loop, (end, ended)) = (event_loop(), oneshot::channel::<()>());
+    let event_loop = event_loop();
+    let (end, ended) = oneshot::channel::<()>();
     spawn(&event_loop, ended);
     spawn(&event_loop, async {}).recv_timeout(HANG).unwrap();
-    let (mut sleep, mut end) = (event_loop.sleep(Duration::from_millis(30)), Some(end));
+    let mut sleep = event_loop.sleep(Duration::from_millis(30));
+    let mut end = Some(end);
     block_on(poll_fn(|cx| {
         let poll = sleep.poll_unpin(cx);
         end = None;

@@ -47,7 +47,9 @@ impl Listed {
         bytes: u64,
         mut fill: impl FnMut(&mut [u8], u64) -> Result<(), StorageError>,
     ) -> Result<Listed, StorageError> {
-        let (mut hasher, mut piece, mut offset) = (crc32fast::Hasher::new(), Vec::new(), 0);
+        let mut hasher = crc32fast::Hasher::new();
+        let mut piece = Vec::new();
+        let mut offset = 0;
         while offset < bytes {
             piece.resize(usize::try_from(PIECE_BYTES.min(bytes - offset)).unwrap_or(1), 0);
             fill(&mut piece, offset)?;
@@ -60,12 +62,14 @@ impl Listed {
     fn parse(line: &str) -> Option<Listed> {
         let [name, bytes, checksum] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
         let is_inside = name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'));
-        let (bytes, checksum) = (bytes.parse().ok()?, u32::from_str_radix(checksum, 16).ok()?);
+        let bytes = bytes.parse().ok()?;
+        let checksum = u32::from_str_radix(checksum, 16).ok()?;
         is_inside.then(|| Listed { name: name.to_owned(), bytes, checksum })
     }
 
     fn verify(&self, fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-        let (found, path) = (Listed::of(fs, dir, &self.name)?, dir.join(&self.name));
+        let found = Listed::of(fs, dir, &self.name)?;
+        let path = dir.join(&self.name);
         if found.bytes != self.bytes {
             let problem = format!("it has {} bytes instead of {}", found.bytes, self.bytes);
             return Err(StorageError::damaged(&path, found.bytes.min(self.bytes), &problem));

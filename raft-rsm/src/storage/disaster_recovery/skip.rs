@@ -56,11 +56,13 @@ pub(super) fn so_far(
     log: &LogReader,
     last: LogIndex,
 ) -> Result<Option<u64>, StorageError> {
-    let (mut skipped, mut next) = (0, LogIndex::ZERO.next());
+    let mut skipped = 0;
+    let mut next = LogIndex::ZERO.next();
     if let Some(id) = snapshot {
         let mut image = snapshots::read(fs, dir.join(SNAPSHOTS).join(snapshots::name(id)), id)?;
         let Ok(header) = ImageHeader::read_from(&mut image) else { return Ok(None) };
-        (skipped, next) = (header.skipped, id.index.next());
+        skipped = header.skipped;
+        next = id.index.next();
     }
     while let Some(entries) = log.read(next, last, READ_BYTES_MAX)? {
         for entry in entries {

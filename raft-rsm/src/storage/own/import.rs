@@ -24,7 +24,8 @@ pub(super) async fn import(env: &Env, factory: &dyn StorageFactory) -> Result<()
     tracing::warn!(path = %env.options.dir.display(), "moving the log and the snapshot into the node's own storage");
     let own = replace(env, factory, files.identity(), start.configuration.clone()).await?;
 
-    let (from, to) = (Arc::clone(&files), Arc::clone(&own));
+    let from = Arc::clone(&files);
+    let to = Arc::clone(&own);
     env.blocking("import snapshot", move |env| copy_snapshot(env, &*from, &*to)).await?;
     let mut next = start.last.index.next();
     if start.last != EntryId::ZERO {

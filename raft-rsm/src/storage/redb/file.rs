@@ -47,7 +47,8 @@ impl Backend {
     pub(super) fn new(file: fs::File, path: &Path) -> Result<Backend, Error> {
         let inner = FileBackend::new(file)?;
         let expected = Mutex::new(Expected { header: Vec::new(), len_bytes: inner.len()? });
-        let (file, path) = (StdFileSystem.open(path)?, path.to_owned());
+        let file = StdFileSystem.open(path)?;
+        let path = path.to_owned();
         let written = Written { file, path, expected, has_changed: AtomicBool::new(false) };
         Ok(Backend { inner, written: Arc::new(written) })
     }

@@ -46,7 +46,8 @@ impl Image {
 
 /// Removes all images except `newest`. Returns the number for the next image.
 pub(super) fn remove_unfinished(database: &Database, newest: Option<&Image>) -> Result<u64, Error> {
-    let (kept, transaction) = (newest.map_or(0, |image| image.number), begin(database)?);
+    let kept = newest.map_or(0, |image| image.number);
+    let transaction = begin(database)?;
     remove(&transaction, ..(kept, 0))?;
     remove(&transaction, (kept, u64::MAX)..)?;
     transaction.commit()?;

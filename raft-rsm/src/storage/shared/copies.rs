@@ -88,7 +88,9 @@ impl GroupStorage {
     }
 
     fn write_imported(&self, label: &[u8]) -> Result<(), StorageError> {
-        let (fs, group, dir) = (&self.log.env.fs, self.lease.group, self.dir());
+        let fs = &self.log.env.fs;
+        let group = self.lease.group;
+        let dir = self.dir();
         let mut found = Inspection::within(fs, &dir)?;
         found.damage.take().map_or(Ok(()), Err)?;
         let restored = found.state.take().ok_or(StorageError::Stopped)?;

@@ -34,7 +34,8 @@ impl GroupStorage {
         &self,
         database: Option<LogIndex>,
     ) -> Result<Option<Damage>, StorageError> {
-        let (group, snapshot) = (self.lease.group, self.snapshot()?);
+        let group = self.lease.group;
+        let snapshot = self.snapshot()?;
         let has_files =
             database.is_some() || snapshot.as_ref().is_some_and(|it| it.image.is_none());
         self.lease.flags.has_files.store(has_files, Ordering::Relaxed);
@@ -61,7 +62,8 @@ impl GroupStorage {
         let LogState { hard_state, terms, .. } = &log.state;
         let last = terms.last().max(log.lost.unwrap_or_default());
         let last = last.max(EntryId::new(Term(1), LogIndex(1)));
-        let (term, commit) = (hard_state.term.max(last.term).next(), hard_state.commit);
+        let term = hard_state.term.max(last.term).next();
+        let commit = hard_state.commit;
         if in_snapshot.is_some() && !has_all_entries {
             log.state = LogState::first_start(Configuration::default());
         } else if let Some(index) = cut {
@@ -125,7 +127,8 @@ impl GroupStorage {
         snapshot: &Snapshot,
         database: Option<LogIndex>,
     ) -> Result<(), StorageError> {
-        let (last, dir) = (snapshot.meta.last, self.snapshots_dir());
+        let last = snapshot.meta.last;
+        let dir = self.snapshots_dir();
         if snapshot.image.is_none() {
             let mut verified = snapshots::verify(&*self.log.env.fs, &dir, database)?;
             let problem = format!("the snapshot up to entry {} is missing", last.index);

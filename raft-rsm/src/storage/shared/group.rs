@@ -80,7 +80,8 @@ impl GroupStorage {
 
     /// Removes the folder of the group, if it exists. This function blocks.
     pub(crate) fn remove_files(&self) -> Result<(), StorageError> {
-        let (fs, dir) = (&self.log.env.fs, self.dir());
+        let fs = &self.log.env.fs;
+        let dir = self.dir();
         if fs.list(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             return Ok(());
         }
@@ -97,7 +98,8 @@ impl GroupStorage {
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
         'moved: loop {
-            let (mut entries, mut bytes) = (Vec::new(), 0_usize);
+            let mut entries = Vec::new();
+            let mut bytes = 0_usize;
             let (extents, last) = self.extents(first, last, bytes_max)?;
             for (key, extent) in extents {
                 let Some(data) = self.log.segments.piece(&extent)? else { continue 'moved };
@@ -127,7 +129,8 @@ impl GroupStorage {
         bytes_max: usize,
     ) -> Result<(Vec<(LogIndex, Extent)>, LogIndex), StorageError> {
         self.with(|group, Log { state, .. }| {
-            let (last, mut bytes) = (last.min(state.terms.last().index), 0);
+            let last = last.min(state.terms.last().index);
+            let mut bytes = 0;
             let mut extents = Vec::new();
             let is_held = state.start.last.index < first && first <= last;
             for (key, extent) in group.extents_from(first).take_while(|_| is_held) {

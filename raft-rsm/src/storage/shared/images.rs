@@ -46,7 +46,8 @@ impl GroupStorage {
 
     /// Removes the files of all snapshots but the newest, and unfinished files if `is_idle`.
     pub(super) fn remove_old_images(&self, is_idle: bool) -> Result<(), StorageError> {
-        let (fs, dir) = (&self.log.env.fs, self.snapshots_dir());
+        let fs = &self.log.env.fs;
+        let dir = self.snapshots_dir();
         let in_file = self.snapshot()?.filter(|it| it.image.is_none());
         let newest = in_file.map(|it| snapshots::name(it.meta.last));
         let names = empty_if_missing(fs.list(&dir)).map_err(StorageError::io("list", &dir))?;
@@ -76,7 +77,8 @@ impl Writer {
     }
 
     fn continue_in_file(&mut self) -> io::Result<()> {
-        let (env, dir) = (&self.storage.log.env, self.storage.snapshots_dir());
+        let env = &self.storage.log.env;
+        let dir = self.storage.snapshots_dir();
         create_dirs(&*env.fs, &dir).map_err(|error| match error.is_full() {
             true => io::Error::new(io::ErrorKind::StorageFull, error),
             false => io::Error::other(error),
@@ -84,7 +86,8 @@ impl Writer {
         let path = dir.join(format!("{}.tmp", env.runtime.random()));
         let is_received = self.storage.with(|_, log| !log.state.terms.contains(self.meta.last));
         let large = ImageWriter::new(env.fs.create(&path)?, is_received.unwrap_or(false));
-        (self.large, self.temporary) = (Some(large), Some(path));
+        self.large = Some(large);
+        self.temporary = Some(path);
         self.storage.lease.flags.has_files.store(true, Ordering::Relaxed);
         let small = std::mem::take(&mut self.small);
         io::Write::write_all(self, &small)
@@ -110,15 +113,18 @@ impl io::Write for Writer {
 
 impl SnapshotWriter for Writer {
     fn finish(mut self: Box<Self>) -> Result<(), StorageError> {
-        let (storage, meta) = (self.storage.clone(), self.meta.clone());
+        let storage = self.storage.clone();
+        let meta = self.meta.clone();
         if let Some((large, path)) = self.large.take().zip(self.temporary.as_ref()) {
             large.finish(path, &meta)?;
         }
-        let (GroupStorage { log, lease }, _files) = (&storage, lock(&storage.lease.files));
+        let GroupStorage { log, lease } = &storage;
+        let _files = lock(&storage.lease.files);
         let sections = match &self.temporary {
             None => Sections::default().with_image(lease.group, meta, &self.small),
             Some(from) => {
-                let (fs, dir) = (&log.env.fs, storage.snapshots_dir());
+                let fs = &log.env.fs;
+                let dir = storage.snapshots_dir();
                 let renamed = fs.rename(from, &dir.join(snapshots::name(meta.last)));
                 renamed.map_err(StorageError::io("rename", from))?;
                 self.temporary = None;

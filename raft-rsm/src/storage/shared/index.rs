@@ -275,7 +275,8 @@ impl Log {
 
 pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
     let stored = |Log { identity, former, state, lost }: &Log| {
-        let (former, state) = (former.clone(), StoredState::of(state));
+        let former = former.clone();
+        let state = StoredState::of(state);
         Box::new(StoredLog { identity: *identity, former, state, lost: *lost })
     };
     Change::Base { label: label.to_vec(), log: log.map(stored) }

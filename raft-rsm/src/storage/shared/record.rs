@@ -135,7 +135,8 @@ impl Sections {
     pub(super) fn with_write(self, group: GroupId, write: Write) -> Result<Sections, StorageError> {
         let Write { id: _, reset, compact, entries, hard_state } = write;
         let first = entries.first().map_or(LogIndex::ZERO, |entry| entry.id.index);
-        let (mut terms, mut configurations) = (SmallVec::<[(Term, u32); 1]>::new(), Vec::new());
+        let mut terms = SmallVec::<[(Term, u32); 1]>::new();
+        let mut configurations = Vec::new();
         for (index, Entry { id, payload }) in (first.0..=u64::MAX).zip(&entries) {
             if id.index.0 != index {
                 let problem = format!("it has entry {id} in the place of entry {index}");
@@ -170,9 +171,11 @@ impl Sections {
             // Most writes are one section.
             self.list.reserve_exact(1);
         }
-        let (mut pieces, mut rest) = (SmallVec::new(), entries.iter().peekable());
+        let mut pieces = SmallVec::new();
+        let mut rest = entries.iter().peekable();
         while rest.peek().is_some() {
-            let (start, mut count) = (self.data.len(), 0);
+            let start = self.data.len();
+            let mut count = 0;
             while let Some(entry) = rest.next_if(|entry| {
                 count == 0 || self.data.len() - start + encoded_entry_len(entry) <= PIECE_BYTES_MAX
             }) {
@@ -308,7 +311,8 @@ impl<'b> Frame<'b> {
 
     pub(super) fn decode(&self) -> Option<List> {
         let (oldest, mut rest) = self.list.split_first_chunk()?;
-        let (mut sections, mut data_bytes) = (Vec::new(), 0);
+        let mut sections = Vec::new();
+        let mut data_bytes = 0;
         while !rest.is_empty() {
             let section: Section;
             (section, rest) = postcard::take_from_bytes(rest).ok()?;

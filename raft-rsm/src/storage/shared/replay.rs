@@ -96,7 +96,8 @@ impl Replay {
         marked: u64,
         mend: impl Fn(Mending) -> Result<(), StorageError>,
     ) -> Result<Replay, StorageError> {
-        let (all, missing) = (segments.all(), |text| StorageError::damaged(&segments.dir, 0, text));
+        let all = segments.all();
+        let missing = |text| StorageError::damaged(&segments.dir, 0, text);
         let first = *all.first().ok_or_else(|| missing("it has no files"))?;
         // The first segment of a new log is 1.
         let mut replay = Replay { next_sequence: first, oldest: 1, ..Replay::default() };

@@ -40,7 +40,8 @@ fn name(segment: u64, salt: u64) -> String {
 /// Returns the segment and the salt in the name of a file.
 pub(super) fn parse(text: &str) -> Option<(u64, u64)> {
     let (segment, salt) = text.strip_suffix(".log")?.split_once('-')?;
-    let (segment, salt) = (segment.parse().ok()?, u64::from_str_radix(salt, 16).ok()?);
+    let segment = segment.parse().ok()?;
+    let salt = u64::from_str_radix(salt, 16).ok()?;
     (name(segment, salt) == text && (1..u64::MAX / 2).contains(&segment)).then_some((segment, salt))
 }
 
@@ -89,7 +90,8 @@ impl Segments {
     }
 
     pub(super) fn remove(&self, segment: u64) -> Result<(), StorageError> {
-        let (path, mut state) = (self.path(segment), lock(&self.state));
+        let path = self.path(segment);
+        let mut state = lock(&self.state);
         let closed = (state.salts.remove(&segment), state.open.remove(&segment));
         drop((state, closed));
         self.fs.remove(&path).map_err(StorageError::io("remove", &path))?;

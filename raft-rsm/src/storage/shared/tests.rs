@@ -27,7 +27,8 @@ fn segments(disk: &TestDisk) -> Vec<PathBuf> {
 
 /// Returns a stopped host that has freed segments, and the story that led there.
 fn small_log(seed: u64) -> (TestDisk, Story) {
-    let (disk, mut story) = (TestDisk::new(seed), Story::new(seed));
+    let disk = TestDisk::new(seed);
+    let mut story = Story::new(seed);
     let host = Host::open(&disk).unwrap();
     (0..30).for_each(|_| story.step(&host).unwrap());
     assert!(host.log.segments.all()[0] > 1);
@@ -41,7 +42,8 @@ fn crash_at_each_file_operation_loses_no_acknowledged_change() {
     for seed in 0..3 {
         let mut operations = 0;
         'crashes: for dies_after in 1.. {
-            let (disk, mut story) = (TestDisk::new(seed + dies_after), Story::new(seed));
+            let disk = TestDisk::new(seed + dies_after);
+            let mut story = Story::new(seed);
             disk.die_after(usize::try_from(dies_after).unwrap());
             if let Ok(host) = Host::open(&disk)
                 && (0..30).all(|_| story.step(&host).is_ok())
@@ -67,7 +69,8 @@ fn crash_at_each_file_operation_loses_no_acknowledged_change() {
 #[test]
 fn long_stories_survive_a_restart_after_each_step() {
     for seed in 0..8 {
-        let (disk, mut story) = (TestDisk::new(seed), Story::new(seed));
+        let disk = TestDisk::new(seed);
+        let mut story = Story::new(seed);
         for _ in 0..40 {
             let host = Host::open(&disk).unwrap();
             assert_eq!(host.views(), story.views());
@@ -103,7 +106,8 @@ fn repair(disk: &TestDisk, host: Host, views: &Views) -> BTreeSet<GroupId> {
             continue;
         };
         if repaired.contains(&group) {
-            let (old, new) = (&before.restored, &after.restored);
+            let old = &before.restored;
+            let new = &after.restored;
             assert!(new.hard_state.term > old.hard_state.term && new.hard_state.vote.is_none());
             assert!(after.lost.unwrap_or(new.terms.last()) >= old.terms.last());
             assert!(before.entries.starts_with(&after.entries));
@@ -124,16 +128,19 @@ fn repair(disk: &TestDisk, host: Host, views: &Views) -> BTreeSet<GroupId> {
 #[test]
 fn flip_of_each_byte_affects_at_most_one_group() {
     let (good, story) = small_log(1);
-    let (mut flips, mut repairs) = (0, 0);
+    let mut flips = 0;
+    let mut repairs = 0;
     for path in segments(&good).into_iter().chain(["/shared/synced".into()]) {
         let contents = good.contents(&path);
         for at in 0..contents.len() {
-            let (disk, mut bytes) = (good.copy(at as u64), contents.clone());
+            let disk = good.copy(at as u64);
+            let mut bytes = contents.clone();
             bytes[at] ^= 1 << (at % 8);
             disk.put(&path, &bytes);
             let affected = repair_all(&disk, Host::open(&disk).unwrap(), &story).len();
             assert!(affected <= 1, "{} {at}", path.display());
-            (flips, repairs) = (flips + 1, repairs + affected);
+            flips = flips + 1;
+            repairs = repairs + affected;
         }
     }
     assert!(repairs > 0 && repairs < flips / 2, "{repairs} of {flips}");
@@ -146,7 +153,8 @@ fn lost_range_is_repaired_and_lost_file_is_refused() {
     for path in segments(&good) {
         let contents = good.contents(&path);
         for (at, len) in (0..contents.len()).step_by(40).flat_map(|at| [(at, 64), (at, 1 << 20)]) {
-            let (disk, mut bytes) = (good.copy(0), contents.clone());
+            let disk = good.copy(0);
+            let mut bytes = contents.clone();
             bytes.iter_mut().skip(at).take(len).for_each(|byte| *byte = 0);
             disk.put(&path, &bytes);
             repairs += repair_all(&disk, Host::open(&disk).unwrap(), &story).len();
@@ -240,7 +248,8 @@ fn lose_each_block(lose: impl Fn(&TestDisk, &Path, std::ops::Range<usize>) -> bo
                 continue;
             }
             let is_hit = |(_, file, extent): &&(GroupId, PathBuf, index::Extent)| {
-                let (first, bytes) = (extent.offset as usize, extent.piece.bytes as usize);
+                let first = extent.offset as usize;
+                let bytes = extent.piece.bytes as usize;
                 *file == path && first < start + BLOCK_BYTES && start < first + bytes
             };
             let hit = BTreeSet::from_iter(extents.iter().filter(is_hit).map(|it| it.0));
@@ -351,7 +360,8 @@ fn failed_sync_stops_all_groups_until_a_restart() {
 #[test]
 fn full_disk_delays_writes_and_refuses_snapshots() {
     for free_bytes in (0..4000).step_by(97) {
-        let (disk, mut story) = (TestDisk::new(free_bytes), Story::new(free_bytes));
+        let disk = TestDisk::new(free_bytes);
+        let mut story = Story::new(free_bytes);
         let host = Host::open(&disk).unwrap();
         let other = host.create(GroupId(9));
         (0..20).for_each(|_| story.step(&host).unwrap());
@@ -435,7 +445,8 @@ fn restore_that_fills_the_disk_leaves_no_live_data() {
     let is_restored = |free_bytes| {
         let disk = TestDisk::new(0);
         let host = Host::open(&disk).unwrap();
-        let (old, new) = (host.create(GroupId(1)), host.log.storage(GroupId(2)).unwrap());
+        let old = host.create(GroupId(1));
+        let new = host.log.storage(GroupId(2)).unwrap();
         host.run(old.write(write_of(2, &[7; 1000]))).unwrap();
         crate::storage::data_dir::create_dirs(&*host.log.env.fs, &new.dir()).unwrap();
         assert!(crate::storage::export::write_copy(&old, None, &old.log.env, &new.dir()).unwrap());

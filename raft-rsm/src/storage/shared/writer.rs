@@ -88,7 +88,8 @@ impl Writer {
         file.set_len(offset).map_err(StorageError::io("cut", &path))?;
         file.sync().map_err(StorageError::io("sync", &path))?;
         segments.sync_names()?;
-        let (sequence, own) = (replay.next_sequence, dir.owner.identity.incarnation);
+        let sequence = replay.next_sequence;
+        let own = dir.owner.identity.incarnation;
         let mut writer = Writer {
             file,
             segment,
@@ -327,7 +328,8 @@ impl Writer {
             .map_err(|error| StorageError::io("sync", &log.segments.path(self.segment))(error))?;
         self.usage.syncs += 1;
         self.next = Place { sequence: header.sequence + 1, offset: header.end(), ..self.next };
-        (self.is_synced, self.idle_checks) = (true, 0);
+        self.is_synced = true;
+        self.idle_checks = 0;
         let record = mem::take(&mut self.buffer);
         self.copy_list(&log.segments, &record[..header.frame_bytes()], purpose)?;
         if record.capacity() <= BATCH_BYTES_MAX {

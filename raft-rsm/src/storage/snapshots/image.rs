@@ -96,7 +96,8 @@ impl ImageWriter {
         self.block.clear();
         if self.written - self.synced >= self.sync_bytes {
             self.file.sync()?;
-            (self.flushed, self.synced) = (self.written, self.written);
+            self.flushed = self.written;
+            self.synced = self.written;
         } else if self.written - self.flushed >= SYNC_BYTES {
             self.file.start_write_back(self.flushed..self.written);
             self.flushed = self.written;

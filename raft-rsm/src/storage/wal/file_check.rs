@@ -44,7 +44,8 @@ impl Wal {
         let last = writer.last;
         let previous = writer.checked.replace(last);
         let records: Vec<_> = writer.closed.iter().copied().chain(previous).chain([last]).collect();
-        let (file, path) = (Arc::clone(&writer.file), writer.path.clone());
+        let file = Arc::clone(&writer.file);
+        let path = writer.path.clone();
         let allocated = writer.allocated;
         drop(writer);
 

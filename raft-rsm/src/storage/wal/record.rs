@@ -220,7 +220,8 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
     let mut payload = new_hasher.clone();
     payload.update(meta);
     let count = (header.entries as usize).min(bytes.len() / ENTRY_HEADER_BYTES);
-    let (mut entries, mut offsets) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    let mut entries = Vec::with_capacity(count);
+    let mut offsets = Vec::with_capacity(count);
     // Hashing the checksums of all entries at once is faster than one by one.
     let mut checksums = Vec::with_capacity(count * ENTRY_CHECKSUM_BYTES);
     let mut configurations = Vec::new();

@@ -134,7 +134,8 @@ impl Replay {
             }
             let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
             let header = segment::read_header(file.as_ref(), &path, owner, number)?;
-            let (offset, end) = (RECORDS_OFFSET, RECORDS_OFFSET);
+            let offset = RECORDS_OFFSET;
+            let end = RECORDS_OFFSET;
             let last = LastRecord { segment: number, salt: header.salt, offset, end };
             let mut tail = Tail { last, file, path, torn: false };
             let read = self.segment(&header, &mut tail);
@@ -173,7 +174,8 @@ impl Replay {
                 self.state = None;
                 return Err(StorageError::damaged(path, offset, &problem));
             }
-            (tail.last.offset, tail.last.end) = (offset, offset + bytes);
+            tail.last.offset = offset;
+            tail.last.end = offset + bytes;
         };
         let damaged = |problem: &str| Err(StorageError::damaged(path, bad.offset, problem));
         let is_last = self.numbers.last() == Some(&header.number);

@@ -66,7 +66,8 @@ impl SyncMarker {
             read => read.map_err(StorageError::io("read", &path))?,
         };
         let mut fields = &bytes[..];
-        let (sequence, term) = (fields.get_u64_le(), Term(fields.get_u64_le()));
+        let sequence = fields.get_u64_le();
+        let term = Term(fields.get_u64_le());
         let last = EntryId::new(Term(fields.get_u64_le()), LogIndex(fields.get_u64_le()));
         let marker = SyncMarker { sequence, end: LogEnd { term, last } };
         Ok((marker.encode(incarnation) == bytes).then_some(marker))
@@ -133,8 +134,9 @@ impl MarkerFile {
     /// Starts the task that syncs the file after later writes.
     pub(in super::super) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
         let (written, mut writes) = mpsc::channel(0);
-        let (file, path, for_task) =
-            (Arc::clone(&self.file), self.path.clone(), Arc::clone(runtime));
+        let file = Arc::clone(&self.file);
+        let path = self.path.clone();
+        let for_task = Arc::clone(runtime);
         let task = async move {
             while writes.next().await.is_some() {
                 for_task.sleep(SYNC_AFTER).await;

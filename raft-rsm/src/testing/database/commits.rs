@@ -19,7 +19,8 @@ impl<M: StateMachine> Check<'_, M> {
         let mut points = vec![self.save(&mut machine, b"first")];
         let mut view = None;
         for index in 1..=12_u8 {
-            let (at, before) = (u64::from(index), points[points.len() - 1].clone());
+            let at = u64::from(index);
+            let before = points[points.len() - 1].clone();
             self.apply(&mut machine, at, at);
             assert!(read_shows(&before, at), "a reader must not see a change before its commit");
             let found = self.after_kill();

@@ -73,7 +73,8 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let (rows, items) = (self.rows, self.tables.items.clone());
+        let rows = self.rows;
+        let items = self.tables.items.clone();
         Box::new(move |image: &mut dyn io::Write| {
             let items: Vec<Item> = items.iter().map(|row| rows.read(row)).collect();
             image.write_all(&postcard::to_stdvec(&items).unwrap())

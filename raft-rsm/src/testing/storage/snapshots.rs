@@ -64,7 +64,8 @@ pub(super) fn a_first_start_has_no_snapshot(under_test: &mut dyn StorageUnderTes
 pub(super) fn a_finished_snapshot_is_there_after_a_crash(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     for (index, len) in (1..).zip([0, 1, 65_535, 65_536, 65_537, 131_072, IMAGE_BYTES]) {
-        let (meta, image) = (meta(1, index), image(len, len));
+        let meta = meta(1, index);
+        let image = image(len, len);
         take(test.storage(), &meta, &image);
         check(&mut test, Some((&meta, &image)));
     }
@@ -94,7 +95,8 @@ pub(super) fn an_unfinished_snapshot_leaves_nothing(under_test: &mut dyn Storage
     let mut test = Harness::new(under_test);
     drop(begin(test.storage(), &meta(1, 5), &image(1, IMAGE_BYTES)));
     check(&mut test, None);
-    let (old, old_image) = (meta(1, 3), image(2, 1000));
+    let old = meta(1, 3);
+    let old_image = image(2, 1000);
     take(test.storage(), &old, &old_image);
     drop(begin(test.storage(), &meta(1, 5), &image(1, IMAGE_BYTES)));
     check(&mut test, Some((&old, &old_image)));
@@ -104,7 +106,8 @@ pub(super) fn an_unfinished_snapshot_leaves_nothing(under_test: &mut dyn Storage
 
 pub(super) fn the_snapshot_that_ends_last_is_the_newest(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
-    let (late, late_image) = (meta(3, 20), image(1, IMAGE_BYTES));
+    let late = meta(3, 20);
+    let late_image = image(1, IMAGE_BYTES);
     take(test.storage(), &meta(2, 10), &image(2, 500));
     take(test.storage(), &late, &late_image);
     check(&mut test, Some((&late, &late_image)));
@@ -117,7 +120,8 @@ pub(super) fn the_snapshot_that_ends_last_is_the_newest(under_test: &mut dyn Sto
 
 pub(super) fn several_snapshots_are_written_at_once(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
-    let (late, late_image) = (meta(1, 9), image(1, IMAGE_BYTES));
+    let late = meta(1, 9);
+    let late_image = image(1, IMAGE_BYTES);
     let first = begin(test.storage(), &meta(1, 5), &image(2, 5000));
     let dropped = begin(test.storage(), &late, &image(3, 5000));
     let last = begin(test.storage(), &late, &late_image);

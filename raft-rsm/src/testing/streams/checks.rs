@@ -83,7 +83,8 @@ impl<'t> Harness<'t> {
 
     /// Returns the dialled and the accepted end of a new stream.
     fn connect(&self) -> (Stream, Stream) {
-        let (dialler, address) = (self.dialler.clone(), self.address.clone());
+        let dialler = self.dialler.clone();
+        let address = self.address.clone();
         let dialled = self.spawn(async move { dialler.dial(&address).await });
         let dialled = Stream::from(dialled.value("the dial"));
         let greeting = self.write(&dialled, Bytes::from("hello"));
@@ -124,7 +125,8 @@ impl<'t> Harness<'t> {
     /// Writes until a write waits, or up to [`BUFFERS_BYTES_MAX`]. Returns the writer, and its bytes so far.
     fn fill(&self, stream: &Stream) -> (Task<()>, usize) {
         let written = Arc::new(AtomicUsize::new(0));
-        let (stream, count) = (Arc::clone(stream), Arc::clone(&written));
+        let stream = Arc::clone(stream);
+        let count = Arc::clone(&written);
         let mut writing = Box::pin(async move {
             let piece = Bytes::from(vec![7; PIECE_BYTES]);
             while count.load(Ordering::Relaxed) < BUFFERS_BYTES_MAX {
@@ -142,7 +144,8 @@ impl<'t> Harness<'t> {
             flag.store(false, Ordering::Relaxed);
             polled
         }));
-        let (mut before, mut blocked) = (None, Duration::ZERO);
+        let mut before = None;
+        let mut blocked = Duration::ZERO;
         loop {
             std::thread::sleep(STALL);
             let bytes = written.load(Ordering::Relaxed);

@@ -178,7 +178,8 @@ pub(super) fn a_node_is_identified_by_its_address(network: &dyn Network) {
     let harness = Harness::new(network);
     for peer in network.peers().into_iter().filter(|peer| !peer.address.is_empty()) {
         let connector = Arc::clone(&harness.connector);
-        let (address, deadline) = (peer.address.clone(), harness.long_deadline());
+        let address = peer.address.clone();
+        let deadline = harness.long_deadline();
         let identify = harness.spawn(async move { connector.identify(&address, deadline).await });
         match harness.result("`identify`", &identify) {
             Ok(found) => assert!(peer.is(found.node, found.incarnation), "{found:?} for {peer:?}"),

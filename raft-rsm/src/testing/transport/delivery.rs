@@ -78,7 +78,8 @@ pub(super) fn a_node_that_restarts_is_reached_again(network: &dyn Network) {
 
 pub(super) fn peers_that_are_named_are_reached(network: &dyn Network) {
     let harness = Harness::new(network);
-    let (one, peers) = (harness.transport(ONE).clone(), network.peers());
+    let one = harness.transport(ONE).clone();
+    let peers = network.peers();
     let reach_both = |term| [TWO, THREE].map(|to| harness.deliver(vote(ONE, to, term)));
     for round in 0..3 {
         let without_two: Vec<_> = peers.iter().filter(|peer| peer.id != TWO).cloned().collect();
@@ -140,7 +141,8 @@ pub(super) fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network
 
 pub(super) fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
     let harness = Harness::new(network);
-    let (one, peers) = (harness.transport(ONE), network.peers());
+    let one = harness.transport(ONE);
+    let peers = network.peers();
     let replaced = |peer: Member| match peer.incarnation {
         Some(Incarnation(own)) if peer.id == TWO => {
             Member { incarnation: Some(Incarnation(own ^ 1)), ..peer }
@@ -164,7 +166,8 @@ pub(super) fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
         // have arrived too.
         [ONE, TWO].into_iter().for_each(|from| harness.deliver(vote(from, THREE, round)));
         for packet in late {
-            let (from, to) = (packet.from(), packet.to());
+            let from = packet.from();
+            let to = packet.to();
             let has_arrived = harness.packets(to).contains(&packet);
             assert!(!has_arrived, "a packet of node {from} has reached node {to}");
         }

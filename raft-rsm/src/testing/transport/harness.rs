@@ -233,7 +233,8 @@ impl Harness {
 
     /// Sends a packet again and again until it arrives, because packets may be lost.
     pub(super) fn deliver(&self, packet: Packet) {
-        let (from, to) = (packet.from(), packet.to());
+        let from = packet.from();
+        let to = packet.to();
         let mut seen = self.state(to).packets.len();
         let packet = self.send(packet);
         let mut looks = 0;

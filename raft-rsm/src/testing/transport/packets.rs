@@ -12,7 +12,8 @@ use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, Snapsh
 /// Returns a small packet. A check tells its packets apart by their terms.
 pub(super) fn vote(from: NodeId, to: NodeId, term: u64) -> Packet {
     let message = Message::VoteResponse { candidate: Incarnation(0), granted: true };
-    let (incarnation, is_meant) = (Incarnation(5), from == TWO);
+    let incarnation = Incarnation(5);
+    let is_meant = from == TWO;
     Packet::Raft(Envelope { from, incarnation, is_meant, to, term: Term(term), message })
 }
 

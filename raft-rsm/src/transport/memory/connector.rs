@@ -50,7 +50,8 @@ impl Connector for MemoryConnector {
             let mut state = lock(&shared.state);
             let node = state.nodes.get(&to).filter(|node| node.takes_calls());
             let node = node.ok_or_else(|| not_sent("the node is not running"))?;
-            let (start, id) = (node.start, state.last_call + 1);
+            let start = node.start;
+            let id = state.last_call + 1;
             if self.from.is_some_and(|from| state.cut.contains(&(from, to))) {
                 return Err(not_sent("the link is cut"));
             }

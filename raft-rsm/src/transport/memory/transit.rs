@@ -69,7 +69,8 @@ impl Transit {
         let mut timer: Option<(Duration, BoxFuture<'static, ()>)> = None;
         poll_fn(|context| {
             loop {
-                let (mut state, now) = (lock(&self.state), runtime.now());
+                let mut state = lock(&self.state);
+                let now = runtime.now();
                 if state.closed {
                     return Poll::Ready(());
                 }

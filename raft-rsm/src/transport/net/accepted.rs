@@ -111,7 +111,8 @@ impl Accepted {
     /// Adds a new connection, and returns its serial number. At a limit, closes another connection.
     /// The new one always stays, because it may come from a peer.
     pub(crate) fn add_handshake(&mut self, connection: Arc<Connection>, context: &Context) -> u64 {
-        let (counted, open) = (self.budget.count(), self.handshakes.len());
+        let counted = self.budget.count();
+        let open = self.handshakes.len();
         if open >= context.limits.handshakes_max {
             self.close_stalled_handshake(&connection, context);
         } else if self.budget.is_exceeded() {
@@ -158,7 +159,8 @@ impl Accepted {
         client: &Arc<Connection>,
         endpoint: &Endpoint,
     ) -> Result<(), Refused> {
-        let (me, clients) = (endpoint.identity.node, self.clients.len());
+        let me = endpoint.identity.node;
+        let clients = self.clients.len();
         let is_at_limit = clients >= endpoint.context.limits.connections_max;
         if !is_at_limit && !self.budget.is_exceeded() {
             return Ok(());
@@ -181,8 +183,8 @@ impl Accepted {
     /// cannot know which incarnation is valid, so the processes take turns: a connection cannot be
     /// replaced until it is `TcpLimits::place_held` old.
     fn check_peer(&self, peer: PeerId, endpoint: &Endpoint) -> Result<(), Refused> {
-        let (PeerId { node, incarnation }, Context { runtime, limits, .. }) =
-            (peer, &*endpoint.context);
+        let PeerId { node, incarnation } = peer;
+        let Context { runtime, limits, .. } = &*endpoint.context;
         // This table is locked during the lookup. If the peer list changes at the same time, either
         // the lookup already finds the new list, or the change finds this connection and closes it.
         let listed = endpoint.listed(node);
@@ -193,7 +195,8 @@ impl Accepted {
         }
         match self.peers.get(&node) {
             Some(other) if other.peer != peer => {
-                let (me, before) = (endpoint.identity.node, other.peer.incarnation);
+                let me = endpoint.identity.node;
+                let before = other.peer.incarnation;
                 let age = runtime.now().saturating_sub(other.since);
                 if listed.flatten().is_none() && age < limits.place_held {
                     return Err(Refusal::DuplicateNode.because(format!(
@@ -253,7 +256,8 @@ pub(crate) fn admit(
         return Err(Refusal::Other.because("the node is shutting down".to_owned()));
     }
     accepted.last_serial += 1;
-    let (serial, is_plain) = (accepted.last_serial, !connection.is_tls());
+    let serial = accepted.last_serial;
+    let is_plain = !connection.is_tls();
     let of = match *dialler {
         Dialler::Client => {
             accepted.make_room_for_client(connection, endpoint)?;
@@ -263,9 +267,11 @@ pub(crate) fn admit(
             Admitted::Client(requests)
         }
         Dialler::Peer { node, incarnation, .. } => {
-            let (peer, since) = (PeerId { node, incarnation }, endpoint.context.runtime.now());
+            let peer = PeerId { node, incarnation };
+            let since = endpoint.context.runtime.now();
             accepted.check_peer(peer, endpoint)?;
-            let (connection, predecessor) = (Arc::clone(connection), Weak::new());
+            let connection = Arc::clone(connection);
+            let predecessor = Weak::new();
             accepted.add_peer(PeerConnection { peer, serial, since, connection, predecessor });
             Admitted::Peer(peer)
         }

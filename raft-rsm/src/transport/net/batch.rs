@@ -100,11 +100,13 @@ impl WriteBatch {
         body_bytes_max: usize,
         encode: impl FnOnce(&mut BytesMut, &mut Gaps<'p>),
     ) -> Result<(), TooLong> {
-        let (start, mut gaps) = (self.tail.len(), Gaps::default());
+        let start = self.tail.len();
+        let mut gaps = Gaps::default();
         let body_at = start + HEADER_BYTES;
         self.tail.resize(body_at, 0);
         encode(&mut self.tail, &mut gaps);
-        let (mut parts, mut from) = (SmallVec::<[&[u8]; 3]>::new(), body_at);
+        let mut parts = SmallVec::<[&[u8]; 3]>::new();
+        let mut from = body_at;
         for (at, payload) in &gaps.0 {
             parts.extend([&self.tail[from..*at], payload]);
             from = *at;
@@ -252,7 +254,9 @@ mod tests {
         let entries = commands.iter().zip(1..).map(entry).collect();
         let message =
             Message::AppendEntries { previous: EntryId::ZERO, entries, commit: LogIndex::ZERO };
-        let (from, to, incarnation) = (NodeId(1), NodeId(2), Incarnation(0));
+        let from = NodeId(1);
+        let to = NodeId(2);
+        let incarnation = Incarnation(0);
         let packet = Packet::Raft(Envelope {
             from,
             incarnation,

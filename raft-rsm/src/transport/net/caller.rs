@@ -134,7 +134,8 @@ impl Caller {
         self.check_network()?;
         let cluster = self.given_cluster.filter(|_| lock(&self.state).book.is_plain(address));
         let (found, identity) = oneshot::channel();
-        let (caller, address) = (Arc::clone(self), address.to_owned());
+        let caller = Arc::clone(self);
+        let address = address.to_owned();
         // Only the runtime of the network can dial. Each send fails if the future of `identify` was
         // dropped.
         self.context.spawn("net-identify", async move {
@@ -221,7 +222,8 @@ impl Caller {
         let call = calls.begin(request).map_err(|error| error.to_string())?;
         state.connections.insert(to, Arc::clone(&calls));
         drop(state);
-        let (caller, closing) = (Arc::clone(self), calls.close_on_drop());
+        let caller = Arc::clone(self);
+        let closing = calls.close_on_drop();
         self.context.spawn("net-calls", async move {
             match caller.dial_any(to, addresses).await {
                 Ok(dialled) => calls.serve(dialled.reader, &caller.context).await,
@@ -235,7 +237,8 @@ impl Caller {
     /// Dials the addresses of a node in order, until one succeeds. The error contains the reason
     /// for each address.
     async fn dial_any(&self, to: NodeId, addresses: Vec<String>) -> Result<Dialled, String> {
-        let (mut reasons, mut denied) = (Vec::new(), None);
+        let mut reasons = Vec::new();
+        let mut denied = None;
         for address in addresses {
             let error = match self.dial(to, &address).await {
                 Ok(dialled) => return Ok(dialled),
@@ -280,7 +283,8 @@ impl Caller {
     async fn dial(&self, to: NodeId, address: &str) -> Result<Dialled, DialError> {
         let hello = Hello::of_client(self.cluster_id(), Some(to));
         let dialled = dial(&self.context, address, &hello).await?;
-        let (mut state, found) = (lock(&self.state), dialled.identity);
+        let mut state = lock(&self.state);
+        let found = dialled.identity;
         state.found.insert(to, found.cluster);
         // The client may have selected another cluster during the dial.
         if let Some(ours) = state.cluster.filter(|ours| *ours != found.cluster) {

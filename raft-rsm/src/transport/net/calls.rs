@@ -125,8 +125,10 @@ impl Calls {
 
     /// Sends requests and reads answers until the connection ends.
     pub(crate) async fn serve(self: &Arc<Self>, reader: FrameReader, context: &Context) {
-        let (_closing, connection) = (self.close_on_drop(), Arc::clone(&reader.connection));
-        let (calls, closing) = (Arc::clone(self), self.close_on_drop());
+        let _closing = self.close_on_drop();
+        let connection = Arc::clone(&reader.connection);
+        let calls = Arc::clone(self);
+        let closing = self.close_on_drop();
         context.spawn("net-answers", async move {
             calls.close(&calls.read_answers(reader).await);
             drop(closing);

@@ -149,7 +149,8 @@ impl Context {
     /// Returns whether to log a warning of this kind. A refused node may dial again every second,
     /// for days, so the same warning is logged at most every [`WARN_AGAIN`].
     pub(crate) fn may_warn(&self, kind: &str) -> bool {
-        let (now, mut warned) = (self.runtime.now(), lock(&self.warned));
+        let now = self.runtime.now();
+        let mut warned = lock(&self.warned);
         let is_due = warned.get(kind).is_none_or(|last| now.saturating_sub(*last) >= WARN_AGAIN);
         if is_due {
             warned.insert(kind.to_owned(), now);

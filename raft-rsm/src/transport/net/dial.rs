@@ -126,7 +126,8 @@ async fn dial_host(
     hello: &Hello,
 ) -> Result<Dialled, DialError> {
     let unreachable = |error| DialError::unreachable(address, &error);
-    let (timeout, runtime) = (context.limits.connect_timeout, &*context.runtime);
+    let timeout = context.limits.connect_timeout;
+    let runtime = &*context.runtime;
     let found = context.resolver.resolve(address, timeout, runtime).await.map_err(unreachable)?;
     // Each attempt owns one sender, so the channel closes when the last attempt has ended.
     let (sender, mut attempts) = mpsc::unbounded();

@@ -117,8 +117,8 @@ impl Endpoint {
 
     fn warn_of_risks(&self) {
         let me = self.identity.node;
-        let (fit, wanted) =
-            (lock(&self.accepted).budget.connections_max(), self.context.limits.connections_max);
+        let fit = lock(&self.accepted).budget.connections_max();
+        let wanted = self.context.limits.connections_max;
         if fit < wanted {
             let limit = open_files_max();
             tracing::warn!(%me, "the limit of {limit} open files allows only {fit} of {wanted} client connections; raise it (`ulimit -n`)");

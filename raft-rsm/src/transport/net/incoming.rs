@@ -87,7 +87,8 @@ async fn serve(endpoint: Arc<Endpoint>, mut reader: FrameReader, handshake_slot:
 }
 
 fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &ReadError) {
-    let (me, from) = (endpoint.identity.node, connection.peer_address);
+    let me = endpoint.identity.node;
+    let from = connection.peer_address;
     match error {
         ReadError::Io(error) => {
             tracing::debug!(%me, ?from, %error, "the connection of {whose} has ended");
@@ -105,7 +106,8 @@ fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &Re
 
 /// Reads the first frame. Logs the reason and returns `None` if no valid hello arrives.
 async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hello> {
-    let (context, from) = (&endpoint.context, reader.connection.peer_address);
+    let context = &endpoint.context;
+    let from = reader.connection.peer_address;
     let can_dial = |hello: &Hello| {
         hello.dialler.address().is_none_or(|address| context.network.understands(address))
     };
@@ -135,7 +137,8 @@ async fn answer_hello(
     reader: &mut FrameReader,
     hello: &Hello,
 ) -> Option<(Admission, Option<Connected>)> {
-    let (context, dialler) = (&endpoint.context, &hello.dialler);
+    let context = &endpoint.context;
+    let dialler = &hello.dialler;
     let (identity, admitted) = match authorize(endpoint, &reader.connection, hello) {
         Ok(client) => {
             let admitted = async {
@@ -152,7 +155,8 @@ async fn answer_hello(
                     *lock(&endpoint.foreign_peer) = hello.cluster.map(|cluster| (cluster, *node));
                 }
                 if endpoint.context.may_warn(&format!("{:?}", refused.refusal)) {
-                    let (me, from) = (endpoint.identity.node, reader.connection.peer_address);
+                    let me = endpoint.identity.node;
+                    let from = reader.connection.peer_address;
                     tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");
                 }
             });

@@ -112,7 +112,8 @@ impl Link {
     /// Handles a connection that this node has accepted from the peer: see [`Target::accepted`]. The
     /// peer is evidently running. So if the link is not connected, it dials the peer at once.
     pub(crate) fn accepted(&self, serial: u64, from: Incarnation, address: Option<&str>) {
-        let (now, state) = (self.context.runtime.now(), &mut *lock(&self.state));
+        let now = self.context.runtime.now();
+        let state = &mut *lock(&self.state);
         if state.target.accepted(serial, from, address, now) || state.connection.is_none() {
             state.redial();
         }
@@ -133,7 +134,8 @@ impl Link {
     /// closed.
     pub(crate) async fn run(self: Arc<Self>, endpoint: Arc<Endpoint>) {
         let Context { runtime, limits, counters, .. } = &*self.context;
-        let (me, peer) = (endpoint.identity.node, self.peer);
+        let me = endpoint.identity.node;
+        let peer = self.peer;
         let mut backoff = Backoff::new(limits.reconnect_min, limits.reconnect_max);
         let mut last_errors = VecDeque::new();
         let mut is_first = true;
@@ -152,7 +154,8 @@ impl Link {
                     counters.reconnects.add(u64::from(!is_first));
                     is_first = false;
                     last_errors.clear();
-                    let (since, reached) = (runtime.now(), dialled.identity.incarnation);
+                    let since = runtime.now();
+                    let reached = dialled.identity.incarnation;
                     let mut next = Some(dialled);
                     while let Some(dialled) = next {
                         next = self.serve(&endpoint, dialled, &address, &hello, version).await;

@@ -33,8 +33,10 @@ pub(super) async fn receive_packets(
     reader: &mut FrameReader,
     peer: NodeId,
 ) -> Result<Infallible, ReadError> {
-    let (context, delivery) = (&endpoint.context, endpoint.delivery());
-    let (runtime, limits) = (&context.runtime, &context.limits);
+    let context = &endpoint.context;
+    let delivery = endpoint.delivery();
+    let runtime = &context.runtime;
+    let limits = &context.limits;
     let deliver = |group, packet| {
         if let Some(delivery) = delivery.as_ref().filter(|_| !context.is_stopped()) {
             match group {
@@ -50,13 +52,15 @@ pub(super) async fn receive_packets(
     // The same for the beats of a host.
     let mut beat = None;
     // The bytes that were read after the last frame, and whether that frame had a part of a snapshot.
-    let (mut incomplete_bytes, mut was_chunk) = (0, false);
+    let mut incomplete_bytes = 0;
+    let mut was_chunk = false;
     loop {
         match reader.buffered()? {
             Some(Frame { kind: kind @ (FrameKind::Packet | FrameKind::GroupPacket), mut body }) => {
                 let group = (kind == FrameKind::GroupPacket).then(|| GroupId(body.get_u64_le()));
                 let packet = decode_packet(body).map_err(ReadError::bad_frame)?;
-                let (from, to) = (packet.from(), packet.to());
+                let from = packet.from();
+                let to = packet.to();
                 if (from, to) != (peer, endpoint.identity.node) {
                     let reason = format!("received a packet from node {from} to node {to}");
                     return Err(ReadError::BadFrame(reason));
@@ -75,7 +79,8 @@ pub(super) async fn receive_packets(
             }
             Some(Frame { kind: FrameKind::KeepAlive, .. }) => {
                 send_keep_alive(endpoint, reader).await?;
-                (answered_at, incomplete_bytes) = (runtime.now(), 0);
+                answered_at = runtime.now();
+                incomplete_bytes = 0;
             }
             Some(Frame { kind, .. }) => return Err(ReadError::unexpected(kind)),
             None => {
@@ -106,7 +111,8 @@ fn needs_heartbeat_response(packet: &Packet) -> bool {
 }
 
 async fn send_keep_alive(endpoint: &Endpoint, reader: &FrameReader) -> Result<(), ReadError> {
-    let (context, connection) = (&endpoint.context, &reader.connection);
+    let context = &endpoint.context;
+    let connection = &reader.connection;
     let mut batch = WriteBatch::default();
     batch.keep_alive(if connection.is_outdated() { GOODBYE } else { &[] });
     connection.write(&mut batch, context.limits.write_timeout).await.map_err(ReadError::Io)?;

@@ -161,7 +161,8 @@ impl<T> BatchQueue<T> {
     pub(crate) fn clear(&self) -> usize {
         let mut state = lock(&self.state);
         state.bytes = 0;
-        let (items, turns) = (std::mem::take(&mut state.items), std::mem::take(&mut state.turns));
+        let items = std::mem::take(&mut state.items);
+        let turns = std::mem::take(&mut state.turns);
         drop(state);
         items.len() + turns.load().0
     }

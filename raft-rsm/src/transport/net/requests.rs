@@ -139,9 +139,10 @@ impl Requests {
         if let Some(delivery) = &delivery {
             self.service.get_or_init(|| Arc::downgrade(&delivery.service));
         }
-        let (writer, closer) = (Arc::clone(self), Arc::clone(self));
-        let (connection, closing) =
-            (Arc::clone(&reader.connection), OnDrop(move || closer.close()));
+        let writer = Arc::clone(self);
+        let closer = Arc::clone(self);
+        let connection = Arc::clone(&reader.connection);
+        let closing = OnDrop(move || closer.close());
         self.context.spawn("net-answers", async move {
             writer.write_answers(connection).await;
             drop(closing);
@@ -157,7 +158,8 @@ impl Requests {
         delivery: Option<Delivery>,
     ) -> Result<Infallible, ReadError> {
         let Context { runtime, limits, .. } = &*self.context;
-        let (mut said_goodbye, mut read_at) = (false, runtime.now());
+        let mut said_goodbye = false;
+        let mut read_at = runtime.now();
         loop {
             if !said_goodbye && reader.connection.is_outdated() {
                 said_goodbye = self.say_goodbye();
@@ -216,7 +218,8 @@ impl Requests {
                 inflight.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            (inflight.count, inflight.bytes) = (inflight.count + 1, bytes);
+            inflight.count = inflight.count + 1;
+            inflight.bytes = bytes;
             Poll::Ready(true)
         })
         .await
@@ -268,12 +271,14 @@ impl Requests {
         let context = &self.context;
         let mut writer = FrameWriter::new(connection, &self.outgoing, KeepAlive::WhenIdle, context);
         while writer.wait().await {
-            let (mut count, mut bytes) = (0, 0);
+            let mut count = 0;
+            let mut bytes = 0;
             writer.encode(|item, batch| {
                 let Outgoing::Answer { id, answer, request_bytes } = item else {
                     return batch.keep_alive(GOODBYE);
                 };
-                (count, bytes) = (count + 1, bytes + request_bytes);
+                count = count + 1;
+                bytes = bytes + request_bytes;
                 if let Err(error) = encode(id, answer, context.limits.frame_bytes_max, batch) {
                     context.counters.dropped_too_long.add(1);
                     tracing::warn!(%error, "an answer is too long to be sent");

@@ -96,10 +96,12 @@ impl Resolver {
         name.look_up = Some(ended.shared());
         let started = name.clone();
         drop(names);
-        let (look_up, names) = (Arc::clone(&self.look_up), Arc::clone(&self.names));
+        let look_up = Arc::clone(&self.look_up);
+        let names = Arc::clone(&self.names);
         let address = address.to_owned();
         // The look-up must end even if its thread cannot start. `ending` is dropped after that.
-        let (all, key) = (Arc::clone(&names), address.clone());
+        let all = Arc::clone(&names);
+        let key = address.clone();
         let end = OnDrop(move || lock(&all).entry(key.clone()).or_default().look_up = None);
         let running = (end, ending);
         let work = move || {
@@ -147,7 +149,8 @@ mod tests {
         let (answer, answers) = channel();
         let answers = Mutex::new(answers);
         let next = move |_: &str| answers.lock().unwrap().recv().unwrap_or(Ok(Vec::new()));
-        let (resolver, runtime) = (Resolver::with(next), ThreadRuntime::new());
+        let resolver = Resolver::with(next);
+        let runtime = ThreadRuntime::new();
         let resolve = || block_on(resolver.resolve("node:1", SHORT, &runtime));
 
         assert_eq!(resolve().unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -171,7 +174,8 @@ mod tests {
             let _ = released.lock().unwrap().recv();
             Ok(vec![address(1)])
         };
-        let (resolver, runtime) = (Resolver::with(wait), ThreadRuntime::new());
+        let resolver = Resolver::with(wait);
+        let runtime = ThreadRuntime::new();
         let resolve =
             |id: usize| block_on(resolver.resolve(&format!("node{id}:1"), SHORT, &runtime));
         for id in 0..2 * NAMES_MAX {

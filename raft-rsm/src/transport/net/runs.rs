@@ -209,7 +209,8 @@ mod tests {
     use super::*;
 
     fn process(run: Option<u64>) -> Process {
-        let (node, incarnation) = (NodeId(2), Incarnation(7));
+        let node = NodeId(2);
+        let incarnation = Incarnation(7);
         Process { node, incarnation, run: run.map(RunId), address: "host:1".to_owned() }
     }
 
@@ -253,7 +254,8 @@ mod tests {
 
     #[test]
     fn new_run_waits_for_end_of_old_connection() {
-        let (runs, runtime) = (Runs::new(&TcpLimits::default()), StoppedClock);
+        let runs = Runs::new(&TcpLimits::default());
+        let runtime = StoppedClock;
         let killed = connect(&runs, Some(1), 0);
         let mut restarted = Box::pin(runs.connect(process(Some(2)), &runtime));
         assert!((&mut restarted).now_or_never().is_none());

@@ -72,7 +72,9 @@ impl Target {
             target.is_listed = true;
             target.incarnation = incarnation;
             if target.reported_from.is_some_and(|from| !target.allows(from)) {
-                (target.reported, target.reported_from, target.return_request) = (None, None, None);
+                target.reported = None;
+                target.reported_from = None;
+                target.return_request = None;
                 target.prefers_reported = false;
             }
             if !address.is_empty() && target.listed.as_deref() != Some(address) {
@@ -170,7 +172,8 @@ impl Target {
 
     /// Returns the known addresses without repetitions, the most recent one first.
     fn addresses(&self) -> Vec<&str> {
-        let (listed, reported) = (self.listed.as_deref(), self.reported.as_deref());
+        let listed = self.listed.as_deref();
+        let reported = self.reported.as_deref();
         let (latest, other) =
             if self.prefers_reported { (reported, listed) } else { (listed, reported) };
         let all: [_; ADDRESSES_MAX] = [latest, other, self.given.as_deref()];

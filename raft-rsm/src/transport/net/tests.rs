@@ -248,7 +248,8 @@ fn silent_connection_is_closed(backend: &Backend) {
 
 fn new_client_replaces_idle_one_at_limit(backend: &Backend) {
     let node = Node::start(backend, ONE, TcpLimits { connections_max: 2, ..limits() });
-    let (mut first, second) = (Raw::accepted(&node, CLIENT), Raw::accepted(&node, CLIENT));
+    let mut first = Raw::accepted(&node, CLIENT);
+    let second = Raw::accepted(&node, CLIENT);
     first.send_request(1, b"request");
     assert_eq!(first.read_response().0, 1);
     let _third = Raw::accepted(&node, CLIENT);
@@ -260,7 +261,8 @@ fn new_client_replaces_idle_one_at_limit(backend: &Backend) {
 fn node_refuses_clients_beyond_limit(backend: &Backend) {
     let node = Node::start(backend, ONE, TcpLimits { connections_max: 2, ..limits() });
     node.answer(Answering::Hold);
-    let (mut first, mut second) = (Raw::accepted(&node, CLIENT), Raw::accepted(&node, CLIENT));
+    let mut first = Raw::accepted(&node, CLIENT);
+    let mut second = Raw::accepted(&node, CLIENT);
     first.send_request(1, b"request");
     second.send_request(1, b"request");
     wait_until(|| node.held() == 2);
@@ -288,7 +290,8 @@ fn refused_client_pauses_its_dials(backend: &Backend) {
 
 fn new_handshake_replaces_oldest_one_at_limit(backend: &Backend) {
     let node = Node::start(backend, ONE, TcpLimits { handshakes_max: 2, ..limits() });
-    let (oldest, waiting) = (Raw::new(&node), [Raw::new(&node), Raw::new(&node)]);
+    let oldest = Raw::new(&node);
+    let waiting = [Raw::new(&node), Raw::new(&node)];
     assert_closed(oldest.stream);
     wait_until(|| node.counters().refused_busy == 1);
     for mut raw in waiting {
@@ -537,7 +540,8 @@ fn shutdown_closes_all_kinds_of_connections(backend: &Backend) {
         node.send(harness::chunk(ONE, TWO, 256 << 10));
     }
     node.answer(Answering::Hold);
-    let (stranger, peer) = (Raw::new(&node), Raw::accepted(&node, PEER));
+    let stranger = Raw::new(&node);
+    let peer = Raw::accepted(&node, PEER);
     let mut client = Raw::accepted(&node, CLIENT);
     for id in 0..10 {
         client.send_request(id, b"request");
@@ -561,7 +565,8 @@ fn shutdown_releases_inbox_and_service(backend: &Backend) {
 
 fn dropped_transport_closes_its_connections(backend: &Backend) {
     let node = Node::start(backend, ONE, limits());
-    let (peer, client) = (Raw::accepted(&node, PEER), Raw::accepted(&node, CLIENT));
+    let peer = Raw::accepted(&node, PEER);
+    let client = Raw::accepted(&node, CLIENT);
     let address = node.address();
     drop(node);
     assert_closed(peer.stream);

@@ -38,7 +38,8 @@ impl<T> Turns<T> {
             self.order.push_back(group);
         }
         items.push_back((item, bytes));
-        (self.count, self.bytes) = (self.count + 1, self.bytes + bytes);
+        self.count = self.count + 1;
+        self.bytes = self.bytes + bytes;
     }
 
     pub(super) fn pop(&mut self) -> Option<(T, usize)> {
@@ -49,7 +50,8 @@ impl<T> Turns<T> {
             true => drop(self.waiting.remove(&group)),
             false => self.order.push_back(group),
         }
-        (self.count, self.bytes) = (self.count - 1, self.bytes - bytes);
+        self.count = self.count - 1;
+        self.bytes = self.bytes - bytes;
         Some((item, bytes))
     }
 }

@@ -113,7 +113,8 @@ impl<'a, T> FrameWriter<'a, T> {
             self.batch.keep_alive(&[]);
             self.frames += 1;
         }
-        let (frames, bytes) = (std::mem::take(&mut self.frames), self.batch.remaining());
+        let frames = std::mem::take(&mut self.frames);
+        let bytes = self.batch.remaining();
         if let Err(error) = self.connection.write(&mut self.batch, limits.write_timeout).await {
             tracing::debug!(peer = ?self.connection.peer_address, %error, "cannot write");
             return false;

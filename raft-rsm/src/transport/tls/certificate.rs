@@ -50,8 +50,8 @@ impl<'a> Certificate<'a> {
             let exact = Fields::parse(der).and_then(|fields| unsupported::extension(&fields));
             Denial::new(cause, format!("the certificate {}", exact.as_deref().unwrap_or(problem)))
         })?;
-        let (uris, dns_names) =
-            (parsed.valid_uri_names().collect(), parsed.valid_dns_names().collect());
+        let uris = parsed.valid_uri_names().collect();
+        let dns_names = parsed.valid_dns_names().collect();
         Ok(Certificate { der, uris, dns_names, principal: None })
     }
 

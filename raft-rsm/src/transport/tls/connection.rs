@@ -148,7 +148,8 @@ impl Cipher for TlsConnection {
 
     fn authenticate_node(&mut self, node: NodeId) -> Result<(), Denial> {
         self.end_handshake()?;
-        let (chain, own) = (self.chain(), &self.credentials.clusters);
+        let chain = self.chain();
+        let own = &self.credentials.clusters;
         // A client that gets its role from `Tls::roles` may have a certificate without a cluster.
         if own.is_empty() && self.dialled.is_some() {
             return certificate::check_node(chain, &certificate::clusters(chain)?, node);

@@ -129,7 +129,8 @@ fn of_certificate(invalid: &Invalid) -> (Cause, String) {
             public_key_algorithm_id: id,
             ..
         } => {
-            let (kind, remedy) = (unsupported::kind_of_key(id), unsupported::KEYS);
+            let kind = unsupported::kind_of_key(id);
+            let remedy = unsupported::KEYS;
             return (
                 Cause::Unsupported,
                 format!("relies on {kind}, which is not supported; {remedy}"),

@@ -29,7 +29,8 @@ impl Reload<'_> {
     /// Returns the files to use from now on if they differ from the used ones, and an error if any
     /// changed file is not among them.
     pub(super) fn decide(&self) -> (Option<(Files, Credentials)>, Result<(), TlsError>) {
-        let (used, read) = (self.used.0, self.read);
+        let used = self.used.0;
+        let read = self.read;
         let changed = (OWN * u8::from(read.own != used.own))
             | (TRUSTED * u8::from(read.authorities != used.authorities))
             | (REVOKED * u8::from(read.revocations != used.revocations));
@@ -62,7 +63,8 @@ impl Reload<'_> {
         let new = Credentials::tried(self.dir, &files)?;
         new.check_successor_of(old, self.owner).map_err(|denial| TlsError::at(self.dir, denial))?;
         if parts & REVOKED != 0 {
-            let (now, before) = (&new.list_issuers, &old.list_issuers);
+            let now = &new.list_issuers;
+            let before = &old.list_issuers;
             let mut checked = now.check_successor_of(before);
             // The new lists were made for the refused `ca.crt`, but the earlier one stays in use.
             if files.authorities != self.read.authorities {

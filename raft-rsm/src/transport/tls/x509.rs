@@ -57,7 +57,8 @@ pub(super) struct Signed<'a> {
 impl<'a> Signed<'a> {
     pub(super) fn parse(der: &'a [u8]) -> Option<Signed<'a>> {
         let mut parts = values(first(der)?);
-        let (data, algorithm) = (parts.next()?, parts.next()?.content);
+        let data = parts.next()?;
+        let algorithm = parts.next()?.content;
         Some(Signed { data, algorithm, signature: parts.next()?.content.get(1..)? })
     }
 
@@ -85,7 +86,9 @@ impl<'a> Fields<'a> {
         let signed = Signed::parse(der)?;
         let mut fields = values(signed.data.content).skip_while(|field| field.tag == VERSION);
         // Skips the serial number and the algorithm before the issuer, and the dates after it.
-        let (issuer, subject, key_info) = (fields.nth(2)?, fields.nth(1)?, fields.next()?);
+        let issuer = fields.nth(2)?;
+        let subject = fields.nth(1)?;
+        let key_info = fields.next()?;
         let mut key_parts = values(key_info.content);
         let extensions = fields.find(|field| field.tag == EXTENSIONS);
         Some(Fields {
@@ -108,7 +111,8 @@ impl<'a> Fields<'a> {
     pub(super) fn critical_extensions(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         values(self.extensions).filter_map(|extension| {
             let mut parts = values(extension.content);
-            let (id, flag) = (parts.next()?, parts.next()?);
+            let id = parts.next()?;
+            let flag = parts.next()?;
             (flag.tag == BOOLEAN && flag.content != [0]).then_some(id.content)
         })
     }

@@ -38,7 +38,8 @@ fn leader_reports_a_member_that_falls_silent_and_returns() {
     expect_event(&leader, || site.stop(3), |status| status.silent == [three]);
     site.add_at(1);
     let (up, down) = eventually("the followers", || {
-        let (up, down) = (follower(NodeId(2))?, follower(three)?);
+        let up = follower(NodeId(2))?;
+        let down = follower(three)?;
         (!up.is_silent && down.is_silent && up.matched > down.matched).then_some((up, down))
     });
     assert!(up.since_answer.is_some());

@@ -173,7 +173,9 @@ impl Port {
     }
 
     fn reaches(&self, peer: &Node) -> bool {
-        let (own, fault, id) = (&*self.node, self.hub.fault, peer.identity.node);
+        let own = &*self.node;
+        let fault = self.hub.fault;
+        let id = peer.identity.node;
         let has_dialled =
             fault != Fault::NeverDialsBack && own.senders.lock().unwrap().contains(&id);
         let has_stopped = self.has_stopped.load(Ordering::Relaxed);

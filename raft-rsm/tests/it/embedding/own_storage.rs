@@ -80,7 +80,8 @@ fn wrong_begin_names_the_right_one() {
 fn storage_of_a_bare_start_can_be_moved_into_the_directory() {
     let mut site = Site::stopped(members(1), on_redb(&Pipes::default()));
     fs::create_dir_all(site.path("1/storage")).unwrap();
-    let (path, runtime) = (site.path("1/storage/raft.redb"), Arc::new(ThreadRuntime::new()));
+    let path = site.path("1/storage/raft.redb");
+    let runtime = Arc::new(ThreadRuntime::new());
     let voters = Configuration::of_members(members(1).to_members(), [], []);
     let created = RedbStorage::create(path, raft_rsm::ClusterId(7), NodeId(1), voters, runtime);
     let identity = block_on(created).unwrap().identity();
@@ -183,7 +184,8 @@ impl StorageFactory for Interrupted {
 
 /// Starts a node twice. The first start fails when the storage has just been replaced by an empty one.
 fn start_with_interruption(site: &mut Site, pipes: &Pipes, id: u64) {
-    let (plug_in, fails) = (on_pipes(pipes), Arc::new(AtomicBool::new(true)));
+    let plug_in = on_pipes(pipes);
+    let fails = Arc::new(AtomicBool::new(true));
     site.plug_in =
         Box::new(move |id, options| plug_in(id, options).own_storage(Interrupted(fails.clone())));
     if site.try_start(id).is_ok() {

@@ -89,7 +89,8 @@ fn lost_database_is_rebuilt_after_begin_storage() {
     site.stop(3);
     fs::remove_dir_all(site.path("3/state")).unwrap();
     let start = async {
-        let (id, runtime) = (NodeId(3), Arc::new(ThreadRuntime::new()));
+        let id = NodeId(3);
+        let runtime = Arc::new(ThreadRuntime::new());
         let files = FileStorageOptions::new(site.path(3), None, id);
         let others: Arc<dyn Connector> = TransportFactory::connector(&hub, None);
         let fs = Arc::new(StdFileSystem);

@@ -152,7 +152,8 @@ impl Site {
     #[track_caller]
     pub(crate) fn add_at(&mut self, id: u64) {
         self.sum += 1;
-        let (name, node) = (self.sum.to_le_bytes(), self.nodes[&id].forwarding());
+        let name = self.sum.to_le_bytes();
+        let node = self.nodes[&id].forwarding();
         let sum = eventually("a command", || {
             assert!(self.nodes[&id].status().running, "{}", block_on(self.nodes[&id].stopped()));
             block_on(node.propose_once(&name, 1)).ok()

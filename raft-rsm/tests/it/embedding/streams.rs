@@ -36,7 +36,8 @@ fn only_the_principal_of_a_node_takes_part_in_raft() {
     let impostors =
         [Principal::new("an impostor", Access::Operator), Principal::of_node(NodeId(4711))];
     for impostor in impostors {
-        let (pipes, name) = (Pipes::default(), impostor.name.clone());
+        let pipes = Pipes::default();
+        let name = impostor.name.clone();
         let mut site = Site::stopped(members(2), move |id, options| {
             let principal = if id == 1 { Principal::of_node(NodeId(1)) } else { impostor.clone() };
             options.streams(pipes.server(&address(id), Some(principal)))

@@ -134,7 +134,8 @@ impl StateMachine for Gated {
 
 #[test]
 fn hanging_group_leaves_a_share_of_its_connection() {
-    let (mut site, gate) = (Site::stopped(1), Arc::new(RwLock::new(())));
+    let mut site = Site::stopped(1);
+    let gate = Arc::new(RwLock::new(()));
     let shared = Arc::clone(&gate);
     site.start(1, |it| {
         it.machine(move |_| Gated(Arc::clone(&shared)))
@@ -231,9 +232,11 @@ fn group_returns_to_the_database_that_it_has_left_behind() {
 #[test]
 fn program_learns_of_each_step_of_its_replicas() {
     use ReplicaEvent::{Creating, Deleted, Started};
-    let (mut site, engine) = (Site::stopped(2), Engine::default());
+    let mut site = Site::stopped(2);
+    let engine = Engine::default();
     let events = Arc::new(Mutex::new(Vec::new()));
-    let (seen, cleared) = (Arc::clone(&events), Arc::clone(&engine));
+    let seen = Arc::clone(&events);
+    let cleared = Arc::clone(&engine);
     let listener = move |group, event| {
         assert_ne!(group, TWO, "a planned panic");
         if event != Started {

@@ -232,7 +232,8 @@ impl SnapshotWriter for Writer {
             Fault::KeepsTheFirstSnapshot if earlier > 0 => Ok(()),
             Fault::SnapshotResetsTheLog => {
                 inner.finish()?;
-                let (reset, entries) = (Some(self.meta.clone()), Entries::new());
+                let reset = Some(self.meta.clone());
+                let entries = Entries::new();
                 let write =
                     Write { id: WriteId(0), reset, compact: None, entries, hard_state: None };
                 block_on(self.storage.memory.write(write))

@@ -72,7 +72,8 @@ impl StreamsUnderTest for Servers {
 
     fn serve(&self) -> (Streams, String) {
         let mut servers = self.servers.lock().unwrap();
-        let (own, index) = (self.clone(), servers.len());
+        let own = self.clone();
+        let index = servers.len();
         let streams = Streams::new(move |address| std::future::ready(own.dial(index, &address)));
         servers.push(streams.clone());
         (streams, index.to_string())

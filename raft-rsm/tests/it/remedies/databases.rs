@@ -34,7 +34,8 @@ fn node_rebuilds_a_foreign_or_lost_database() {
     site.stop_compacted(3);
 
     fs::remove_dir_all(site.path("3/state")).unwrap();
-    let (id, runtime) = (NodeId(3), Arc::new(ThreadRuntime::new()));
+    let id = NodeId(3);
+    let runtime = Arc::new(ThreadRuntime::new());
     let files = FileStorageOptions::new(site.path(3), None, id);
     let open = || FileStorage::open(files.clone(), Arc::new(StdFileSystem), runtime.clone());
     let storage = Arc::new(eventually("the lock", || block_on(open()).ok()));
@@ -150,7 +151,8 @@ fn node_returns_with_or_without_its_own_database() {
     add_five(&first);
     check_and_stop(&first);
     let returns = || check_and_stop(&nodes.start(1).unwrap());
-    let (dir, database) = (nodes.path("1"), nodes.path("1.sum"));
+    let dir = nodes.path("1");
+    let database = nodes.path("1.sum");
 
     fs::rename(&dir, nodes.path("unmounted")).unwrap();
     assert_fails(nodes.start(1), "check the path and the mount");

@@ -25,7 +25,8 @@ impl Site {
     }
 
     fn back_up_group(&self, group: GroupId) -> PathBuf {
-        let (client, backup) = (self.client.group::<Sum>(group), self.path("backup"));
+        let client = self.client.group::<Sum>(group);
+        let backup = self.path("backup");
         block_on(client.back_up(NodeId(1), &backup, |_, _| ())).unwrap();
         backup
     }

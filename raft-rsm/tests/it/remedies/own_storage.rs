@@ -53,7 +53,8 @@ fn node_with_an_unusable_storage_joins_again() {
     assert_fails(site.try_start(3), "a new database without members (`RedbStorage::create`)");
     empty(&site.path(3));
     fs::create_dir(site.path("3/storage")).unwrap();
-    let (nobody, runtime) = (Configuration::default(), Arc::new(ThreadRuntime::new()));
+    let nobody = Configuration::default();
+    let runtime = Arc::new(ThreadRuntime::new());
     block_on(RedbStorage::create(site.path(FILE), cluster, NodeId(3), nobody, runtime)).unwrap();
     site.returns(3);
 }
@@ -124,7 +125,8 @@ fn files_are_imported_after_their_repair_by_a_restart() {
     fs::remove_dir_all(site.path("3/state")).unwrap();
     let files = FileStorageOptions::new(site.path(3), None, NodeId(3));
     let others = TransportFactory::connector(&hub, None);
-    let (disk, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+    let disk = Arc::new(StdFileSystem);
+    let runtime = Arc::new(ThreadRuntime::new());
     block_on(Begin::Again.storage(&site.cluster, files, &*others, disk, runtime)).unwrap();
 
     site.plug_in = Box::new(plug_in(true));
@@ -136,7 +138,8 @@ fn files_are_imported_after_their_repair_by_a_restart() {
     site.stop(3);
 
     site.plug_in = Box::new(plug_in(true));
-    let (cluster, dir) = (site.cluster.clone(), site.path(3));
+    let cluster = site.cluster.clone();
+    let dir = site.path(3);
     let options = |begin| ServeOptions::new(&cluster, NodeId(3), &dir, begin);
     assert_fails(site.serve(3, options(Begin::Join)), "with this data (`Begin::Again`)");
     site.serve(3, options(Begin::Again)).unwrap();

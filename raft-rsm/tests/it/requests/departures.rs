@@ -72,7 +72,8 @@ fn depart_once(kind: Kind, depart: Departure) {
     let before = leader.status();
     let followers: Vec<_> =
         site.replicas.values().filter(|it| it.status().id != before.id).collect();
-    let (acknowledged, must_stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let acknowledged = AtomicU64::new(0);
+    let must_stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let write = |follower: &Raft<Count>| {
             while !must_stop.load(Relaxed) {
@@ -125,7 +126,8 @@ fn drain_leaves_nothing_in_doubt() {
 /// The node that departs forwards the commands itself. Each is answered or definitely refused.
 fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
     let site = Site::<Count>::with(kind, patient);
-    let (departing, acknowledged) = (site.follower(), AtomicU64::new(0));
+    let departing = site.follower();
+    let acknowledged = AtomicU64::new(0);
     thread::scope(|scope| {
         let write = || loop {
             match block_on(departing.forwarding().propose(())) {

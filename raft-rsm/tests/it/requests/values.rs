@@ -91,7 +91,8 @@ fn value_arrives_once_by_each_way(kind: Kind) {
     });
     let mut random = Gen::from_size_and_seed(8, 1);
     for count in 1..=60_u64 {
-        let (value, name) = (Rich::draw(&mut random, 3), count.to_le_bytes());
+        let value = Rich::draw(&mut random, 3);
+        let name = count.to_le_bytes();
         // Each way is the first one in turn. The others repeat the command.
         for way in count..count + 3 {
             let at = |raft: &raft_rsm::Raft<Latest>| {

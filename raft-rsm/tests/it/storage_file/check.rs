@@ -56,7 +56,8 @@ struct Node {
 impl Node {
     fn new(has_snapshot: bool) -> Node {
         let root = tempfile::tempdir().unwrap();
-        let (options, runtime) = (options(&root.path().join("data")), InlineRuntime::default());
+        let options = options(&root.path().join("data"));
+        let runtime = InlineRuntime::default();
         let storage =
             FileStorage::create(options, members(), Arc::new(StdFileSystem), Arc::new(runtime));
         let node = Node { storage: block_on(storage).unwrap(), root };
@@ -173,7 +174,8 @@ fn check_notices_overwritten_log_after_further_writes() {
 #[test]
 fn check_passes_beside_writes_snapshots_and_compactions() {
     let disk = TestDisk::new(1);
-    let (options, runtime) = (options(Path::new("/data")), Arc::new(ThreadRuntime::new()));
+    let options = options(Path::new("/data"));
+    let runtime = Arc::new(ThreadRuntime::new());
     let storage = block_on(FileStorage::create(options, members(), disk.life(), runtime)).unwrap();
     block_on(storage.load_partial()).unwrap();
     std::thread::scope(|scope| {
@@ -200,8 +202,8 @@ fn idle_node_stops_when_its_directory_is_deleted() {
     block_on(async {
         let options = FileStorageOptions::new(dir.path(), ClusterId(7), NodeId(1));
         let storage = FileStorage::create(options, alone, Arc::new(StdFileSystem), runtime.clone());
-        let (storage, transport) =
-            (Arc::new(storage.await.unwrap()), transport.transport(NodeId(1)));
+        let storage = Arc::new(storage.await.unwrap());
+        let transport = transport.transport(NodeId(1));
         let machine = Counter::default();
         let raft = Raft::start(Options::new(NodeId(1)), machine, storage, transport, runtime);
         let raft = raft.await.unwrap();
@@ -213,7 +215,8 @@ fn idle_node_stops_when_its_directory_is_deleted() {
 }
 
 fn start(begin: Begin, dir: &Path, peer: &Peer) -> Result<FileStorage, String> {
-    let (cluster, runtime) = ("1=a:1".parse().unwrap(), Arc::new(InlineRuntime::default()));
+    let cluster = "1=a:1".parse().unwrap();
+    let runtime = Arc::new(InlineRuntime::default());
     block_on(begin.storage(&cluster, options(dir), peer, Arc::new(StdFileSystem), runtime))
         .map_err(|error| with_causes(&error))
 }
@@ -258,7 +261,8 @@ fn unknown_format_in_log_or_snapshot_is_repaired() {
     let peer = peer_of(&node.storage, id(10));
     for name in node.names().iter().filter(|name| name.contains('.')) {
         let root = tempfile::tempdir().unwrap();
-        let (dir, path) = (root.path().join("data"), root.path().join(name));
+        let dir = root.path().join("data");
+        let path = root.path().join(name);
         copy(&node.path("data"), &dir);
         let mut bytes = fs::read(&path).unwrap();
         let format = if name.ends_with(".log") { 8 } else { bytes.len() - 24 };
@@ -277,7 +281,8 @@ fn error_of_the_operating_system_names_a_remedy() {
         (ReadOnlyFilesystem, "mount it for writing"),
         (Other, "check the disk"),
     ] {
-        let (disk, options) = (TestDisk::new(1), storage_stand::options());
+        let disk = TestDisk::new(1);
+        let options = storage_stand::options();
         let storage = storage_stand::create(&disk, &options, members()).unwrap();
         disk.fail("sync", kind);
         let running = block_on(storage.write(append(1))).unwrap_err();

@@ -10,7 +10,8 @@ fn large() -> FileStorageOptions {
 }
 
 fn start(disk: &TestDisk, peer: &Peer) -> Result<FileStorage, ServeError> {
-    let (cluster, runtime) = ("1=a:1".parse().unwrap(), Arc::new(InlineRuntime::default()));
+    let cluster = "1=a:1".parse().unwrap();
+    let runtime = Arc::new(InlineRuntime::default());
     block_on(Begin::Again.storage(&cluster, large(), peer, disk.life(), runtime))
 }
 

@@ -78,8 +78,10 @@ fn waiting_node_names_refusal_by_tls(sockets: Sockets) {
 fn node_cannot_rejoin_in_the_name_of_another(sockets: Sockets) {
     let harness = Harness::new(sockets, 1, 1);
     let asks = |owner: &str, id| {
-        let (nodes, runtime) = (harness.cluster.clone(), ThreadRuntime::new());
-        let (limits, tls) = (patient_limits(), harness.tls(owner));
+        let nodes = harness.cluster.clone();
+        let runtime = ThreadRuntime::new();
+        let limits = patient_limits();
+        let tls = harness.tls(owner);
         let connector = TcpConnector::with_tls(nodes, None, limits, tls, Arc::new(runtime));
         let member = Member::of_incarnation(NodeId(id), Incarnation(7), "h:1");
         let request = postcard::to_extend(&member, vec![1, 14]).unwrap();

@@ -72,7 +72,8 @@ fn move_from_plain_under_load_fails_no_request(sockets: Sockets) {
     assert!((1..=3).any(|id| harness.status(id).plain_connections > 0));
 
     let client = harness.client(harness.tls("write"));
-    let (secure, before) = (Load::start(&client), plain.stop());
+    let secure = Load::start(&client);
+    let before = plain.stop();
     eventually("no plain connection", || {
         (1..=3).all(|id| harness.status(id).plain_connections == 0)
     });

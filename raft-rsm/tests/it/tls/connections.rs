@@ -130,10 +130,11 @@ impl Service for Seen {
 /// Followers start an election when the connection of their leader closes.
 #[test]
 fn new_certificate_renews_links_without_loss() {
-    let (harness, seen) = (Harness::new(Sockets::Std, 0, 1), Arc::new(Seen::default()));
+    let harness = Harness::new(Sockets::Std, 0, 1);
+    let seen = Arc::new(Seen::default());
     let nodes = [1, 2].map(|id| {
-        let (options, tls) =
-            (options(NodeId(id), "127.0.0.1:0"), harness.tls(&format!("node/{id}")));
+        let options = options(NodeId(id), "127.0.0.1:0");
+        let tls = harness.tls(&format!("node/{id}"));
         TcpTransport::bind_with_tls(options, tls, Arc::new(ThreadRuntime::new())).unwrap()
     });
     let peers: Vec<_> = (1..)
@@ -147,7 +148,9 @@ fn new_certificate_renews_links_without_loss() {
     let has_connects = |count| nodes.iter().all(|node| node.counters().connects >= count);
     eventually("the first connections", || has_connects(1));
     harness.tls("node/1");
-    let (from, to, mut sent) = (NodeId(1), NodeId(2), 0);
+    let from = NodeId(1);
+    let to = NodeId(2);
+    let mut sent = 0;
     eventually("new connections", || {
         for _ in 0..1000 {
             nodes[0].send(Packet::Checksum(Checksum {

@@ -78,7 +78,8 @@ fn open_succeeds_while_files_are_replaced() {
     let harness = Harness::new(Sockets::Std, 0, 1);
     let dir = harness.folder("read");
     harness.authority.issue(&dir, &certificate("raft://test/read"));
-    let (key, new_key) = (dir.join("tls.key"), dir.join("new.key"));
+    let key = dir.join("tls.key");
+    let new_key = dir.join("new.key");
     fs::rename(&key, &new_key).unwrap();
     // The test does not run `mkfifo`: a child process would briefly hold the sockets and locks of
     // all other tests.

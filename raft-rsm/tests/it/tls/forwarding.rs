@@ -37,7 +37,8 @@ fn leader_checks_the_node_and_the_original_client(sockets: Sockets) {
     let harness = Harness::new(sockets, 1, 1);
     harness.serves();
     let forward = |owner: &str, name: &str, role: &str| {
-        let (nodes, runtime) = (harness.cluster.clone(), Arc::new(ThreadRuntime::new()));
+        let nodes = harness.cluster.clone();
+        let runtime = Arc::new(ThreadRuntime::new());
         let connector =
             TcpConnector::with_tls(nodes, None, patient_limits(), harness.tls(owner), runtime);
         // No incarnation, the origin "client", and the payload of a plain command.

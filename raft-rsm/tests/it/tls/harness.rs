@@ -163,7 +163,8 @@ impl Harness {
     pub(super) fn new(sockets: Sockets, running: u64, count: u64) -> Harness {
         record_logs();
         let cluster = free_members(count.try_into().unwrap()).parse().unwrap();
-        let (authority, dir) = (Authority::new("first"), tempfile::tempdir().unwrap());
+        let authority = Authority::new("first");
+        let dir = tempfile::tempdir().unwrap();
         let mut harness = Harness {
             sockets,
             cluster,
@@ -224,9 +225,11 @@ impl Harness {
     }
 
     pub(super) fn client(&self, tls: impl Into<Option<Tls>>) -> Client<Echo> {
-        let (nodes, limits, mut options) =
-            (self.cluster.clone(), patient_limits(), ClientOptions::default());
-        (options.deadline, options.call_timeout) = (PATIENCE, PATIENCE);
+        let nodes = self.cluster.clone();
+        let limits = patient_limits();
+        let mut options = ClientOptions::default();
+        options.deadline = PATIENCE;
+        options.call_timeout = PATIENCE;
         match self.sockets {
             Sockets::Std => {
                 let runtime = Arc::new(ThreadRuntime::new());
@@ -285,8 +288,9 @@ impl Load {
         let mut load =
             Load { answered: Arc::default(), is_stopped: Arc::default(), threads: Vec::new() };
         for _ in 0..4 {
-            let (client, answered, is_stopped) =
-                (client.clone(), load.answered.clone(), load.is_stopped.clone());
+            let client = client.clone();
+            let answered = load.answered.clone();
+            let is_stopped = load.is_stopped.clone();
             load.threads.push(thread::spawn(move || {
                 while !is_stopped.load(Relaxed) {
                     block_on(client.propose(&String::new())).unwrap();

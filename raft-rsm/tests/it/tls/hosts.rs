@@ -7,7 +7,8 @@ use crate::hosts::{ONE, Site, Sum, assert_fails, connect_options};
 
 #[test]
 fn only_an_operator_changes_groups() {
-    let (harness, mut site) = (Harness::new(Sockets::Std, 0, 1), Site::stopped(2));
+    let harness = Harness::new(Sockets::Std, 0, 1);
+    let mut site = Site::stopped(2);
     (1..=2).for_each(|id| site.start(id, |it| it.tls(harness.tls(&format!("node/{id}")))));
     let client = |owner| connect_options(&site.list).tls(harness.tls(owner)).connect_hosts();
     block_on(client("operator/alice").create::<Sum>(ONE, &[NodeId(1), NodeId(2)])).unwrap();

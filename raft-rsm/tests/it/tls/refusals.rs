@@ -87,7 +87,8 @@ fn certificate_of_another_cluster_is_refused(sockets: Sockets) {
 
 fn certificate_of_another_authority_is_refused(sockets: Sockets) {
     let harness = Harness::new(sockets, 1, 1);
-    let (ours, theirs) = ("our certificate is not signed by", "of the other side is not signed by");
+    let ours = "our certificate is not signed by";
+    let theirs = "of the other side is not signed by";
     // The folder `write` trusts the authority of the node, and the folder `foreign` does not.
     harness.tls("write");
     for (folder, at_client, at_node) in [("write", ours, theirs), ("foreign", theirs, ours)] {
@@ -246,7 +247,8 @@ fn own_function_assigns_roles(sockets: Sockets) {
 fn machine_refuses_command_by_its_sender(sockets: Sockets) {
     let mut harness = Harness::new(sockets, 0, 1);
     harness.start(1, harness.tls("node/1").accept_plain(true));
-    let (alice, private) = (harness.client(harness.tls("write/alice")), "private".to_owned());
+    let alice = harness.client(harness.tls("write/alice"));
+    let private = "private".to_owned();
     not_admitted(harness.client(harness.tls("operator/bob")).propose(&private), "bob is not alice");
     not_admitted(harness.client(None).propose(&private), "a stranger is not alice");
     harness.has_refused("role", "bob is not alice");

@@ -93,7 +93,8 @@ fn bad_list_leaves_earlier_list_in_use() {
 /// The node's own handshake does not involve the second authority.
 #[test]
 fn lists_of_all_authorities_are_verified() {
-    let (node, second) = (Node::start(&own()), Authority::new("second"));
+    let node = Node::start(&own());
+    let second = Authority::new("second");
     node.write("ca.crt", &(node.harness.authority.0.pem() + &second.0.pem()));
     node.tls.reload().unwrap();
     node.write("ca.crl", &Authority::new("second").list(&[]));
@@ -166,7 +167,8 @@ fn good_files_apply_beside_bad_authorities() {
         (Authority::new("first").0.pem(), "not signed by the trusted authority"),
         (String::new(), "PEM"),
     ] {
-        let (node, renewed) = (Node::start(&own()), expiring(own(), 3600));
+        let node = Node::start(&own());
+        let renewed = expiring(own(), 3600);
         node.write("ca.crt", &authorities);
         node.revoke(&[STOLEN_SERIAL]);
         node.harness.authority.issue(&node.dir, &renewed);
@@ -210,7 +212,8 @@ fn missing_folder_ends_no_revocation() {
 
 #[test]
 fn early_certificate_takes_effect_when_it_becomes_valid() {
-    let (node, mut early) = (Node::start(&own()), expiring(own(), 3600));
+    let node = Node::start(&own());
+    let mut early = expiring(own(), 3600);
     early.not_before = expiring(own(), 2).not_after;
     node.harness.authority.issue(&node.dir, &early);
     let expiry = early.not_after.unix_timestamp().try_into();
@@ -220,10 +223,12 @@ fn early_certificate_takes_effect_when_it_becomes_valid() {
 
 #[test]
 fn client_of_a_separate_authority_renews_its_certificate() {
-    let (node, of_clients) = (Node::start(&own()), Authority::new("clients"));
+    let node = Node::start(&own());
+    let of_clients = Authority::new("clients");
     node.write("ca.crt", &(node.harness.authority.0.pem() + &of_clients.0.pem()));
     node.tls.reload().unwrap();
-    let (dir, valid) = (node.harness.folder("stolen"), certificate("raft://test/read"));
+    let dir = node.harness.folder("stolen");
+    let valid = certificate("raft://test/read");
     let expired = expiring(valid.clone(), -60);
     of_clients.issue(&dir, &expired);
     let tls = Tls::open(&dir).unwrap();
@@ -236,7 +241,8 @@ fn client_of_a_separate_authority_renews_its_certificate() {
 
 #[test]
 fn refused_authorities_end_no_revocation() {
-    let (node, next) = (Node::start(&own()), Authority::new("next"));
+    let node = Node::start(&own());
+    let next = Authority::new("next");
     node.revoke(&[STOLEN_SERIAL]);
     node.tls.reload().unwrap();
     node.write("ca.crt", &next.0.pem());
@@ -338,10 +344,12 @@ fn open_warns_of_list_of_unknown_authority() {
 #[test]
 fn untrusted_chain_may_have_unsupported_root() {
     let harness = Harness::new(Sockets::Std, 0, 1);
-    let (dir, mut params) = (harness.folder("read"), CertificateParams::default());
+    let dir = harness.folder("read");
+    let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "intermediate");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (key, root) = (KeyPair::generate().unwrap(), Authority::new("p521"));
+    let key = KeyPair::generate().unwrap();
+    let root = Authority::new("p521");
     let intermediate = Authority(CertifiedIssuer::signed_by(params, key, &root.0).unwrap());
     intermediate.issue(&dir, &certificate("raft://test/read"));
     let own = fs::read_to_string(dir.join("tls.crt")).unwrap();

@@ -56,7 +56,8 @@ fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
     }
     fs::create_dir(harness.data(1)).unwrap();
     for address in ["127.0.0.1:1", "pipe://127.0.0.1/1"] {
-        let (cluster, pipes) = (Cluster::new([(NodeId(1), address)]).unwrap(), Pipes::default());
+        let cluster = Cluster::new([(NodeId(1), address)]).unwrap();
+        let pipes = Pipes::default();
         let options = ServeOptions::auto(&cluster, NodeId(1), harness.data(1))
             .limits(|limits| *limits = patient_limits())
             .tls(harness.tls("node/1"))

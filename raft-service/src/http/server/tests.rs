@@ -13,8 +13,8 @@ async fn stream_with_unacknowledged_data_is_closed() {
         Server::bind(Options::new("127.0.0.1:0")).await.unwrap();
     assert_eq!(u128::from(tcp_user_timeout(&listener.socket).unwrap()), WRITE_TIMEOUT.as_millis());
     set_tcp_user_timeout(&listener.socket, 300).unwrap();
-    let (page, connections) =
-        (Page::new(""), Arc::new(Connections::new(1, Policy::ReplaceIdle, budget, guard)));
+    let page = Page::new("");
+    let connections = Arc::new(Connections::new(1, Policy::ReplaceIdle, budget, guard));
     let (_stop, stopping) = watch::channel(false);
     tokio::spawn(Arc::clone(&connections).accept(
         listener,

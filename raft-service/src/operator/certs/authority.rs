@@ -90,7 +90,8 @@ impl Authority {
         path: &str,
         hosts: BTreeSet<String>,
     ) -> Result<(), String> {
-        let (uri, dir) = (format!("raft://{}/{path}", self.cluster), out.join(folder));
+        let uri = format!("raft://{}/{path}", self.cluster);
+        let dir = out.join(folder);
         let is_missing = !dir.join("tls.crt").exists();
         let owner = self.owners.entry(folder.to_owned()).or_default();
         let is_free = is_missing && (owner.uri.is_empty() || owner.is_revoked);
@@ -251,7 +252,8 @@ fn of_authority(subject: &str) -> CertificateParams {
 
 fn named(mut params: CertificateParams, name: &str, lifetime: Duration) -> CertificateParams {
     let now = date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
-    (params.not_before, params.not_after) = (now - BACKDATED, now + lifetime);
+    params.not_before = now - BACKDATED;
+    params.not_after = now + lifetime;
     params.distinguished_name.push(DnType::CommonName, name);
     params
 }

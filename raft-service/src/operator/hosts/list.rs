@@ -52,7 +52,9 @@ impl Summary {
         let freshness = (it.term, leader.is_some(), it.last);
         if freshness >= self.freshness {
             self.voters = it.configuration.voters().iter().map(|voter| voter.id).collect();
-            (self.freshness, self.leader, self.machine) = (freshness, leader, it.machine);
+            self.freshness = freshness;
+            self.leader = leader;
+            self.machine = it.machine;
         }
     }
 

@@ -27,7 +27,8 @@ const REPORT_EACH: Duration = Duration::from_secs(3);
 
 /// Runs `work`, and regularly prints the result of `state` on stderr.
 pub(super) async fn reporting<T>(work: impl Future<Output = T>, state: impl Fn() -> String) -> T {
-    let (mut work, began) = (pin!(work), Instant::now());
+    let mut work = pin!(work);
+    let began = Instant::now();
     loop {
         match tokio::time::timeout(REPORT_EACH, &mut work).await {
             Ok(result) => return result,
@@ -69,7 +70,8 @@ impl Progress {
     }
 
     fn text(&self) -> String {
-        let (verb, done) = (self.verb, self.done.get());
+        let verb = self.verb;
+        let done = self.done.get();
         match (self.all.get(), self.failed.get()) {
             (0, _) => format!("{verb} no group yet"),
             (all, 0) => format!("{verb} {done} of {all} groups"),
@@ -84,7 +86,8 @@ impl Progress {
         work: impl Future<Output = Result<(), GroupError>>,
     ) -> Result<(), Failure> {
         let error = reporting(work, || self.text()).await.err();
-        let (verb, done) = (self.verb, self.done.get());
+        let verb = self.verb;
+        let done = self.done.get();
         let failure = match error {
             None => {
                 let text = format!("{verb} {}", counted(done, "group"));

@@ -71,11 +71,13 @@ fn host_row(id: NodeId, address: &str, status: Option<&HostStatus>) -> [String; 
 }
 
 fn totals(survey: &Survey) -> String {
-    let (replicas, troubled) = (survey.total(|it| it.replicas), survey.total(need_attention));
+    let replicas = survey.total(|it| it.replicas);
+    let troubled = survey.total(need_attention);
     if replicas == 0 {
         return format!("the hosts that answer have no groups; see `{} group --help`", program());
     }
-    let (groups, replicas) = (counted(survey.total(leads), "group"), counted(replicas, "replica"));
+    let groups = counted(survey.total(leads), "group");
+    let replicas = counted(replicas, "replica");
     let mut text = format!("{groups} with a leader, {replicas}, {troubled} in need of attention\n");
     let all = survey.statuses().flat_map(|host| host.attention.iter().map(|it| (host.id, it)));
     let mut all = Vec::from_iter(all);

@@ -66,7 +66,8 @@ pub(crate) async fn show_during<T>(
 }
 
 async fn show(client: &Client, id: NodeId, bar: &ProgressBar) -> std::convert::Infallible {
-    let (mut entries_max, mut warn_at) = (0, Instant::now());
+    let mut entries_max = 0;
+    let mut warn_at = Instant::now();
     loop {
         sleep(if bar.is_hidden() { LINE_EACH } else { BAR_EACH }).await;
         let statuses = ask(client).await;

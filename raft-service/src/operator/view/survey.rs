@@ -53,8 +53,10 @@ pub(crate) struct Warning {
 
 impl Survey {
     pub(crate) async fn of(args: &SurveyArgs) -> Result<Survey, Failure> {
-        let (target, timeout) = (&args.target, args.timeout);
-        let (list, options) = (&target.cluster, for_each_node(target.options()?, timeout));
+        let target = &args.target;
+        let timeout = args.timeout;
+        let list = &target.cluster;
+        let options = for_each_node(target.options()?, timeout);
         let client: Client = options.connect();
         let connector = client.connector();
         let identify = |address| async move {
@@ -63,7 +65,8 @@ impl Survey {
             (listed.map(|(id, _)| id), address, connector.identify(address, timeout).await)
         };
         let mut asked: FuturesUnordered<_> = list.iter().map(identify).collect();
-        let (mut answers, mut statuses) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut statuses = None;
         while let Some(answer) = asked.next().await {
             let has_answered = answer.2.is_ok();
             answers.push(answer);
@@ -76,7 +79,9 @@ impl Survey {
                 break;
             }
         }
-        let (mut found, mut silent, mut failed) = (Vec::new(), Vec::new(), Statuses::new());
+        let mut found = Vec::new();
+        let mut silent = Vec::new();
+        let mut failed = Statuses::new();
         for (id, address, answer) in answers {
             match (answer, id) {
                 (Ok(node), _) => found.push((id.unwrap_or(node.node), address.to_owned(), node)),
@@ -100,7 +105,8 @@ impl Survey {
             Some(Err(error)) => found.iter().map(|(id, ..)| (*id, Err(error.clone()))).collect(),
             None => failed,
         };
-        let (cluster, list) = (connector.cluster_id(), list.clone());
+        let cluster = connector.cluster_id();
+        let list = list.clone();
         Ok(Survey { cluster, statuses, found, silent, list, options })
     }
 

@@ -64,7 +64,8 @@ impl Client {
     }
 
     fn send(&self, method: &str, path: &str, body: &[u8]) -> Response {
-        let (Client { address, tls, headers }, len) = (self, body.len());
+        let Client { address, tls, headers } = self;
+        let len = body.len();
         let head = format!(
             "{method} {path} HTTP/1.0\r\nhost: {address}\r\n{headers}content-length: {len}\r\n\r\n"
         );
@@ -101,7 +102,8 @@ impl Response {
 
     #[track_caller]
     pub(crate) fn json(self, status: u16) -> Value {
-        let (got, text) = (self.status, self.text());
+        let got = self.status;
+        let text = self.text();
         assert_eq!(got, status, "{text}");
         text.parse().unwrap()
     }
@@ -122,7 +124,8 @@ impl Response {
     /// Returns the next event that has data, or `None` at the end of the stream.
     pub(crate) fn event(&mut self) -> Option<Event> {
         assert_eq!(self.status, 200);
-        let (mut event, give_up) = (Event::default(), Instant::now() + TIME_LIMIT);
+        let mut event = Event::default();
+        let give_up = Instant::now() + TIME_LIMIT;
         while Instant::now() < give_up {
             match self.line()?.split_once(": ") {
                 Some(("event", name)) => event.name = name.to_owned(),

@@ -32,7 +32,8 @@ fn command_takes_effect_once_through_any_node() {
 #[test]
 fn removed_node_says_that_it_was_removed() {
     let service = Service::start(2);
-    let (id, client) = (service.follower(), service.cluster.client());
+    let id = service.follower();
+    let client = service.cluster.client();
     let change = raft_rsm::MembershipChange::Remove(id);
     let remove =
         || service.runtime.block_on(client.change_membership(&change, test_support::TIME_LIMIT));
@@ -91,7 +92,8 @@ fn bad_request_is_told_what_is_wrong() {
 fn form_is_accepted_from_programs_but_not_from_pages() {
     let service = Service::start(1);
     let form = service.first().with("content-type", "application/x-www-form-urlencoded");
-    let (own, foreign) = (format!("http://{}", form.address), "http://other.example");
+    let own = format!("http://{}", form.address);
+    let foreign = "http://other.example";
     form.with("origin", foreign).post("/v1/commands", STOCK).refused(403, "unknown-origin");
     form.with("origin", &own).post("/v1/commands", STOCK).refused(415, "bad-content-type");
     assert_eq!(form.post("/v1/commands", STOCK).json(200), json!({ "Ok": 1 }));

@@ -10,7 +10,8 @@ use super::inventory::{GATE, Query};
 #[test]
 fn node_is_not_ready_while_its_machine_hangs() {
     let service = Service::start(1);
-    let (gate, node) = (GATE.lock().unwrap(), service.cluster.node(NodeId(1)));
+    let gate = GATE.lock().unwrap();
+    let node = service.cluster.node(NodeId(1));
     service.runtime.spawn(async move { node.query_with(Query::Hang, Consistency::Stale).await });
     let probe = || service.first().get("/readyz");
     service.cluster.wait_until("a failed probe", || probe().text().contains("does-not-apply"));
@@ -21,7 +22,8 @@ fn node_is_not_ready_while_its_machine_hangs() {
 #[test]
 fn follower_is_ready_only_once_it_has_the_leaders_entries() {
     let service = Service::start(3);
-    let (cluster, follower) = (&service.cluster, service.follower());
+    let cluster = &service.cluster;
+    let follower = service.follower();
     // The follower still hears the leader, but cannot ask it.
     for other in cluster.ids().into_iter().filter(|id| *id != follower) {
         cluster.network().cut(follower, other);

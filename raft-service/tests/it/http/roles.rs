@@ -37,7 +37,8 @@ fn write_certificate(dir: &Path) -> ClientConfig {
 #[test]
 fn token_decides_role_and_authorization_at_follower() {
     let dir = tempfile::tempdir().unwrap();
-    let (config, file) = (write_certificate(dir.path()), dir.path().join("tokens"));
+    let config = write_certificate(dir.path());
+    let file = dir.path().join("tokens");
     let owners = [("guest", Access::Read), ("clerk", Access::Write), ("manager", Access::Operator)];
     let tokens =
         owners.map(|(name, role)| tokens::add(&file, &Principal::new(name, role), "t").unwrap());

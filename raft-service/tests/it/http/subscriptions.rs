@@ -68,7 +68,8 @@ fn removed_node_ends_its_streams() {
     let leader = service.cluster.wait_for_leader();
     let mut stream = subscribe(&service.at(leader));
     stream.event().unwrap();
-    let (client, removal) = (service.cluster.client(), raft_rsm::MembershipChange::Remove(leader));
+    let client = service.cluster.client();
+    let removal = raft_rsm::MembershipChange::Remove(leader);
     service
         .cluster
         .wait_for("the removal", client.change_membership(&removal, test_support::TIME_LIMIT))

@@ -10,7 +10,8 @@ use crate::processes::Site;
 #[test]
 fn joining_node_gets_its_addresses_right() {
     let site = Site::with_sole_voter(3);
-    let (first, own) = (site.list(1), &site.addresses[1]);
+    let first = site.list(1);
+    let own = &site.addresses[1];
     let foreign = format!("3={}", site.addresses[2]);
     let _first = site.ready(1, &format!("--cluster {first}"));
     let _foreign = site.ready(3, &format!("--init --cluster {foreign}"));
@@ -94,7 +95,8 @@ fn empty_node_at_a_new_address_returns_when_added() {
 #[test]
 fn node_between_two_clusters_joins_the_chosen_one() {
     let site = Site::with_sole_voter(3);
-    let (second, third) = (&site.addresses[1], &site.addresses[2]);
+    let second = &site.addresses[1];
+    let third = &site.addresses[2];
     let other = format!("--cluster 2={second}");
     let founder = site.ready(2, &format!("--init {other}"));
     site.json(&mut site.service(&format!("propose 7 --idempotency-key k --timeout 60s {other}")));

@@ -71,7 +71,8 @@ fn node_starts_with_the_certificate_that_errors_name() {
         return skip("openssl is missing");
     }
     let convert = |name: &str, line: &str| {
-        let (file, converted) = (site.path("certs/node1").join(name), site.path("converted"));
+        let file = site.path("certs/node1").join(name);
+        let converted = site.path("converted");
         let mut openssl = Command::new("openssl");
         openssl.args(line.split(' ')).arg("-in").arg(&file).arg("-out").arg(&converted);
         let (code, _, error) = site.run(&mut openssl, "");

@@ -66,7 +66,8 @@ impl Counts {
             return false;
         }
         let Some(bit) = bits.checked_sub(1) else { return part <= whole };
-        let ([part_low, part_high], [low, high]) = (self.halves(part), self.halves(whole));
+        let [part_low, part_high] = self.halves(part);
+        let [low, high] = self.halves(whole);
         self.is_tree_within(part_low, low, bit) && self.is_tree_within(part_high, high, bit)
     }
 

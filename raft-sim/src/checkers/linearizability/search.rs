@@ -467,7 +467,8 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         };
         let number = Reverse(self.tasks_made);
         self.tasks_made += 1;
-        let (used_count, detour) = (Reverse(used_count), Reverse(detour));
+        let used_count = Reverse(used_count);
+        let detour = Reverse(detour);
         self.tasks.push(Task { position, used_count, detour, number, prefix, stage });
     }
 }

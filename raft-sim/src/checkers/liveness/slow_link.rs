@@ -76,7 +76,8 @@ impl SlowCatchUp {
         parcel: ParcelId,
         packet: &Packet,
     ) -> Result<(), String> {
-        let (from, to) = (packet.from(), packet.to());
+        let from = packet.from();
+        let to = packet.to();
         match packet {
             Packet::SnapshotChunk(chunk) if !chunk.data.is_empty() => {
                 let name = (to, chunk.transfer, chunk.offset);
@@ -134,7 +135,8 @@ mod tests {
     #[test]
     fn liveness_reports_heartbeat_behind_bulk_data() {
         let heartbeat = sent(1, 2, 1, Message::Heartbeat { commit: LogIndex(0), round: Some(1) });
-        let (first, late) = ((0, heartbeat.clone()), (2, heartbeat.clone()));
+        let first = (0, heartbeat.clone());
+        let late = (2, heartbeat.clone());
         assert_eq!(check(&[first.clone(), (1, arrival_of(&heartbeat)), late.clone()]), Ok(()));
         assert_caught(check(&[first, late]), "has waited 2s on a slow link");
     }

@@ -136,7 +136,9 @@ fn synced_data_and_survivors_outlast_all_power_losses() {
 fn undo_restores_synced_bytes_and_redo_restores_written_ones() {
     for seed in 0..300 {
         let mut random = Random::new(seed);
-        let (mut inode, mut shown, mut durable) = (Inode::default(), vec![], vec![]);
+        let mut inode = Inode::default();
+        let mut shown = vec![];
+        let mut durable = vec![];
         for byte in 0..random.within(1..60) {
             let offset = random.index(40);
             match random.index(6) {

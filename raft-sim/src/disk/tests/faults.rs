@@ -60,7 +60,8 @@ fn power_cut_during_change_leaves_it_done_or_undone() {
 
 #[test]
 fn kill_during_write_keeps_visible_part_but_not_durable() {
-    let (mut shown, mut after_power_loss) = (BTreeSet::new(), BTreeSet::new());
+    let mut shown = BTreeSet::new();
+    let mut after_power_loss = BTreeSet::new();
     for seed in 0..100 {
         let (disk, fs, file) = disk_with(seed, b"---");
         disk.cut_within_work(1, Crash::Killed);
@@ -82,7 +83,8 @@ fn kill_during_write_keeps_visible_part_but_not_durable() {
 
 #[test]
 fn sync_interrupted_by_power_loss_may_have_succeeded() {
-    let (mut whole, mut less) = (0, 0);
+    let mut whole = 0;
+    let mut less = 0;
     for seed in 0..100 {
         let (disk, _, file) = disk_with(seed, &[0; 4]);
         file.write_at(&[1; 4], 0).unwrap();
@@ -184,7 +186,8 @@ fn full_disk_refuses_only_operations_that_need_room() {
 
 #[test]
 fn disk_work_takes_latency_and_waits_for_stuck_disk() {
-    let (disk, second) = (disk(1), Duration::from_secs(1));
+    let disk = disk(1);
+    let second = Duration::from_secs(1);
     let normal = Speed::default().latency;
     for name in ["write", "load", "read", "open storage", "snapshot", "receive snapshot"] {
         assert!(normal.contains(&disk.work_time(second, name)), "{name}");

@@ -143,6 +143,7 @@ fn zeroes_are_written_only_while_records_are_short() {
         }
         (disk.counters().written_bytes - before) / 4000
     };
-    let (mixed, short) = (percent_written(&[100, 3900]), percent_written(&[400]));
+    let mixed = percent_written(&[100, 3900]);
+    let short = percent_written(&[400]);
     assert!(mixed < 115 && short > 200, "{mixed} % and {short} %");
 }

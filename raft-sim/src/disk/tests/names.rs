@@ -113,7 +113,8 @@ fn reused_name_never_refers_to_the_wrong_file() {
 
 #[test]
 fn names_are_durable_once_all_parent_directories_are_synced() {
-    let (mut kept, mut lost) = (0, 0);
+    let mut kept = 0;
+    let mut lost = 0;
     for seed in 0..100 {
         let disk = disk(seed);
         let fs = disk.mount();

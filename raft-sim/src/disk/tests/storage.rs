@@ -51,7 +51,8 @@ fn create(
     options: &FileStorageOptions,
     configuration: Configuration,
 ) -> Result<FileStorage, StorageError> {
-    let (options, fs) = (options.clone(), disk.mount());
+    let options = options.clone();
+    let fs = disk.mount();
     block_on(FileStorage::create(options, configuration, fs, Arc::new(Inline)))
 }
 
@@ -87,7 +88,8 @@ struct Model {
 impl Model {
     fn of(storage: &FileStorage) -> Model {
         let restored = block_on(storage.load()).unwrap();
-        let (start, last) = (restored.start.last, restored.terms.last().index);
+        let start = restored.start.last;
+        let last = restored.terms.last().index;
         let read = block_on(storage.read(start.index.next(), last, usize::MAX)).unwrap();
         Model { hard_state: restored.hard_state, start, entries: read.unwrap_or_default() }
     }
@@ -110,7 +112,8 @@ impl Model {
 
     /// Creates a random write that a node could make.
     fn draw(&self, random: &mut Random) -> Write {
-        let (mut last, mut start) = (self.last(), self.start.index.0);
+        let mut last = self.last();
+        let mut start = self.start.index.0;
         let mut compact = None;
         if random.chance(0.1) && !self.entries.is_empty() {
             let last = random.choose(&self.entries).id;

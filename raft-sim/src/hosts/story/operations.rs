@@ -212,7 +212,8 @@ impl Story<'_> {
         };
         let mut voters = self.voters(id);
         random.shuffle(&mut voters);
-        let (survivor, lost) = (voters[0], &voters[1..]);
+        let survivor = voters[0];
+        let lost = &voters[1..];
         let is_lost = |group: &GroupId| {
             let voters = self.voters(*group);
             voters.iter().filter(|it| lost.contains(it)).count() * 2 >= voters.len()

@@ -22,7 +22,8 @@ impl Story<'_> {
         let Story { world, client, .. } = self;
         let mut hosts = world.ids.clone();
         random.shuffle(&mut hosts);
-        let (voters, host) = (&hosts[..3], hosts[0]);
+        let voters = &hosts[..3];
+        let host = hosts[0];
         let count = *random.choose(&[8, 16, 32]);
         let fillers = Vec::from_iter((FIRST_FILLER..).take(count).map(GroupId));
         let created =
@@ -74,7 +75,8 @@ impl Story<'_> {
     fn has_freed_its_log(&self, host: NodeId) -> Result<(), String> {
         let status = self.world.host(host).ok_or(format!("the full host {host} does not start"))?;
         let status = status.status();
-        let (all, live) = (status.log_bytes, status.log_live_bytes);
+        let all = status.log_bytes;
+        let live = status.log_live_bytes;
         let slack = (self.world.setup.segment_bytes / 16).max(1024);
         match status.room_bytes > 0 || all <= live + live / 2 + slack {
             true => Ok(()),

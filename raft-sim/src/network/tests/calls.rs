@@ -44,7 +44,8 @@ fn request_is_answered_by_its_target_node() {
 fn call_is_reported_as_asked_arrived_and_ended() {
     let harness = Harness::new(1);
     assert!(harness.called(TWO, "hello").1.is_ok());
-    let (call, kind) = (CallId(1), RequestKind::Propose(Digest::of(b"hello")));
+    let call = CallId(1);
+    let kind = RequestKind::Propose(Digest::of(b"hello"));
     let expected = [
         Event::Asked { call, client: 0, to: TWO, kind, bytes: propose("hello").len() },
         Event::RequestArrived { call, at: TWO },
@@ -281,7 +282,8 @@ fn call_to_unreachable_node_ends_by_its_deadline() {
         make_unreachable(&harness);
         let ends: Vec<_> = (0..1000).map(|_| harness.call(ONE, "x", SECOND)).collect();
         harness.run();
-        let (mut noticed, mut latest) = (0, Duration::ZERO);
+        let mut noticed = 0;
+        let mut latest = Duration::ZERO;
         for end in &ends {
             match ended(end) {
                 (at, Err(NotSent { .. })) => {

@@ -54,7 +54,8 @@ fn packets_of_all_kinds_arrive_unchanged_and_in_order() {
     harness.run();
     let arrived = std::mem::take(&mut harness.notes(TWO).packets).into_iter();
     assert_eq!(arrived.map(|(_, packet)| packet).collect::<Vec<_>>(), packets());
-    let (sender, receiver) = (harness.network.counters(ONE), harness.network.counters(TWO));
+    let sender = harness.network.counters(ONE);
+    let receiver = harness.network.counters(TWO);
     assert_eq!((sender.packets_out, receiver.packets_in), (15, 15));
     assert_eq!(sender.bytes_out, receiver.bytes_in);
     assert!(sender.bytes_out > 15 * 20 + 300);

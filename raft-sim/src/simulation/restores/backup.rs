@@ -57,7 +57,8 @@ impl Backup {
         node: NodeId,
     ) -> Result<Result<Backup, String>, Found> {
         let back_up = |files: &Files| {
-            let (target, dir) = (Disk::new(Random::new(0)), Path::new(DATA));
+            let target = Disk::new(Random::new(0));
+            let dir = Path::new(DATA);
             let machine = &mut cluster.machine_for_folder(node, &target);
             Inspection::back_up_between_with(machine, disk_with(files)?, dir, target.mount(), dir)
                 .map(|copy| (copy, target))
@@ -88,11 +89,12 @@ impl Backup {
         cluster: &Cluster<M>,
         node: NodeId,
     ) -> Result<Result<Backup, String>, Found> {
-        let (connector, runtime) =
-            (cluster.network().connector(CLIENT), cluster.world_runtime(CLIENT));
+        let connector = cluster.network().connector(CLIENT);
+        let runtime = cluster.world_runtime(CLIENT);
         let client = Client::<M>::new(connector, runtime, ClientOptions::default());
-        let (target, life, status) =
-            (Disk::new(Random::new(0)), cluster.life(node), cluster.status(node));
+        let target = Disk::new(Random::new(0));
+        let life = cluster.life(node);
+        let status = cluster.status(node);
         let download = client.back_up_through_memory(node, target.mount(), Path::new(DATA));
         // At any time during the call, the client may ask a node with a database for a snapshot.
         cluster.snapshot_is_requested(node);
@@ -169,7 +171,8 @@ impl Backup {
         // The first file in `order` is truncated or changed. The others are removed, as if an
         // archive was cut short.
         order.truncate(1 + random.index(order.len()));
-        let (first, missing) = (&order[0], &order[1..]);
+        let first = &order[0];
+        let missing = &order[1..];
         files.retain(|path, _| !missing.contains(path));
         let bytes = files.entry(first.clone()).or_default();
         let at = random.index(bytes.len());
@@ -247,8 +250,8 @@ impl Backup {
         let found = copy(&files_of(disk), Disk::new(Random::new(0)).mount())?;
         let start = found.state.as_ref().ok_or("it has no log")?.start.last;
         let entries = found.entries(start.index.next(), found.last().index, usize::MAX)?;
-        let (id, entries) =
-            (WriteId(0), entries.iter().flatten().map(ObservedStorage::summary).collect());
+        let id = WriteId(0);
+        let entries = entries.iter().flatten().map(ObservedStorage::summary).collect();
         Ok(vec![
             Event::Started {
                 node,
@@ -287,7 +290,8 @@ fn copy(files: &Files, target: Arc<dyn FileSystem>) -> Result<Inspection, Storag
 }
 
 fn disk_with(files: &Files) -> Result<Arc<dyn FileSystem>, StorageError> {
-    let (source, dir) = (Disk::new(Random::new(0)).mount(), Path::new(DATA));
+    let source = Disk::new(Random::new(0)).mount();
+    let dir = Path::new(DATA);
     let write = |(path, bytes): (&PathBuf, &Vec<u8>)| -> io::Result<()> {
         // The directories may exist already.
         let _ = (source.create_dir(dir), path.parent().map(|parent| source.create_dir(parent)));

@@ -87,7 +87,8 @@ impl Lineage {
     /// cluster.
     pub(super) fn restored(&self, backup: &Backup, wall_time: Duration) -> Lineage {
         let mut skips = self.skips.clone();
-        let (last, kept) = (backup.last.index, backup.commit.max(backup.snapshot));
+        let last = backup.last.index;
+        let kept = backup.commit.max(backup.snapshot);
         skips.0.retain(|(at, _)| *at <= last.max(kept));
         // A database keeps the jump of an entry that the recovery has cut off.
         for (at, to) in skips.0.iter_mut().filter(|(at, _)| *at > last) {

@@ -78,7 +78,8 @@ impl Selection<'_> {
     /// Adds the latest operations that have more log entries than their client expects: a command
     /// with several entries, or a failed operation with an entry.
     fn surplus_entries(&mut self, before: usize) {
-        let (mut entries, mut failures) = (BTreeMap::<_, BTreeMap<_, _>>::new(), BTreeMap::new());
+        let mut entries = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let mut failures = BTreeMap::new();
         for (at, _, fact) in self.facts() {
             let Some(origin) = self.rows[at].origin else { continue };
             match (fact, self.rows[origin].origin) {

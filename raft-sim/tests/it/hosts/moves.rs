@@ -10,7 +10,9 @@ use raft_sim::hosts::World;
 use super::traps::{Count, ONE, SECOND, await_leader, with_groups, without_healing, write};
 
 async fn create_on_two_of_three(world: &World) -> GroupId {
-    let (client, id, last) = (world.client(0), GroupId(0), NodeId(3));
+    let client = world.client(0);
+    let id = GroupId(0);
+    let last = NodeId(3);
     world.disks[&last].set_stuck_until(Some(world.now() + 60 * SECOND));
     client.create::<Count>(id, &world.ids).await.unwrap_err();
     world.crash(last, Crash::Killed);
@@ -58,7 +60,8 @@ fn move_completes_an_interrupted_creation() {
 fn move_starts_a_missing_founder_after_the_leader_is_lost() {
     without_healing(3, 0, |world, _| {
         Box::pin(async move {
-            let (id, client) = (create_on_two_of_three(world).await, world.patient_client());
+            let id = create_on_two_of_three(world).await;
+            let client = world.patient_client();
             world.sleep(10 * SECOND).await;
             let mut moving = client.place(id, &world.ids).boxed();
             // The first poll asks all hosts. The move reads their answers only after the loss.
@@ -98,8 +101,9 @@ fn learner_without_a_replica_blocks_no_verified_start() {
 fn repeated_creation_starts_no_founder_that_was_removed() {
     without_healing(4, 0, |world, _| {
         Box::pin(async move {
-            let (client, id, [two, three, four]) =
-                (world.patient_client(), GroupId(0), [2, 3, 4].map(NodeId));
+            let client = world.patient_client();
+            let id = GroupId(0);
+            let [two, three, four] = [2, 3, 4].map(NodeId);
             world.copy_disk(three);
             client.create::<Count>(id, &world.ids[..3]).await.unwrap();
             world.crash(two, Crash::Killed);

@@ -62,7 +62,8 @@ fn groups_can_leave_the_disk_that_they_have_filled() {
 
 /// Sends a command of `bytes` to each group at once. Returns how many are accepted. None may be left in doubt.
 async fn accepted(world: &World, groups: &[GroupId], bytes: usize) -> usize {
-    let (client, command) = (&world.client(0), &"x".repeat(bytes));
+    let client = &world.client(0);
+    let command = &"x".repeat(bytes);
     let propose = |id| async move { client.group::<Count>(id).propose(command).await };
     let results = join_all(groups.iter().copied().map(propose)).await;
     assert!(

@@ -72,8 +72,8 @@ pub(super) fn with_groups_in(setup: Setup, count: u64, story: Story) {
         setup,
         Box::new(|host, _, _| host.machine(|_| Count::default())),
         |world| async move {
-            let (client, groups) =
-                (world.patient_client(), Vec::from_iter((0..count).map(GroupId)));
+            let client = world.patient_client();
+            let groups = Vec::from_iter((0..count).map(GroupId));
             world.sleep(SECOND).await;
             let created =
                 join_all(groups.iter().map(|id| client.create::<Count>(*id, &world.ids[..3])))
@@ -89,7 +89,8 @@ pub(super) fn with_groups_in(setup: Setup, count: u64, story: Story) {
 
 /// Five commands suffice for a snapshot.
 pub(super) async fn write(world: &World, groups: &[GroupId], commands: u64) {
-    let (client, command) = (&world.patient_client(), &"x".repeat(300));
+    let client = &world.patient_client();
+    let command = &"x".repeat(300);
     let write = |id| async move {
         let session = client.group::<Count>(id).session();
         for _ in 0..commands {
@@ -223,7 +224,8 @@ fn slow_start_of_many_replicas_delays_no_beat() {
             world.crash(ONE, Crash::Killed);
             world.settle(groups, &[ONE]).await;
             world.await_no_packets(groups).await;
-            let (before, beats) = (leaders(world, groups), Arc::new(Mutex::new(0)));
+            let before = leaders(world, groups);
+            let beats = Arc::new(Mutex::new(0));
             let counted = Arc::clone(&beats);
             world.filter_packets(move |group, packet| {
                 *counted.lock().unwrap() += u32::from(group == BEATS && packet.from() == ONE);

@@ -59,7 +59,8 @@ fn leaders_with_a_lost_follower_take_turns() {
             world.wipe(ONE);
             world.sleep(200 * SECOND).await;
             let terms = || Vec::from_iter(groups.iter().map(|id| world.leader(*id).unwrap().term));
-            let (before, active) = (terms(), active_groups(world).await);
+            let before = terms();
+            let active = active_groups(world).await;
             assert!((1..=4).contains(&active), "{active}");
             write(world, groups, 1).await;
             assert_eq!(terms(), before);
@@ -79,7 +80,8 @@ async fn group_without_leader(world: &World, groups: &[GroupId]) -> GroupId {
 fn forwarded_proposal_waits_for_no_turn() {
     with_one_turn(|world, groups| {
         Box::pin(async move {
-            let (id, began) = (group_without_leader(world, groups).await, world.now());
+            let id = group_without_leader(world, groups).await;
+            let began = world.now();
             let raft = world.host(NodeId(2)).unwrap().group::<Count>(id).unwrap();
             assert_eq!(raft.forwarding().propose(String::new()).await, Ok(1));
             assert!(world.now() - began < 2 * SECOND);
@@ -91,7 +93,8 @@ fn forwarded_proposal_waits_for_no_turn() {
 fn placement_waits_for_no_turn() {
     with_one_turn(|world, groups| {
         Box::pin(async move {
-            let (id, began) = (group_without_leader(world, groups).await, world.now());
+            let id = group_without_leader(world, groups).await;
+            let began = world.now();
             world.patient_client().place(id, &world.ids).await.unwrap();
             assert!(world.now() - began < 4 * SECOND);
         })
@@ -139,7 +142,8 @@ fn returning_follower_needs_few_heartbeats() {
             write(world, groups, 1).await;
             world.sleep(10 * SECOND).await;
             let heartbeats = Arc::new(Mutex::new(0));
-            let (counted, watched) = (Arc::clone(&heartbeats), followed.clone());
+            let counted = Arc::clone(&heartbeats);
+            let watched = followed.clone();
             world.filter_packets(move |group, packet| {
                 if let Packet::Raft(envelope) = packet
                     && matches!(envelope.message, Message::Heartbeat { round: Some(_), .. })

@@ -28,7 +28,8 @@ impl Workload for Maybe {
 
     async fn operation(&self, session: &mut Session<Maybe>) {
         let command = draw(session.random());
-        let (client, maybe) = (session.client(), *self);
+        let client = session.client();
+        let maybe = *self;
         let input = Request::command::<Accounts>(&command).unwrap();
         let call = async move {
             loop {

@@ -122,7 +122,8 @@ impl Workload for AllCalls {
         // The nodes remember a limited number of sessions and idempotency keys, and refuse further
         // ones.
         let kinds = if session.must_be_answered() { 2 } else { 4 };
-        let (client, kind) = (session.client(), session.random().index(kinds));
+        let client = session.client();
+        let kind = session.random().index(kinds);
         let name = format!("{} {}", session.number(), session.begun());
         // Some clusters remember an idempotency key for only a second.
         let mut options = ClientOptions::default();

@@ -152,7 +152,8 @@ fn html_option_records_all_events_of_unchanged_run() {
         command.current_dir(&folder).args(["--seed", "2", "--seconds", "5", "--json"]);
         command.args(more).output().unwrap()
     };
-    let (plain, drawn) = (run(&[]), run(&["--html", "run.html"]));
+    let plain = run(&[]);
+    let drawn = run(&["--html", "run.html"]);
     assert_eq!((drawn.status.code(), &drawn.stdout), (Some(0), &plain.stdout));
     assert_eq!(drawn.stderr, b"timeline: run.html\n");
     let report: Value = serde_json::from_slice(&plain.stdout).unwrap();

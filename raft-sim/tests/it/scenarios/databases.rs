@@ -69,7 +69,8 @@ fn tally<F: Future<Output = ()> + Send + 'static>(
     scenario: impl Fn(Harness<Tally>) -> F,
 ) {
     let set_up = |_, setup: &mut NodeSetup| {
-        (setup.segment_bytes, setup.preallocate_bytes) = (LOG_BYTES, 0);
+        setup.segment_bytes = LOG_BYTES;
+        setup.preallocate_bytes = 0;
         setup.options.snapshot_log_bytes = LOG_BYTES;
         setup.options.core.limits.kept_entries_max = 2;
         setup.options.version_max = version_max;

@@ -117,8 +117,8 @@ fn backup_of_a_slow_leader_has_all_answered_commands() {
         harness.cluster.disk(leader).set_stuck_until(Some(harness.now() + DELAY * 5));
         let answered = get_ahead(&harness, leader).await;
         harness.cluster.disk(leader).set_stuck_until(None);
-        let (client, target) =
-            (harness.cluster.client(1, ClientOptions::default()), Disk::new(Random::new(0)));
+        let client = harness.cluster.client(1, ClientOptions::default());
+        let target = Disk::new(Random::new(0));
         let backup = client.back_up_through_memory(leader, target.mount(), Path::new("/backup"));
         assert!(backup.await.unwrap().last().index >= answered);
     });

@@ -63,7 +63,8 @@ fn paused_leader_is_replaced_within_election_timeouts() {
     let mut outages = std::mem::take(&mut *outages.lock().unwrap());
     outages.sort_unstable();
     println!("outages: {outages:?}");
-    let (shortest, longest) = (outages[0], outages[outages.len() - 1]);
+    let shortest = outages[0];
+    let longest = outages[outages.len() - 1];
     assert!(shortest >= (ELECTION_TIMEOUT - HEARTBEAT_INTERVAL) * 95 / 100, "{shortest:?}");
     assert!(longest <= (ELECTION_TIMEOUT * 2 + ROUND_TRIPS) * 105 / 100, "{longest:?}");
     // The first of the two followers to time out ends the outage. The smaller of two random numbers

@@ -83,7 +83,8 @@ fn figure8_unreliable_commits_after_leader_partitions() {
 /// the entries of earlier terms, and the state in part (c) of the figure does not occur.
 fn one_by_one(_: u64, setup: &mut NodeSetup) {
     let limits = &mut setup.options.core.limits;
-    (limits.message_entries_max, limits.inflight_messages_max) = (1, 1);
+    limits.message_entries_max = 1;
+    limits.inflight_messages_max = 1;
 }
 
 async fn until(harness: &Harness<Ledger>, what: &str, is_so: impl Fn() -> bool) {

@@ -221,7 +221,8 @@ impl<M: StateMachine> Harness<M> {
     /// Proposes a command at a node, whether the node leads or not.
     pub(super) fn propose(&self, id: NodeId, command: M::Command) -> Proposal<M::Response> {
         let answer = Arc::new(Mutex::new(None));
-        let (proposed, to) = (self.cluster.propose(id, command), Arc::clone(&answer));
+        let proposed = self.cluster.propose(id, command);
+        let to = Arc::clone(&answer);
         self.spawn(async move {
             let result = proposed.await;
             *to.lock().unwrap() = Some(result);

@@ -96,7 +96,8 @@ fn work_ends_and_moves_on_however_a_leadership_ends() {
         Ledger::default,
         |_, _| (),
         |harness| async move {
-            let (workers, cluster) = (Workers::start(&harness), &harness.cluster);
+            let workers = Workers::start(&harness);
+            let cluster = &harness.cluster;
             let (mut id, mut leadership) = workers.only(&harness).await;
             for end in ["transfer", "shutdown", "crash", "cut", "removal"] {
                 let replica = cluster.replica(id).unwrap();
@@ -118,7 +119,8 @@ fn work_ends_and_moves_on_however_a_leadership_ends() {
                 harness.connect_all();
                 cluster.start_all();
                 harness.sleep(2 * SECOND).await;
-                (id, leadership) = (next, later);
+                id = next;
+                leadership = later;
             }
             assert_eq!(cluster.inspect(id, |ledger| ledger.numbers().len()), Some(6));
         },
@@ -195,8 +197,10 @@ fn preferred_node_in_a_crash_loop_stops_getting_leadership() {
 fn unhealthy_preferred_node_leads_only_after_its_recovery() {
     for trouble in ["full disk", "slow disk", "slow machine", "deaf", "mute", "learner"] {
         run(3, 0..1, Ledger::default, ranked, |harness| async move {
-            let (cluster, disk) = (&harness.cluster, harness.cluster.disk(PREFERRED));
-            let (own, other) = (Site::Node(PREFERRED), Site::Node(NodeId(2)));
+            let cluster = &harness.cluster;
+            let disk = harness.cluster.disk(PREFERRED);
+            let own = Site::Node(PREFERRED);
+            let other = Site::Node(NodeId(2));
             let restart_with = |apply_time: Duration| {
                 harness.crash(PREFERRED);
                 cluster.set_up(PREFERRED, |setup| setup.apply_time = apply_time..apply_time + MS);
@@ -208,8 +212,8 @@ fn unhealthy_preferred_node_leads_only_after_its_recovery() {
             harness.until_leads(NodeId(2), 10 * SECOND).await;
             restart_with(if trouble == "slow machine" { 400 * MS } else { MS });
             harness.sleep(2 * SECOND).await;
-            let (leader, member) =
-                (cluster.replica(NodeId(2)).unwrap(), Member::new(PREFERRED, ""));
+            let leader = cluster.replica(NodeId(2)).unwrap();
+            let member = Member::new(PREFERRED, "");
             match trouble {
                 "full disk" => disk.set_full(true),
                 "slow disk" => disk.set_speed(Speed { latency: 450 * MS..451 * MS, factor: 1 }),

@@ -82,7 +82,8 @@ impl StateMachine for Ledger {
         // A node must never restore an older state than its own. This could happen if it finishes
         // an old snapshot after it has installed a later one.
         assert!(last >= self.last.0, "{last} is restored after {}", self.last);
-        (self.numbers, self.last) = (numbers, LogIndex(last));
+        self.numbers = numbers;
+        self.last = LogIndex(last);
         Ok(())
     }
 }

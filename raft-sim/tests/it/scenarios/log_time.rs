@@ -248,7 +248,8 @@ fn change_leaders(nodes: usize, change: Change, loss_first: Duration, loss_each:
                 let mut leader = harness.one_leader().await;
                 let mut alarms = Stopwatches::default();
                 alarms.set(&harness, leader, 12 * SECOND);
-                let (mut late_max, mut down) = (loss_first, Vec::new());
+                let mut late_max = loss_first;
+                let mut down = Vec::new();
                 let late = loop {
                     harness.sleep(tenure - 150 * MS).await;
                     down.drain(..).for_each(|id| harness.start(id));

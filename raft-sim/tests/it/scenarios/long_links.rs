@@ -19,7 +19,8 @@ const MICRO: Duration = Duration::from_micros(1);
 /// Gives all links this round trip, and all nodes fast disks. Returns the leader.
 async fn prepare(harness: &Harness<Registers>, round_trip: Duration) -> NodeId {
     let one_way = Passage::through(Delay::Uniform(round_trip / 2..round_trip / 2 + 50 * MICRO));
-    let (requests, responses) = (one_way.clone(), one_way);
+    let requests = one_way.clone();
+    let responses = one_way;
     let leader = harness.one_leader().await;
     harness.set_conditions(Conditions { requests, responses, ..Conditions::reliable() });
     for id in harness.ids() {
@@ -37,7 +38,9 @@ async fn times<F: Future<Output = ()> + Send + 'static>(
 ) -> Vec<Duration> {
     let mut requests = Vec::new();
     for _ in 0..count {
-        let (cluster, began_at, request) = (harness.cluster.clone(), harness.now(), request());
+        let cluster = harness.cluster.clone();
+        let began_at = harness.now();
+        let request = request();
         requests.push(harness.cluster.spawn(async move {
             request.await;
             cluster.now() - began_at
@@ -56,7 +59,8 @@ async fn read_times(harness: &Harness<Registers>, at: NodeId, spacing: Duration)
     // The client is beside the node.
     let near = Passage::through(Delay::Uniform(MICRO..2 * MICRO));
     let near = Conditions { requests: near.clone(), responses: near, ..Conditions::reliable() };
-    let (site, node) = (Site::Client(0), Site::Node(at));
+    let site = Site::Client(0);
+    let node = Site::Node(at);
     for (from, to) in [(site, node), (node, site)] {
         harness.cluster.network().set_link_conditions(from, to, Some(near.clone()));
     }
@@ -75,7 +79,8 @@ fn read_waits_a_tenth_of_a_round_trip_for_its_round() {
             // A follower needs one more round trip, to ask the leader.
             for (at, trips) in [(leader, 1), (harness.after(leader, 1), 2)] {
                 let times = read_times(&harness, at, round_trip / 20).await;
-                let (least, mean) = (round_trip * trips, mean(&times));
+                let least = round_trip * trips;
+                let mean = mean(&times);
                 assert!(times.iter().all(|time| *time >= least), "an older round confirms a read");
                 assert!(mean < least + round_trip / 10, "{mean:?} for {trips} of {round_trip:?}");
             }
@@ -89,7 +94,8 @@ fn reads_on_a_fast_link_share_one_round_in_each_round_trip() {
     let scenario = |harness| async move {
         let leader = prepare(&harness, MS).await;
         let packets = || harness.cluster.network().totals().packets_out;
-        let (before, began_at) = (packets(), harness.now());
+        let before = packets();
+        let began_at = harness.now();
         read_times(&harness, leader, MS / 10).await;
         let round_trips = u64::try_from((harness.now() - began_at).as_millis()).unwrap();
         // A round has two heartbeats and two answers. One round may be periodic.

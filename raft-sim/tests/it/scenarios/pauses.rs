@@ -75,8 +75,8 @@ fn paused_leaders_cause_no_lost_writes_or_stale_reads() {
 fn propose(harness: &Harness<Ledger>, seen: &Arc<Mutex<Seen>>, id: NodeId, many: usize) {
     for _ in 0..many {
         let number = harness.fresh();
-        let (proposed, seen) =
-            (harness.cluster.propose(id, (number, Vec::new())), Arc::clone(seen));
+        let proposed = harness.cluster.propose(id, (number, Vec::new()));
+        let seen = Arc::clone(seen);
         harness.spawn(async move {
             if proposed.await.is_ok() {
                 seen.lock().unwrap().acknowledged.push(number);

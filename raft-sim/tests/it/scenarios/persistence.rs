@@ -122,7 +122,9 @@ async fn churn(harness: Harness<Ledger>) {
     let is_over = Arc::new(AtomicBool::new(false));
     let seen = Arc::new(Mutex::new(Vec::new()));
     for number in 0..3 {
-        let (harness, is_over, seen) = (harness.clone(), Arc::clone(&is_over), Arc::clone(&seen));
+        let harness = harness.clone();
+        let is_over = Arc::clone(&is_over);
+        let seen = Arc::clone(&seen);
         harness.clone().spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
                 if let Some(number) = propose_anywhere(&harness).await {

@@ -117,7 +117,8 @@ async fn submit_and_stop(harness: &Harness<Counter>) -> Submitted {
 
 /// Restarts all nodes. The count must include each acknowledged command and no refused one.
 async fn check_count_after(harness: &Harness<Counter>, before: u64, submitted: &Submitted) {
-    let (done, maybes) = (submitted.counts().len() as u64, submitted.maybes() as u64);
+    let done = submitted.counts().len() as u64;
+    let maybes = submitted.maybes() as u64;
     assert!(done < 100, "all commands were decided before the nodes stopped");
     harness.cluster.start_all();
     let count = harness.submit(Inc).await;

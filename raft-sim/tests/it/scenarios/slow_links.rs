@@ -40,14 +40,16 @@ fn limit_link(harness: &Harness<Registers>, (one, other): (NodeId, NodeId), case
         ..Conditions::reliable()
     };
     for (from, to) in [(one, other), (other, one)] {
-        let (from, to) = (Site::Node(from), Site::Node(to));
+        let from = Site::Node(from);
+        let to = Site::Node(to);
         harness.cluster.network().set_link_conditions(from, to, Some(conditions.clone()));
     }
 }
 
 async fn catch_up(harness: Harness<Registers>, case: Case) {
     let leader = harness.one_leader().await;
-    let (follower, other) = (harness.after(leader, 1), harness.after(leader, 2));
+    let follower = harness.after(leader, 1);
+    let other = harness.after(leader, 2);
     let status = |id| harness.cluster.status(id);
     harness.cluster.stop(follower).await;
     let values = case.bytes_per_second * PAYLOAD_TIME.as_secs() / case.value_bytes as u64;
@@ -85,7 +87,8 @@ async fn catch_up(harness: Harness<Registers>, case: Case) {
 
 fn on_each_round_trip(bytes_per_second: u64, by_snapshot: bool, value_bytes: usize) {
     for (seed, milliseconds) in (0..).zip([1, 30, 100]) {
-        let (round_trip, is_needed) = (MS * milliseconds, seed != 1);
+        let round_trip = MS * milliseconds;
+        let is_needed = seed != 1;
         let case = Case { bytes_per_second, round_trip, by_snapshot, value_bytes, is_needed };
         run(3, seed..seed + 1, Registers::default, set_up, |harness| catch_up(harness, case));
     }

@@ -27,7 +27,8 @@ fn mixed_pre_vote_settings_elect_leader_despite_term_gap() {
         harness.commit(3).await;
         for round in 0..3 {
             let leader = harness.one_leader().await;
-            let (behind, ahead) = (harness.after(leader, 1), harness.after(leader, 2));
+            let behind = harness.after(leader, 1);
+            let ahead = harness.after(leader, 2);
             harness.cut(behind);
             for _ in 0..3 {
                 harness.commit(2).await;

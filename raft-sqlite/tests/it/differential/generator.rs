@@ -245,7 +245,8 @@ impl Generator {
         };
         let generated =
             format!(", g AS ({}) {}", self.expression(), self.pick(&["STORED", "VIRTUAL"]));
-        let (generated, unless) = (self.maybe(0.25, generated), self.maybe(0.2, "IF NOT EXISTS"));
+        let generated = self.maybe(0.25, generated);
+        let unless = self.maybe(0.2, "IF NOT EXISTS");
         format!(
             "CREATE TABLE {unless} {name} ({first}, {}, {}{generated}) {options}",
             self.column("b"),
@@ -266,7 +267,8 @@ impl Generator {
         match self.random.index(5) {
             0 | 1 => {
                 let condition = format!("WHERE {}", self.condition());
-                let (unique, condition) = (self.maybe(0.3, "UNIQUE"), self.maybe(0.3, condition));
+                let unique = self.maybe(0.3, "UNIQUE");
+                let condition = self.maybe(0.3, condition);
                 format!(
                     "CREATE {unique} INDEX i{number} ON {} ({}) {condition}",
                     self.own_table(),
@@ -359,7 +361,9 @@ impl Generator {
     }
 
     fn update(&mut self) -> String {
-        let (conflict, table, column) = (self.conflict("OR"), self.table(), self.pick(&COLUMNS));
+        let conflict = self.conflict("OR");
+        let table = self.table();
+        let column = self.pick(&COLUMNS);
         format!(
             "UPDATE {conflict} {table} SET {column} = {} WHERE {}",
             self.value(),

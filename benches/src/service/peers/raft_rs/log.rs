@@ -60,7 +60,8 @@ impl Storage for Log {
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         let range = self.entries.range(self.position(low)?..self.position(high)?);
-        let (bytes_max, mut bytes) = (bytes_max.into().unwrap_or(u64::MAX), 0);
+        let bytes_max = bytes_max.into().unwrap_or(u64::MAX);
+        let mut bytes = 0;
         let fitting = range.clone().take_while(|entry| {
             bytes += u64::from(entry.compute_size());
             bytes <= bytes_max

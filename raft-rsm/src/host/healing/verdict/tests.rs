@@ -85,7 +85,8 @@ fn sole_voter_notices_a_leader_of_other_voters() {
     let leader_of = |voters| [(2, Ok(Some(replica(voters, 2))))];
     assert_eq!(findings(Some(&[1]), &leader_of(&[2, 3])).other_leader(None), Some(NodeId(2)));
     assert_eq!(findings(Some(&[1]), &leader_of(&[1, 2])).other_leader(None), None);
-    let (known, silent) = (Some(NodeId(2)), [(2, Err(GroupError::Unavailable(String::new())))]);
+    let known = Some(NodeId(2));
+    let silent = [(2, Err(GroupError::Unavailable(String::new())))];
     assert_eq!(findings(Some(&[1]), &silent).other_leader(known), known);
     assert_eq!(findings(Some(&[1]), &[(2, Ok(None))]).other_leader(known), None);
     assert_eq!(findings(Some(&[1, 2]), &leader_of(&[2, 3])).other_leader(None), None);

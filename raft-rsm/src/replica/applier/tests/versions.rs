@@ -94,7 +94,8 @@ fn old_commands() -> Work {
 
 #[test]
 fn old_and_new_version_have_equal_checksums_during_upgrade() {
-    let (mut old, mut new) = (applier_of::<1>(memory()), applier_of::<2>(memory()));
+    let mut old = applier_of::<1>(memory());
+    let mut new = applier_of::<2>(memory());
     for applier in [&mut old, &mut new] {
         carry_out(applier, [old_commands()]);
     }

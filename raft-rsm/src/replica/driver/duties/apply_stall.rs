@@ -125,7 +125,8 @@ impl ApplyStall {
         let leads = state.leads().then(|| state.node.term());
         let Stalled { is_news, transfers_leadership } =
             self.observe(is_applying.then_some(completed), leads, state.now);
-        let (node, index) = (state.node.id(), completed.next());
+        let node = state.node.id();
+        let index = completed.next();
         if transfers_leadership && let Ok(to) = state.node.transfer_leadership(None) {
             tracing::warn!(
                 %node, %index, %to,
@@ -185,7 +186,9 @@ mod tests {
     /// leadership was transferred.
     fn commands_with_transfers(seconds: u32) -> Vec<u64> {
         let mut nodes = [(); 3].map(|()| ApplyStall::new(5 * SECOND));
-        let (mut leader, mut term, mut now) = (0, 1, Duration::ZERO);
+        let mut leader = 0;
+        let mut term = 1;
+        let mut now = Duration::ZERO;
         let mut transfers = Vec::new();
         for command in 0..100 {
             for _ in 0..seconds {
@@ -196,7 +199,8 @@ mod tests {
                         node.observe(Some(LogIndex(command)), leads, now).transfers_leadership;
                 }
                 if is_transferred {
-                    (leader, term) = ((leader + 1) % nodes.len(), term + 1);
+                    leader = (leader + 1) % nodes.len();
+                    term = term + 1;
                     transfers.push(command);
                 }
                 now += SECOND;

@@ -200,13 +200,15 @@ fn lag_max(state: &State) -> Duration {
 
 impl Watched {
     fn new(id: NodeId, incarnation: Option<Incarnation>) -> Watched {
-        let (follower, warn_at) = (Follower::default(), Duration::ZERO);
+        let follower = Follower::default();
+        let warn_at = Duration::ZERO;
         Watched { id, incarnation, follower, heard_at: None, warn_at, is_reported: false }
     }
 
     /// Returns the follower's part of the status, and logs a warning if one is due.
     fn sample(&mut self, peer: &PeerStatus, sample: &Sample, state: &State) -> Option<CatchUp> {
-        let (node, follower) = (state.node.id(), self.id);
+        let node = state.node.id();
+        let follower = self.id;
         let Some(verdict) = self.follower.observe(sample) else {
             if std::mem::take(&mut self.is_reported) {
                 tracing::info!(%node, %follower, "the follower has caught up");
@@ -224,7 +226,8 @@ impl Watched {
         let entries_behind = sample.last.0.saturating_sub(has);
         let stalled = verdict.stall.map(follower::Stall::advice);
         if let Some(advice) = stalled.filter(|_| state.now >= self.warn_at) {
-            (self.warn_at, self.is_reported) = (state.after(WARN_EACH), true);
+            self.warn_at = state.after(WARN_EACH);
+            self.is_reported = true;
             tracing::warn!(%node, %follower, entries_behind, "a follower does not catch up: {advice}");
         }
         let received_bytes = sample.transfer.map_or(0, |transfer| transfer.received_bytes);

@@ -161,9 +161,11 @@ impl DiskSpace {
     /// Measures the free space if that is due, and acts on a full disk. An idle node writes nothing,
     /// so the measurement sets no timer.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
-        let (now, node) = (state.now, state.node.id());
+        let now = state.now;
+        let node = state.node.id();
         if !state.leads() {
-            (self.unwritten_bytes, self.leads_since) = (0, now);
+            self.unwritten_bytes = 0;
+            self.leads_since = now;
             self.heard_at = NodeMap::default();
         }
         self.full_peers.retain(|_, until| *until > now);
@@ -265,7 +267,8 @@ mod tests {
 
     #[test]
     fn disk_is_full_until_the_refused_command_fits() {
-        let (mut disk, mut state) = (DiskSpace::new(Some(1000)), leader());
+        let mut disk = DiskSpace::new(Some(1000));
+        let mut state = leader();
         // The followers have no space either, so this node stays the leader.
         [2, 3].into_iter().for_each(|id| disk.heard_of_disk(NodeId(id), true, &state));
         assert_eq!(disk.admit(2000, &mut state), Err(ProposeError::DiskFull));
@@ -278,7 +281,8 @@ mod tests {
 
     #[test]
     fn full_leader_transfers_to_a_voter_with_space() {
-        let (mut disk, mut state) = (DiskSpace::new(Some(0)), leader());
+        let mut disk = DiskSpace::new(Some(0));
+        let mut state = leader();
         disk.heard(NodeId(2), state.now);
         disk.run(&mut state);
         assert_eq!(state.node.transferring(), None, "node 3 is silent");
@@ -289,7 +293,8 @@ mod tests {
 
     #[test]
     fn leader_refuses_commands_while_a_majority_is_full() {
-        let (mut disk, mut state) = (DiskSpace::new(None), leader());
+        let mut disk = DiskSpace::new(None);
+        let mut state = leader();
         [2, 3].into_iter().for_each(|id| disk.heard(NodeId(id), state.now));
         disk.heard_of_disk(NodeId(2), true, &state);
         assert_eq!(disk.admit(1, &mut state), Ok(()));

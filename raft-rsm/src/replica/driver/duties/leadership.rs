@@ -146,8 +146,10 @@ mod tests {
 
     #[test]
     fn leader_without_priorities_tells_the_chosen_node() {
-        let (mut state, (caller, _receipt)) = (leader(), caller());
-        let (mut leadership, mut callers) = (LeadershipTransfer::default(), Callers::default());
+        let mut state = leader();
+        let (caller, _receipt) = caller();
+        let mut leadership = LeadershipTransfer::default();
+        let mut callers = Callers::default();
         leadership.transfer(Some(NodeId(3)), None, caller, &mut state, &mut callers);
         assert_eq!(sent(&mut state), [(3, PeerMessage::Chosen)]);
     }
@@ -159,7 +161,8 @@ mod tests {
             Err(StopReason::Shutdown)
         );
         let (mut state, mut others) = leader_with_followers();
-        let (mut leadership, mut callers) = (LeadershipTransfer::default(), Callers::default());
+        let mut leadership = LeadershipTransfer::default();
+        let mut callers = Callers::default();
         let (caller, mut receipt) = caller();
         leadership.transfer(Some(NodeId(3)), Some(NodeId(2)), caller, &mut state, &mut callers);
         assert_eq!(leadership.shut_down(None, &mut state), Ok(()));

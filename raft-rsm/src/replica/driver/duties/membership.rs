@@ -204,8 +204,10 @@ mod tests {
 
     #[test]
     fn change_for_a_silent_member_fails_after_the_lookup() {
-        let (mut membership, mut callers) = (Membership::default(), Callers::default());
-        let ((mut state, mut others), versions) = (leader_with_followers(), Versions::default());
+        let mut membership = Membership::default();
+        let mut callers = Callers::default();
+        let (mut state, mut others) = leader_with_followers();
+        let versions = Versions::default();
         let named = |id| Member::of_incarnation(NodeId(id), Incarnation(id), "");
         // The first configuration names no incarnations, so a learner gets one here.
         let target = Configuration::of_members(
@@ -217,7 +219,8 @@ mod tests {
         exchange(&mut state, &mut others);
 
         let change = || MembershipChange::AddLearner(Member::new(NodeId(4), ""));
-        let ((first, mut first_receipt), (second, mut second_receipt)) = (caller(), caller());
+        let (first, mut first_receipt) = caller();
+        let (second, mut second_receipt) = caller();
         membership.change(change(), first, &mut state, &mut callers);
         assert_eq!(membership.looked_up(), [Member::new(NodeId(4), "")]);
         membership.change(change(), second, &mut state, &mut callers);

@@ -63,8 +63,9 @@ pub(crate) fn is_wait_of_driver(text: &str) -> bool {
 impl Peers {
     /// `listed` are the nodes of the connector.
     pub(super) fn new(listed: Vec<NodeId>, was_member: bool, state: &mut State) -> Peers {
-        let (node, timeout, verifies) =
-            (&state.node, state.election_timeout(), state.options.verify_start);
+        let node = &state.node;
+        let timeout = state.election_timeout();
+        let verifies = state.options.verify_start;
         let own = (node.id(), node.incarnation());
         let mut history = History::new(own, was_member);
         history.has_lost_entries = node.lost().is_some();
@@ -76,7 +77,8 @@ impl Peers {
         }
         let (last, index) = check.vote_limit();
         state.node.set_vote_limit(last, index);
-        let (sole_voter, calls) = (SoleVoter::new(own), CallSchedule::new(timeout / 2));
+        let sole_voter = SoleVoter::new(own);
+        let calls = CallSchedule::new(timeout / 2);
         let mut peers =
             Peers { history, sole_voter, has_forked: false, check, calls, waits_for: None };
         peers.observe(state);
@@ -250,7 +252,10 @@ mod tests {
     use crate::replica::driver::fixtures::{follower, leader};
 
     fn packet_of_node_2() -> Packet {
-        let (from, to, incarnation, term) = (NodeId(2), NodeId(1), Incarnation(0), Term(1));
+        let from = NodeId(2);
+        let to = NodeId(1);
+        let incarnation = Incarnation(0);
+        let term = Term(1);
         let message = Message::TimeoutNow;
         Packet::Raft(Envelope { from, incarnation, is_meant: true, to, term, message })
     }
@@ -258,7 +263,8 @@ mod tests {
     /// Returns a node that has asked its two peers, and whose calls have failed.
     fn unanswered(verify_start: bool) -> (Peers, State) {
         let mut state = follower();
-        (state.options_mut().verify_start, state.is_founded) = (verify_start, false);
+        state.options_mut().verify_start = verify_start;
+        state.is_founded = false;
         let mut peers = Peers::new(Vec::new(), false, &mut state);
         assert!(state.is_founded, "the first configuration names the incarnations");
         peers.run(&mut state);
@@ -286,7 +292,9 @@ mod tests {
         state.node.change_membership(&target).unwrap();
         state.node.drain(&mut raft_core::Effects::default());
         let mut admits = |from, message| {
-            let (to, incarnation, term) = (NodeId(1), Incarnation(0), state.node.term());
+            let to = NodeId(1);
+            let incarnation = Incarnation(0);
+            let term = state.node.term();
             let envelope = Envelope { from, incarnation, is_meant: true, to, term, message };
             peers.admits(&Packet::Raft(envelope), &mut state)
         };

@@ -129,7 +129,8 @@ impl Priorities {
         self.candidates.retain(|candidate| candidate.is_offering(state));
         let earlier = self.candidates.extract_if(.., |candidate| candidate.id == id).next();
         let Some(stored) = stored_by_voter(id, state) else { return };
-        let (now, last) = (state.now, state.node.last().index);
+        let now = state.now;
+        let last = state.node.last().index;
         // The beats of a host show that it is steady, without offers from each of its groups.
         let since = in_contact_since.map_or(now, |since| since.max(self.attempts.began_at(id)));
         let (mut steady_since, mut lag) =

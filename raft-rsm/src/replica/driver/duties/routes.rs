@@ -58,7 +58,8 @@ impl Routes {
     /// addresses. Replaces the members of the previous call.
     fn accept_any_incarnation(&mut self, members: &[Member]) {
         if self.any_incarnation != members {
-            (self.any_incarnation, self.is_outdated) = (members.to_vec(), true);
+            self.any_incarnation = members.to_vec();
+            self.is_outdated = true;
         }
     }
 

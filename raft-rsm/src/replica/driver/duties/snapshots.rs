@@ -182,7 +182,8 @@ impl Snapshots {
         if is_due && !is_requested && !may_fit && now < self.try_at {
             // The snapshot probably does not fit, and an attempt would leave no space for the log.
             warn_of_full_disk(state);
-            (is_due, self.paused_until) = (false, state.after(FULL_PAUSE));
+            is_due = false;
+            self.paused_until = state.after(FULL_PAUSE);
         }
         self.builds_stub = !is_due && !is_requested;
         let is_wanted = !self.builds_stub || self.database.as_ref()?.wants_stub(&node);
@@ -227,7 +228,8 @@ impl Snapshots {
         callers: &mut Callers,
     ) {
         let took = state.now.saturating_sub(self.building_since);
-        let (node, last) = (state.node.id(), meta.last);
+        let node = state.node.id();
+        let last = meta.last;
         let was_requested = callers.snapshot_ended(&Ok(last));
         if image_bytes == STUB_BYTES {
             tracing::debug!(%node, %last, ?took, "saved the state");
@@ -264,7 +266,8 @@ impl Snapshots {
         if let (Some(database), true) = (&mut self.database, self.builds_stub) {
             return database.pause(paused_until);
         }
-        (self.paused_until, self.unfit_bytes) = (paused_until, unfit_bytes);
+        self.paused_until = paused_until;
+        self.unfit_bytes = unfit_bytes;
         // The node spends at most a tenth of its time on attempts that fail.
         self.try_at = self.try_at.saturating_add(took.saturating_mul(10));
         callers.snapshot_ended(&Err(SnapshotError::DiskFull));
@@ -304,7 +307,8 @@ impl Snapshots {
         if let (Some(database), STUB_BYTES) = (&mut self.database, image_bytes) {
             database.found_stub();
         } else if image_bytes > 0 {
-            let (node, took) = (state.node.id(), state.now.saturating_sub(since));
+            let node = state.node.id();
+            let took = state.now.saturating_sub(since);
             tracing::info!(%node, %last, image_bytes, ?took, "restored the state from a snapshot");
         }
         // The applier may still have to restore a newer snapshot.
@@ -336,7 +340,8 @@ impl Snapshots {
     }
 
     pub(super) fn publish(&self, status: &mut Status) {
-        (status.snapshot, status.snapshot_bytes) = (self.newest, self.image_bytes);
+        status.snapshot = self.newest;
+        status.snapshot_bytes = self.image_bytes;
     }
 }
 
@@ -352,10 +357,12 @@ mod tests {
     #[test]
     fn snapshot_is_delayed_only_if_the_free_space_is_known() {
         for (free_bytes, begun) in [(Some(1 << 40), 0), (None, 1), (Some(u64::MAX - 99), 1)] {
-            let (mut state, disk) = (leader(), DiskSpace::new(free_bytes));
+            let mut state = leader();
+            let disk = DiskSpace::new(free_bytes);
             let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
             snapshots.restored(EntryId::ZERO, 1 << 30, &state);
-            (state.applied, state.log_bytes) = (state.node.last().index, 3 << 29);
+            state.applied = state.node.last().index;
+            state.log_bytes = 3 << 29;
             snapshots.run(&mut state, &mut Callers::default(), &disk, &Transfers::new(0));
             assert_eq!(state.actions.len(), begun);
         }
@@ -363,10 +370,13 @@ mod tests {
 
     #[test]
     fn caller_during_a_snapshot_waits_for_the_next_one() {
-        let (mut state, mut callers) = (leader(), Callers::default());
+        let mut state = leader();
+        let mut callers = Callers::default();
         let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let (disk, transfers) = (DiskSpace::new(None), Transfers::new(0));
-        let ((first, mut first_receipt), (second, mut second_receipt)) = (caller(), caller());
+        let disk = DiskSpace::new(None);
+        let transfers = Transfers::new(0);
+        let (first, mut first_receipt) = caller();
+        let (second, mut second_receipt) = caller();
         for caller in [first, second] {
             callers.add_snapshot(caller, &state);
             snapshots.run(&mut state, &mut callers, &disk, &transfers);
@@ -385,11 +395,14 @@ mod tests {
 
     #[test]
     fn snapshot_fails_if_the_state_is_ahead_of_a_full_disk() {
-        let (mut state, mut callers) = (leader(), Callers::default());
+        let mut state = leader();
+        let mut callers = Callers::default();
         let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let (mut disk, transfers) = (DiskSpace::new(Some(0)), Transfers::new(0));
+        let mut disk = DiskSpace::new(Some(0));
+        let transfers = Transfers::new(0);
         let (caller, mut receipt) = caller();
-        (state.queued, state.writing_since) = (state.queued.next(), Some(state.now));
+        state.queued = state.queued.next();
+        state.writing_since = Some(state.now);
         callers.add_snapshot(caller, &state);
         disk.run(&mut state);
         snapshots.run(&mut state, &mut callers, &disk, &transfers);

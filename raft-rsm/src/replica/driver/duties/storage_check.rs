@@ -36,7 +36,8 @@ mod tests {
 
     #[test]
     fn storage_is_checked_each_second_and_once_at_a_time() {
-        let (mut check, mut state) = (StorageCheck::default(), follower());
+        let mut check = StorageCheck::default();
+        let mut state = follower();
         assert_eq!((check.run(&mut state), state.actions.len()), (NEVER, 1));
         check.passed();
         assert_eq!((check.run(&mut state), state.actions.len()), (SECOND, 1));

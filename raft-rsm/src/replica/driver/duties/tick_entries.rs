@@ -55,7 +55,8 @@ impl TickEntries {
     }
 
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
-        let (term, now) = (state.node.term(), state.now);
+        let term = state.node.term();
+        let now = state.now;
         if !keeps_time(state) {
             return NEVER;
         }
@@ -91,12 +92,15 @@ mod tests {
 
     #[test]
     fn tick_entry_is_proposed_when_due_but_not_during_a_founding() {
-        let (mut state, mut ticks) = (leader(), TickEntries::default());
+        let mut state = leader();
+        let mut ticks = TickEntries::default();
         assert_eq!(ticks.run(&mut state), NEVER);
-        let (last, due_at) = (state.node.last().index, state.after(SECOND));
+        let last = state.node.last().index;
+        let due_at = state.after(SECOND);
         state.clock.told(Duration::ZERO, Some(SECOND));
         assert_eq!((ticks.run(&mut state), state.node.last().index), (due_at, last));
-        (state.now, state.is_founded) = (due_at, false);
+        state.now = due_at;
+        state.is_founded = false;
         assert_eq!((ticks.run(&mut state), state.node.last().index), (NEVER, last));
         state.is_founded = true;
         assert!(ticks.run(&mut state) > due_at);
@@ -106,7 +110,8 @@ mod tests {
     #[test]
     fn returning_follower_causes_a_tick_only_with_sessions() {
         for sessions in [0, 1] {
-            let (mut state, mut ticks) = (leader(), TickEntries::default());
+            let mut state = leader();
+            let mut ticks = TickEntries::default();
             state.usage.sessions = sessions;
             let last = state.node.last().index;
             let mut entries_after_answer = |silence, is_disconnected| {

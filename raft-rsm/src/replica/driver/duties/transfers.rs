@@ -174,7 +174,8 @@ impl Transfers {
                 return true;
             }
             self.last_id = self.last_id.wrapping_add(1);
-            let (transfer, answers) = (self.last_id, Arc::<Answers>::default());
+            let transfer = self.last_id;
+            let answers = Arc::<Answers>::default();
             let progress = Progress { received_bytes: 0, image_bytes: offer.image_bytes };
             let running =
                 Running { id: transfer, answers: Arc::clone(&answers), progress, is_streamed };
@@ -239,7 +240,8 @@ mod tests {
 
     #[test]
     fn transfers_take_turns_and_pause_after_a_refusal() {
-        let (mut transfers, mut state) = (Transfers::new(10), leader());
+        let mut transfers = Transfers::new(10);
+        let mut state = leader();
         let snapshots = Snapshots::new(&crate::replica::driver::Stored::default(), 1, &state);
         state.options_mut().snapshots_sending_max = 1;
         let run = |transfers: &mut Transfers, state: &mut State| {

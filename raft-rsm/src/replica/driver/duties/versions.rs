@@ -53,7 +53,8 @@ impl Versions {
 
     /// Repeats the question, because a host may have returned with another program while this leader slept.
     pub(crate) fn ask_again(&mut self, now: Duration) {
-        (self.ask_at, self.young_until) = (now, now.saturating_add(ASK_AGAIN));
+        self.ask_at = now;
+        self.young_until = now.saturating_add(ASK_AGAIN);
     }
 
     /// Whether no question can raise a version before a member returns or restarts.
@@ -139,7 +140,8 @@ impl Versions {
     /// Refuses a command of a leader if it needs a version that is not active yet: some member may
     /// be unable to read the command.
     pub(super) fn admit(&mut self, needs: u32, state: &State) -> Result<(), ProposeError> {
-        let (own, active) = (state.own_version, state.active_version.max(FIRST));
+        let own = state.own_version;
+        let active = state.active_version.max(FIRST);
         if needs <= active {
             return Ok(());
         }
@@ -270,7 +272,8 @@ mod tests {
     fn library_version_waits_for_old_and_for_held_back_members() {
         let mut versions = Versions::default();
         let mut state = leader();
-        (state.own_version, state.active_version) = (1, 1);
+        state.own_version = 1;
+        state.active_version = 1;
         let own = state.program();
         versions.run(&mut state);
         versions.heard(NodeId(2), own);

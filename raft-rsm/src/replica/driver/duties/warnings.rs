@@ -25,7 +25,8 @@ pub(super) struct Warnings {
 
 impl Warnings {
     pub(super) fn run(&mut self, state: &State) -> Duration {
-        let (node, id) = (&state.node, state.node.id());
+        let node = &state.node;
+        let id = state.node.id();
         let is_member = has_member(node.configuration(), id, node.incarnation());
         if self.was_member && !is_member && node.configuration_is_committed() {
             tracing::warn!(node = %id, "the cluster has removed this node; stop it");
@@ -63,8 +64,8 @@ mod tests {
 
     #[test]
     fn removal_is_reported_once_it_is_committed() {
-        let ((mut state, mut others), mut warnings) =
-            (leader_with_followers(), Warnings::default());
+        let (mut state, mut others) = leader_with_followers();
+        let mut warnings = Warnings::default();
         warnings.run(&state);
         let target = raft_core::Configuration::new([NodeId(2), NodeId(3)], []);
         state.node.change_membership(&target).unwrap();

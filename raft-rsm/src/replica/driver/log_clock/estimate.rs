@@ -72,7 +72,9 @@ impl Estimate {
     /// Records the last entry of the log. Call this before [`Estimate::applied`].
     pub(super) fn log_ends_at(&mut self, last: EntryId, now: Duration) {
         if last != self.last {
-            (self.time, self.since_append, self.last) = (self.time(now), Duration::ZERO, last);
+            self.time = self.time(now);
+            self.since_append = Duration::ZERO;
+            self.last = last;
             self.contact = self.contact.map(|contact| Contact { at: now, ..contact });
         }
     }

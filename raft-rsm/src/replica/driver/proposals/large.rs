@@ -71,7 +71,8 @@ impl<T> LargeCommands<T> {
         if self.running.take_if(|entry| *entry <= applied || *entry > last).is_some() {
             self.paused_until = now.saturating_add(PAUSE);
         }
-        let (mut due, mut due_bytes) = (Vec::new(), 0);
+        let mut due = Vec::new();
+        let mut due_bytes = 0;
         while (self.next_deadline() <= now || (1..TURN_BYTES).contains(&due_bytes))
             && let Some((command, bytes, _)) = self.waiting.pop_front()
         {

@@ -130,7 +130,8 @@ impl Transport for World {
     fn set_peers(&self, _: &[Member]) {}
 
     fn send(&self, packet: Packet) {
-        let (now, mut sent) = (self.now(), lock(&self.sent));
+        let now = self.now();
+        let mut sent = lock(&self.sent);
         assert!(sent.len() < 100_000, "packets are sent without end");
         let mut on_their_way = lock(&self.on_their_way);
         for (copy, (delay, packet)) in (0..).zip(lock(&self.network)(&packet)) {
@@ -151,7 +152,8 @@ struct Receiver {
 
 impl Receiver {
     fn new(world: &Arc<World>) -> Receiver {
-        let (chunks, storage) = (Arc::new(Chunks::default()), Arc::new(storage()));
+        let chunks = Arc::new(Chunks::default());
+        let storage = Arc::new(storage());
         let receiving = Receiving {
             has_folder: false,
             id: RECEIVER,
@@ -277,7 +279,8 @@ fn losing(
 }
 
 fn chunk(transfer: u64, number: u64) -> SnapshotChunk {
-    let (from, to) = (number * CHUNK_BYTES, (number + 1) * CHUNK_BYTES);
+    let from = number * CHUNK_BYTES;
+    let to = (number + 1) * CHUNK_BYTES;
     let all = image(CHUNKS * CHUNK_BYTES);
     let part = &all[usize::try_from(from).unwrap()..usize::try_from(to).unwrap()];
     let chunk = SnapshotChunk {
@@ -313,7 +316,8 @@ fn image_of_any_length_arrives_complete() {
 #[test]
 fn only_lost_chunks_are_sent_again() {
     for each in 2..=30 {
-        let (mut sent, lost) = (0_u64, Arc::new(AtomicU64::new(0)));
+        let mut sent = 0_u64;
+        let lost = Arc::new(AtomicU64::new(0));
         let count = Arc::clone(&lost);
         let network = losing(move |_| {
             sent += 1;

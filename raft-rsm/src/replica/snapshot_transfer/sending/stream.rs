@@ -68,8 +68,8 @@ impl Stream {
         let done = distance(self.start, confirmed.max(self.start))?.min(self.kept.len());
         self.kept.advance(done);
         self.start += done as u64;
-        let (at, is_last) =
-            (distance(self.start, offset)?, offset + len as u64 == self.image_bytes);
+        let at = distance(self.start, offset)?;
+        let is_last = offset + len as u64 == self.image_bytes;
         // The last chunk waits for the end of the image, so that a longer image is never delivered.
         while self.kept.len() < at + len + usize::from(is_last) {
             match self.writer.as_ref().and_then(|(pieces, _)| pieces.recv().ok()) {

@@ -36,7 +36,8 @@ impl Runtime for Clock {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let (nanos, passes) = (Arc::clone(&self.nanos), duration.as_nanos());
+        let nanos = Arc::clone(&self.nanos);
+        let passes = duration.as_nanos();
         futures::future::lazy(move |_| {
             nanos.fetch_add(u64::try_from(passes).unwrap(), Ordering::SeqCst);
         })
@@ -90,7 +91,8 @@ fn transfer(
     let mut image = storage.create_snapshot(SnapshotMeta { last, configuration }).unwrap();
     image.write_all(&vec![7; usize::try_from(IMAGE_BYTES).unwrap()]).unwrap();
     image.finish().unwrap();
-    let (clock, answers) = (Arc::new(Clock::default()), Arc::new(Answers::default()));
+    let clock = Arc::new(Clock::default());
+    let answers = Arc::new(Answers::default());
     let receiver = Arc::new(Receiver {
         answers: Arc::clone(&answers),
         answer: Mutex::new(Box::new(answer)),
@@ -143,7 +145,9 @@ fn transfer_fails_without_progress() {
 /// A slow transfer is not given up as long as it makes progress.
 #[test]
 fn transfer_succeeds_when_most_chunks_are_lost() {
-    let (mut written, mut held, mut arrived) = (0, BTreeSet::new(), 0_u64);
+    let mut written = 0;
+    let mut held = BTreeSet::new();
+    let mut arrived = 0_u64;
     let (outcome, took, _) = transfer(move |chunk| {
         arrived += 1;
         if !arrived.is_multiple_of(7) {
@@ -272,7 +276,9 @@ fn needless_repetition_does_not_spread() {
     let mut window = Window::new(IMAGE_BYTES, 4096, Duration::from_millis(500), Duration::ZERO);
     // The chunks on the link: the time of their answer, their offset and their length.
     let mut link = std::collections::VecDeque::<(Duration, u64, usize)>::new();
-    let (mut now, mut written, mut sent_bytes) = (Duration::ZERO, 0, 0);
+    let mut now = Duration::ZERO;
+    let mut written = 0;
+    let mut sent_bytes = 0;
     while written < IMAGE_BYTES {
         let mut send = |offset, len: usize| {
             let free_at = link.back().map_or(Duration::from_secs(2), |(at, ..)| *at).max(now);

@@ -136,8 +136,8 @@ impl Window {
         let wanted =
             if self.next == 0 { SendWindow::IDLE_BYTES } else { self.link.message_bytes() };
         let left = usize::try_from(self.image_bytes - self.next).unwrap_or(usize::MAX);
-        let (len, inflight_bytes) =
-            (wanted.min(self.chunk_bytes_max).min(left), self.inflight_bytes());
+        let len = wanted.min(self.chunk_bytes_max).min(left);
+        let inflight_bytes = self.inflight_bytes();
         let has_room = self.sent.len() < chunks_max
             && self.link.has_room((inflight_bytes + len).saturating_sub(1))
             && inflight_bytes.saturating_add(len) <= CHUNK_BYTES_MAX;
@@ -163,10 +163,12 @@ impl Window {
 
     pub(super) fn sent(&mut self, offset: u64, len: usize, now: Duration) {
         self.transmissions += 1;
-        (self.spoke_at, self.idle_since) = (now, None);
+        self.spoke_at = now;
+        self.idle_since = None;
         let number = self.transmissions;
         if let Some(sent) = self.sent.get_mut(&offset) {
-            (sent.latest, sent.at) = (number, now);
+            sent.latest = number;
+            sent.at = now;
             sent.repetitions = sent.repetitions.saturating_add(1);
             self.chunks_since_loss = Some(0);
             if offset == self.confirmed && self.timeout < BACKOFF_MAX {
@@ -175,7 +177,9 @@ impl Window {
             return;
         }
         self.next = offset + len as u64;
-        let (first, latest, inflight_bytes) = (number, number, self.inflight_bytes());
+        let first = number;
+        let latest = number;
+        let inflight_bytes = self.inflight_bytes();
         let sent =
             Sent { len, first, latest, repetitions: 0, at: now, inflight_bytes, held: false };
         self.sent.insert(offset, sent);

@@ -94,7 +94,8 @@ pub(super) type Views = BTreeMap<GroupId, Option<View>>;
 
 fn view(storage: &dyn Storage) -> View {
     let (restored, lost) = block_on(storage.load_partial()).unwrap();
-    let (mut entries, last) = (Vec::<Entry>::new(), restored.terms.last().index);
+    let mut entries = Vec::<Entry>::new();
+    let last = restored.terms.last().index;
     let next =
         |entries: &[Entry]| entries.last().map_or(restored.start.last, |it| it.id).index.next();
     while next(&entries) <= last {
@@ -239,7 +240,8 @@ impl Story {
         if self.below(4) == 0 || log.snapshot.as_ref().is_some_and(|it| it.last == last) {
             last = EntryId::new(last.term.max(log.hard_state.term), LogIndex(last.index.0 + 3));
         }
-        let (meta, image) = (SnapshotMeta { last, configuration: members() }, self.bytes(70));
+        let meta = SnapshotMeta { last, configuration: members() };
+        let image = self.bytes(70);
         for storage in [self.models[&group].as_ref().unwrap() as &dyn Storage, to] {
             let mut writer = storage.create_snapshot(meta.clone())?;
             writer.write_all(&image).map_err(|_| StorageError::Stopped)?;
@@ -249,7 +251,8 @@ impl Story {
     }
 
     fn write(&mut self, log: &Restored) -> Write {
-        let (mut write, mut terms) = (nothing(), log.terms.clone());
+        let mut write = nothing();
+        let mut terms = log.terms.clone();
         match log.snapshot.clone() {
             Some(meta) if !terms.contains(meta.last) => {
                 terms = raft_core::TermRuns::new(meta.last);
@@ -262,7 +265,8 @@ impl Story {
         let mut term = terms.last().term.max(log.hard_state.term);
         let mut next = terms.last().index.0 + 1;
         if self.below(4) == 0 {
-            (term, next) = (term.next(), next - self.below(next - kept));
+            term = term.next();
+            next = next - self.below(next - kept);
             let vote = Some(Vote { candidate: NodeId(2), incarnation: Incarnation(self.below(9)) });
             write.hard_state = Some(HardState { term, vote, commit: LogIndex(kept) });
         }

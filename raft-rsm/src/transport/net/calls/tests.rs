@@ -130,7 +130,8 @@ fn too_long_request_is_refused() {
 
 #[test]
 fn quick_calls_share_one_timer() {
-    let (calls, clock) = (calls(), Clock::default());
+    let calls = calls();
+    let clock = Clock::default();
     for _ in 0..100 {
         let mut call = calls.begin(Bytes::new()).unwrap();
         let id = call.id;
@@ -147,14 +148,18 @@ fn quick_calls_share_one_timer() {
 fn each_call_ends_exactly_at_its_own_deadline() {
     use futures::task::LocalSpawnExt;
 
-    let (calls, clock) = (Arc::new(Calls::new(&TcpLimits::default())), Arc::new(Clock::default()));
-    let (mut tasks, ended) = (futures::executor::LocalPool::new(), Arc::new(AtomicUsize::new(0)));
+    let calls = Arc::new(Calls::new(&TcpLimits::default()));
+    let clock = Arc::new(Clock::default());
+    let mut tasks = futures::executor::LocalPool::new();
+    let ended = Arc::new(AtomicUsize::new(0));
     let timeouts = [1000, 10, 190, 200, 210, 400, 3000].map(Duration::from_millis);
     for step in 0..400 {
         let now = Duration::from_millis(10) * step;
         clock.advance_to(now);
         for timeout in timeouts.into_iter().filter(|_| step < 50) {
-            let (calls, clock, ended) = (calls.clone(), clock.clone(), ended.clone());
+            let calls = calls.clone();
+            let clock = clock.clone();
+            let ended = ended.clone();
             let call = async move {
                 calls.begin(Bytes::new()).unwrap().outcome(&*clock, timeout).await;
                 assert_eq!(clock.now(), now + timeout);

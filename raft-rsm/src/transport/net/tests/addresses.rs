@@ -29,7 +29,8 @@ on_all_backends! {
 
 fn removed_peer_receives_no_packets(backend: &Backend) {
     let node = Node::start(backend, ONE, limits());
-    let (two, three) = (Node::start(backend, TWO, limits()), Node::start(backend, THREE, limits()));
+    let two = Node::start(backend, TWO, limits());
+    let three = Node::start(backend, THREE, limits());
     node.set_peers(&[(TWO, &two), (THREE, &three)]);
     // Wait until the peers have also dialled the node back. `accepted` counts these connections.
     // After that, only a new peer list changes the connections.
@@ -44,7 +45,8 @@ fn removed_peer_receives_no_packets(backend: &Backend) {
 }
 
 fn empty_listed_address_keeps_known_one(backend: &Backend) {
-    let (first, later) = (HungPeer::listen(TWO), Node::start(backend, TWO, limits()));
+    let first = HungPeer::listen(TWO);
+    let later = Node::start(backend, TWO, limits());
     let first_peers = cluster_of(&[(TWO, first.address())]);
     let node = Node::start_with(backend, ONE, limits(), |options| options.peers = first_peers);
     let without = [(TWO, String::new()), (THREE, String::new())];
@@ -217,7 +219,8 @@ fn unlisted_peers_are_bounded(backend: &Backend) {
         node.send(packet_to(NodeId(id), 1));
         node.counters().dropped_unknown == before
     };
-    let (two, _three) = (peer(2), peer(3));
+    let two = peer(2);
+    let _three = peer(3);
     wait_until(|| is_known(2) && is_known(3));
     drop(two);
     let mut four = Raw::new(&node);
@@ -259,7 +262,8 @@ fn identify_of_silent_server_ends_at_deadline(backend: &Backend) {
 }
 
 fn client_reaches_learned_nodes(backend: &Backend) {
-    let (one, two) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
+    let one = Node::start(backend, ONE, limits());
+    let two = Node::start(backend, TWO, limits());
     let connector = backend.connector(cluster_of(&[(ONE, NOWHERE.to_owned())]), None, limits());
     let call = |to| block_on(connector.call(to, Bytes::from("x"), LONG));
     assert!(call(ONE).is_err() && call(TWO).is_err());
@@ -275,7 +279,8 @@ fn client_reaches_learned_nodes(backend: &Backend) {
 }
 
 fn client_falls_back_on_given_addresses(backend: &Backend) {
-    let (one, two) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
+    let one = Node::start(backend, ONE, limits());
+    let two = Node::start(backend, TWO, limits());
     let connector = backend.connector(cluster_of(&[(ONE, one.address())]), None, limits());
     for stale in [NOWHERE.to_owned(), two.address()] {
         connector.learn(&[(ONE, stale)]);
@@ -289,19 +294,22 @@ fn client_falls_back_on_given_addresses(backend: &Backend) {
 const NOWHERE: &str = "127.0.0.1:1";
 
 fn peer_at(node: NodeId, address: &str) -> Hello {
-    let (incarnation, address) = (Incarnation(node.0 * 100), Some(address.to_owned()));
+    let incarnation = Incarnation(node.0 * 100);
+    let address = Some(address.to_owned());
     Hello { dialler: Dialler::Peer { node, incarnation, address }, ..PEER }
 }
 
 fn quick_to_forget() -> TcpLimits {
-    let (keep_alive, forget_after) = (Duration::from_millis(5), Duration::from_millis(20));
+    let keep_alive = Duration::from_millis(5);
+    let forget_after = Duration::from_millis(20);
     TcpLimits { keep_alive, forget_after, ..limits() }
 }
 
 /// Models a cluster that lost its majority and was recovered from one node, under a new cluster id.
 /// Another node of the old cluster is running again, with the old id.
 fn client_stays_with_selected_cluster(backend: &Backend) {
-    let (one, two) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
+    let one = Node::start(backend, ONE, limits());
+    let two = Node::start(backend, TWO, limits());
     let left_behind = Node::start_with(backend, THREE, limits(), |options| {
         options.identity.cluster = ClusterId(CLUSTER.0 + 1);
     });

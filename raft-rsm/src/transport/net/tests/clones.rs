@@ -34,7 +34,8 @@ fn clone_that_dials_is_refused(backend: &Backend) {
 }
 
 fn clone_at_listed_address_gets_no_packets(backend: &Backend) {
-    let (node, clone) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
+    let node = Node::start(backend, ONE, limits());
+    let clone = Node::start(backend, TWO, limits());
     let _original = Raw::accepted_as(&node, PEER, RunId(1));
     node.set_peers(&[(TWO, &clone)]);
     node.send(packet_to(TWO, 1));
@@ -45,7 +46,8 @@ fn clone_at_listed_address_gets_no_packets(backend: &Backend) {
 fn run_id_that_arrives_late_is_no_clone(backend: &Backend) {
     let node = Node::start(backend, ONE, TcpLimits { connect_timeout: LONG, ..limits() });
     let _first = Raw::accepted_as(&node, PEER, RunId(1));
-    let (frames_in, mut second) = (node.counters().frames_in, Raw::new(&node));
+    let frames_in = node.counters().frames_in;
+    let mut second = Raw::new(&node);
     second.greet(&PEER, None);
     wait_until(|| node.counters().frames_in > frames_in);
     second.write_frame(FrameKind::KeepAlive, &[2, 1, 0, 0, 0, 0, 0, 0, 0]);

@@ -160,7 +160,8 @@ impl Node {
         change(&mut options);
         let transport = backend.bind(options);
         let notes = Arc::new(Notes::default());
-        let (inbox, service) = (Arc::clone(&notes), Arc::clone(&notes));
+        let inbox = Arc::clone(&notes);
+        let service = Arc::clone(&notes);
         of_any!(&transport, it => it.start(inbox, service));
         Node { transport, notes, id }
     }
@@ -321,7 +322,8 @@ impl Raw {
 
     /// Sends the hello and the run id in one write, as a node does.
     pub(super) fn greet(&mut self, hello: &Hello, run: Option<RunId>) {
-        let (mut batch, mut bytes) = (WriteBatch::default(), BytesMut::new());
+        let mut batch = WriteBatch::default();
+        let mut bytes = BytesMut::new();
         let encode = |out: &mut BytesMut| {
             hello.encode(out);
             None

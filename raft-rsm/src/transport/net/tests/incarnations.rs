@@ -59,7 +59,8 @@ fn excluded_incarnation_is_refused(backend: &Backend) {
 
 fn excluded_incarnation_receives_no_packets(backend: &Backend) {
     let node = Node::start(backend, ONE, limits());
-    let (old, new) = (start_two(backend, OLD), start_two(backend, NEW));
+    let old = start_two(backend, OLD);
+    let new = start_two(backend, NEW);
     node.set_members(&[Member::new(TWO, old.address())]);
     wait_until(|| node.counters().connects == 1);
     // The address of the new incarnation is not known yet, so the list still contains the address
@@ -77,7 +78,8 @@ fn excluded_incarnation_receives_no_packets(backend: &Backend) {
 
 fn address_from_excluded_incarnation_is_forgotten(backend: &Backend) {
     let node = Node::start(backend, ONE, limits());
-    let (old, new) = (start_two(backend, OLD), start_two(backend, NEW));
+    let old = start_two(backend, OLD);
+    let new = start_two(backend, NEW);
     // No process listens at the address in the list, so the node uses the address that node 2
     // reports.
     node.set_members(&[Member::new(TWO, "127.0.0.1:1")]);

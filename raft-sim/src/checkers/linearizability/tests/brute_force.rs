@@ -211,7 +211,8 @@ fn check_many<M: Model>(
 
 fn draw_ask(random: &mut Random) -> Ask {
     let mut small = || u8::try_from(random.within(0..3)).unwrap();
-    let (one, other) = (small(), small());
+    let one = small();
+    let other = small();
     match random.within(0..4) {
         0 => Ask::Write(one),
         1 => Ask::Add(one),

@@ -109,7 +109,8 @@ impl Run {
     }
 
     fn apply_at(&mut self, node: u64, index: u64, command: Digest) {
-        let (node, id) = (NodeId(node), EntryId::new(Term(1), LogIndex(index)));
+        let node = NodeId(node);
+        let id = EntryId::new(Term(1), LogIndex(index));
         self.events.push(Event::Applied { node, id, command, response: Digest(0) });
     }
 
@@ -204,7 +205,9 @@ fn witness_explains_answers_of_correct_run() {
 
 #[test]
 fn search_accepts_each_history_accepted_by_witness() {
-    let (mut taken, mut refused, mut wrong) = (0, 0, 0);
+    let mut taken = 0;
+    let mut refused = 0;
+    let mut wrong = 0;
     for seed in 0..3_000 {
         let mut run = busy(seed, 12, 0.1, if seed % 2 == 0 { 0.1 } else { 0.0 });
         if seed % 4 > 1 {
@@ -354,7 +357,8 @@ fn witness_refuses_answered_command_not_applied() {
 #[test]
 fn applications_record_each_log_entry_once() {
     let mut run = Run::default();
-    let (one, other) = (run.begin(Ask::Add(1)), run.begin(Ask::Add(2)));
+    let one = run.begin(Ask::Add(1));
+    let other = run.begin(Ask::Add(2));
     let told = [run.serve(Ask::Add(1)), run.serve(Ask::Add(2))];
     for index in [1, 2] {
         let command = Number.command_digest(&Ask::Add(u8::try_from(index).unwrap())).unwrap();

@@ -9,8 +9,8 @@ use super::{OLD_LEASE, SECOND_VOTE, data, last_event};
 /// Opens `page`, runs the body of a JavaScript function in it, and returns the result. Returns
 /// `None` if there is no browser.
 fn evaluate(page: &str, body: &str) -> Option<Value> {
-    let (browser, folder) =
-        (Browser::with(&["--window-size=1500,950"])?, tempfile::tempdir().unwrap());
+    let browser = Browser::with(&["--window-size=1500,950"])?;
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("page.html");
     let catch =
         "<script>onerror = (error) => window.result ??= JSON.stringify(error)</script><title>";

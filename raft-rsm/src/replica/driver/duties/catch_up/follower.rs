@@ -127,7 +127,8 @@ struct Failed {
 impl Follower {
     /// Records a response to a heartbeat, which has arrived `pause` after the previous one.
     pub(super) fn answered(&mut self, received: LogIndex, pause: Duration) {
-        (self.received, self.clock) = (received, self.clock.saturating_add(pause));
+        self.received = received;
+        self.clock = self.clock.saturating_add(pause);
     }
 
     pub(super) fn sent(&mut self, message_bytes: usize) {
@@ -138,7 +139,8 @@ impl Follower {
         let count = self.failed.count.saturating_add(1);
         self.failed = match result {
             TransferResult::Delivered(_) => {
-                (self.delivered, self.gained_at) = (self.delivered.saturating_add(1), self.clock);
+                self.delivered = self.delivered.saturating_add(1);
+                self.gained_at = self.clock;
                 Failed::default()
             }
             TransferResult::Failed => {
@@ -153,7 +155,8 @@ impl Follower {
 
     /// Returns `None` if the follower keeps up.
     pub(super) fn observe(&mut self, sample: &Sample) -> Option<Verdict> {
-        let (now, Sample { last, matched, .. }) = (self.clock, *sample);
+        let now = self.clock;
+        let Sample { last, matched, .. } = *sample;
         let received_bytes = sample.transfer.map_or(0, |transfer| transfer.received_bytes);
         let before = std::mem::replace(&mut self.position, (matched, received_bytes));
         let has_stored = matched > before.0 || matched >= last;

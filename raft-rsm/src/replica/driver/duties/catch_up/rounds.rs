@@ -38,11 +38,14 @@ impl Rounds {
         }
         let took = now.saturating_sub(self.began_at);
         if has >= last || took < lag_max {
-            (self.took, self.kept_up_at) = (Default::default(), now);
+            self.took = Default::default();
+            self.kept_up_at = now;
         } else {
             self.took = [took, self.took[0]];
         }
-        (self.goal, self.began_at, self.lacked) = (last, now, last.0.saturating_sub(has.0));
+        self.goal = last;
+        self.began_at = now;
+        self.lacked = last.0.saturating_sub(has.0);
         true
     }
 

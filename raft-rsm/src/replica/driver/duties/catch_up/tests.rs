@@ -10,13 +10,16 @@ fn run(duty: &mut CatchUps, state: &State) {
 }
 
 fn from_node_2(state: &State, message: Message) -> Envelope {
-    let (incarnation, term) = (Incarnation::default(), state.node.term());
+    let incarnation = Incarnation::default();
+    let term = state.node.term();
     Envelope { from: NodeId(2), incarnation, is_meant: true, to: NodeId(1), term, message }
 }
 
 /// Returns a leader whose followers lack an entry of `bytes` bytes, which it has sent.
 fn leader_with_lost_entry(bytes: usize) -> (CatchUps, State) {
-    let (mut duty, mut state, mut effects) = (CatchUps::default(), leader(), Effects::default());
+    let mut duty = CatchUps::default();
+    let mut state = leader();
+    let mut effects = Effects::default();
     run(&mut duty, &state);
     state.node.propose(Bytes::from(vec![0; bytes])).unwrap();
     state.node.drain(&mut effects);
@@ -90,8 +93,10 @@ fn former_leader_lists_no_followers() {
 
 #[test]
 fn follower_lists_itself_while_it_lacks_committed_entries() {
-    let (mut duty, mut state) = (CatchUps::default(), follower());
-    let (previous, entries) = (EntryId::ZERO, Entries::new());
+    let mut duty = CatchUps::default();
+    let mut state = follower();
+    let previous = EntryId::ZERO;
+    let entries = Entries::new();
     let message = Message::AppendEntries { previous, entries, commit: LogIndex(70) };
     let envelope = Envelope { term: Term(1), ..from_node_2(&state, message) };
     duty.take_message(&envelope, &state);
@@ -105,7 +110,8 @@ fn follower_lists_itself_while_it_lacks_committed_entries() {
 
 #[test]
 fn follower_does_not_list_a_snapshot_that_it_does_not_need() {
-    let (mut duty, state) = (CatchUps::default(), leader());
+    let mut duty = CatchUps::default();
+    let state = leader();
     let up_to = |last| Some(Reception { last, received_bytes: 3, image_bytes: 9 });
     assert_eq!(duty.sample_own(&state, up_to(state.node.commit())), None);
     let needed = duty.sample_own(&state, up_to(state.node.commit().next())).unwrap();

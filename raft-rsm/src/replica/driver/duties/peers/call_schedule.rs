@@ -21,7 +21,8 @@ pub(super) struct CallSchedule {
 
 impl CallSchedule {
     pub(super) fn new(pause: Duration) -> CallSchedule {
-        let (busy_until, wanted) = (NodeMap::default(), BTreeSet::new());
+        let busy_until = NodeMap::default();
+        let wanted = BTreeSet::new();
         CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
     }
 
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn node_is_asked_again_only_after_its_answer_and_a_pause() {
-        let (at, node) = (Duration::from_secs, [NodeId(2)]);
+        let at = Duration::from_secs;
+        let node = [NodeId(2)];
         let mut calls = CallSchedule::new(at(2));
         assert_eq!(calls.begin(&node, at(0)), node);
         calls.want(node[0]);

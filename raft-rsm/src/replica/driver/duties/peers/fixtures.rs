@@ -16,7 +16,8 @@ pub(super) fn member(number: u64) -> Member {
 }
 
 pub(super) fn members(voters: &[u64], learners: &[u64]) -> Configuration {
-    let (voters, learners) = (voters.iter().copied(), learners.iter().copied());
+    let voters = voters.iter().copied();
+    let learners = learners.iter().copied();
     Configuration::of_members(voters.map(member), [], learners.map(member))
 }
 
@@ -29,6 +30,7 @@ pub(super) fn status(number: u64, configuration: &Configuration) -> Status {
     let options = Options::new(member(number).id);
     let restored = Restored::first_start(Configuration::default());
     let node = Node::new(options.core.clone(), restored).unwrap();
-    let (incarnation, configuration) = (Incarnation(number), configuration.clone());
+    let incarnation = Incarnation(number);
+    let configuration = configuration.clone();
     Status { incarnation, configuration, ..first_status(&node, None, 0, &options) }
 }

@@ -149,7 +149,8 @@ impl History {
 
     /// Decides from the status of a peer whether it has this node's history, and remembers the result.
     pub(super) fn judge(&mut self, status: &Status) -> Relation {
-        let (peer, theirs) = ((status.id, status.incarnation), &status.configuration);
+        let peer = (status.id, status.incarnation);
+        let theirs = &status.configuration;
         let learns = |configuration: &Configuration| {
             configuration.learners().iter().any(|learner| learner.is(self.own.0, self.own.1))
         };

@@ -55,7 +55,8 @@ impl SoleVoter {
     /// Whether the status of a peer proves that this node has led on an old copy, while the cluster
     /// had other voters. A removed peer can list other voters too, but only in the log before `since`.
     pub(super) fn is_refuted_by(&self, peer: &Status) -> bool {
-        let (theirs, (id, incarnation)) = (&peer.configuration, self.own);
+        let theirs = &peer.configuration;
+        let (id, incarnation) = self.own;
         let has_this_node = names(theirs, self.own)
             || theirs.learners().iter().any(|learner| learner.is(id, incarnation));
         self.has_led
@@ -76,7 +77,8 @@ mod tests {
             commit: LogIndex(commit),
             ..status(20, &members(voters, learners))
         };
-        let (mut alone, own) = (SoleVoter::new((NodeId(1), Incarnation(10))), members(&[10], &[]));
+        let mut alone = SoleVoter::new((NodeId(1), Incarnation(10)));
+        let own = members(&[10], &[]);
         alone.observe(&own, LogIndex(5), false);
         assert!(!alone.is_refuted_by(&peer(6, &[10, 20], &[])), "the node can still follow");
         alone.observe(&own, LogIndex(9), true);

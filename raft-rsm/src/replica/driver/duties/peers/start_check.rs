@@ -111,7 +111,9 @@ impl StartCheck {
 
     /// Keeps the node out of Raft until the time `until` at least.
     pub(super) fn hold_until(&mut self, until: Duration) {
-        (self.phase, self.not_before, self.has_news) = (Phase::Waiting, until, true);
+        self.phase = Phase::Waiting;
+        self.not_before = until;
+        self.has_news = true;
         self.vote_limit = self.limit_at(Duration::ZERO);
         self.next_deadline = self.next_deadline.min(until);
     }
@@ -185,7 +187,8 @@ impl StartCheck {
         is_witness: bool,
         now: Duration,
     ) -> Option<Term> {
-        let (peer, term) = (status.id, status.term);
+        let peer = status.id;
+        let term = status.term;
         let is_first = self.is_unanswered(peer);
         if !self.targets().contains(&peer) || !(is_first || self.is_verifying()) {
             return None;
@@ -285,7 +288,8 @@ impl StartCheck {
         if self.is_waiting() {
             return (EntryId::ZERO, LogIndex(u64::MAX));
         }
-        let (mut last, mut index) = (EntryId::ZERO, LogIndex::ZERO);
+        let mut last = EntryId::ZERO;
+        let mut index = LogIndex::ZERO;
         for (id, witness) in self.witnesses.iter() {
             index = index.max(witness.commit);
             last = last.max(witness.committed.unwrap_or_default());

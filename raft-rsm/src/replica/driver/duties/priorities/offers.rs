@@ -30,7 +30,8 @@ impl Offers {
     }
 
     pub(super) fn run(&mut self, state: &mut State, is_disk_full: bool) -> Duration {
-        let (node, priority) = (&state.node, state.priority);
+        let node = &state.node;
+        let priority = state.priority;
         if priority == 0 {
             return NEVER;
         }

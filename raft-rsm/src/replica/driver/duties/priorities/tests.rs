@@ -37,7 +37,8 @@ impl Stand {
 
     /// Each offer has its sender and a priority.
     fn step(&mut self, offers: &[(u64, u32)]) {
-        let (state, membership) = (&mut self.state, Membership::default());
+        let state = &mut self.state;
+        let membership = Membership::default();
         state.now += STEP;
         for (id, priority) in offers {
             self.duty.take_offer(NodeId(*id), *priority, None, state, &membership);

@@ -26,7 +26,8 @@ struct Follower {
 
 impl Streamed {
     pub(super) fn delivered(&mut self, to: NodeId, image_bytes: u64, state: &State) {
-        let (until, goal) = (state.after(CATCH_UP_MAX), (state.applied, state.now));
+        let until = state.after(CATCH_UP_MAX);
+        let goal = (state.applied, state.now);
         self.followers.insert(to, Follower { image_bytes, until, goal });
     }
 

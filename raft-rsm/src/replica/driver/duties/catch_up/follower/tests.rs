@@ -49,7 +49,8 @@ impl Story {
     fn transfer(&mut self, bytes: u64, result: TransferResult) -> Option<Stall> {
         let stalls: Vec<_> = (0..=bytes).step_by(100).map(|bytes| self.receive(bytes, 5)).collect();
         self.follower.transfer_ended(result, bytes);
-        (self.sample.needs_snapshot, self.sample.transfer) = (false, None);
+        self.sample.needs_snapshot = false;
+        self.sample.transfer = None;
         stalls.into_iter().flatten().next()
     }
 }
@@ -146,7 +147,8 @@ fn slow_snapshot_is_stalled_only_when_it_stands_still() {
 #[test]
 fn follower_that_waits_for_its_turn_is_not_stalled() {
     let mut story = Story::lacking(1000);
-    (story.sample.needs_snapshot, story.sample.waits_for_leader) = (true, true);
+    story.sample.needs_snapshot = true;
+    story.sample.waits_for_leader = true;
     assert_eq!(story.first_stall(1000, 1, 0), None);
     assert_eq!(story.transfer(IMAGE_BYTES, DELIVERED), None);
 }

@@ -18,7 +18,8 @@ fn survivor() -> History {
 }
 
 fn from(number: u64, message: Message) -> Packet {
-    let (from, incarnation) = (NodeId(number / 10), Incarnation(number));
+    let from = NodeId(number / 10);
+    let incarnation = Incarnation(number);
     Packet::Raft(Envelope { from, incarnation, is_meant: true, to: OWN.0, term: Term(9), message })
 }
 
@@ -42,11 +43,17 @@ fn survivor_refuses_leader_of_second_founding() {
 
 #[test]
 fn survivor_refuses_snapshot_and_checksum_of_stranger() {
-    let (mut history, second) = (survivor(), members(&[11, 21, 3], &[]));
-    let (from, to) = (NodeId(1), OWN.0);
+    let mut history = survivor();
+    let second = members(&[11, 21, 3], &[]);
+    let from = NodeId(1);
+    let to = OWN.0;
     let chunk = |configuration: &Configuration| {
-        let (meta, data) = (SnapshotMeta::new(entry(1, 9), configuration.clone()), Bytes::new());
-        let (transfer, image_bytes, offset, checksum) = (0, 0, 0, 0);
+        let meta = SnapshotMeta::new(entry(1, 9), configuration.clone());
+        let data = Bytes::new();
+        let transfer = 0;
+        let image_bytes = 0;
+        let offset = 0;
+        let checksum = 0;
         let chunk = SnapshotChunk { from, to, transfer, meta, image_bytes, offset, checksum, data };
         Packet::SnapshotChunk(chunk)
     };
@@ -95,7 +102,8 @@ fn repaired_node_accepts_its_cluster_as_a_learner() {
 
 #[test]
 fn removed_voter_vouches_for_its_successors() {
-    let (mut history, now) = (survivor(), members(&[40, 50], &[3]));
+    let mut history = survivor();
+    let now = members(&[40, 50], &[3]);
     assert_eq!(history.judge(&status(20, &now)), Relation::Witness);
     assert_eq!(history.admit(&heartbeat(50), None), Admission::Admitted);
 }
@@ -103,7 +111,8 @@ fn removed_voter_vouches_for_its_successors() {
 #[test]
 fn node_follows_any_leader_until_the_founding_is_committed() {
     let mut history = History::new(OWN, false);
-    let (first, named) = (members(&[1, 2, 30], &[]), members(&[10, 2, 30], &[]));
+    let first = members(&[1, 2, 30], &[]);
+    let named = members(&[10, 2, 30], &[]);
     history.observe(&named, &first);
     assert_eq!(history.admit(&heartbeat(20), None), Admission::Admitted);
     assert_eq!(history.admit(&heartbeat(50), None), Admission::Admitted);

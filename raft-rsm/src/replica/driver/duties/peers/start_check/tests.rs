@@ -10,7 +10,8 @@ fn three() -> Configuration {
 
 /// The check of node 1, whose list has the nodes 1 to 3.
 fn check(configuration: Configuration, verifies: bool) -> StartCheck {
-    let (listed, wait_until) = ([1, 2, 3].map(NodeId).to_vec(), (!verifies).then_some(SECOND));
+    let listed = [1, 2, 3].map(NodeId).to_vec();
+    let wait_until = (!verifies).then_some(SECOND);
     StartCheck::new(NodeId(1), (OWN_LAST, configuration), listed, wait_until, SECOND)
 }
 
@@ -82,7 +83,8 @@ fn unrelated_node_limits_only_a_sole_voter() {
 
 #[test]
 fn verified_start_waits_for_all_current_members() {
-    let (mut check, now) = (check(three(), true), members(&[10, 20, 40], &[50]));
+    let mut check = check(three(), true);
+    let now = members(&[10, 20, 40], &[50]);
     check.failed(NodeId(3));
     check.advance(OWN_LAST, false, 99 * SECOND);
     assert_eq!(check.overdue(), [NodeId(3)]);
