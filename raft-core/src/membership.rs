@@ -384,7 +384,7 @@ impl Node {
             round.is_done = true;
             return true;
         }
-        round.round = round.round + 1;
+        round.round += 1;
         round.began_at = now;
         round.until = self.log.last().index;
         round.round <= ROUNDS_MAX

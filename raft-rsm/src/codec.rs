@@ -8,14 +8,12 @@
 //! | [`image`] | the header of a snapshot image |
 //! | [`packet`] | the packets that nodes send each other |
 //! | [`packet_codec`] | the bytes of these packets |
-//! | [`beat`] | the beats, promises and notices between hosts |
 //! | [`encode`] | serializes a value of any type to the end of a buffer |
 //! | [`budget`] | limits the nesting and the memory of a decoded value |
 //! | [`fingerprint`] | a checksum of a command that ignores the order within its maps |
 //! | [`protocol`] | requests of clients, and the answers of nodes |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
-pub(crate) mod beat;
 pub(crate) mod budget;
 pub(crate) mod configuration_codec;
 pub(crate) mod encode;

@@ -11,6 +11,10 @@
 // | `routes.rs`, `connector.rs` | the transport and the connector of one group, on those of the host |
 // | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
 // | `beats.rs` | sends the beats to the other hosts, and wakes sleeping replicas |
+// | `log.rs` | the log that all replicas share, and the storage of each replica in it |
+// | `link.rs` | the contacts with other hosts, and the budgets that all replicas share |
+// | `driver.rs` | the host's part in each round of a replica's driver: sleep, turns and budgets |
+// | `copy.rs` | refuses to start a copy of a running host |
 // | `groups.rs` | adds and removes the replicas of this host |
 // | `reservations.rs` | the first phase of a creation |
 // | `replica.rs` | starts and stops one replica |
@@ -28,12 +32,16 @@
 mod beats;
 mod client;
 mod connector;
+mod copy;
 mod directory;
+mod driver;
 mod events;
 mod groups;
 mod healing;
 mod health;
 mod lanes;
+mod link;
+pub(crate) mod log;
 mod options;
 mod pool;
 mod probe;

@@ -111,14 +111,13 @@
 // 2. `codec`: the binary formats
 // 3. `storage` and `transport`, which do not use each other
 // 4. `replica` and `client`, which do not use each other
-// 5. `cluster`: starts a replica from these parts
+// 5. `start`: starts a replica from these parts
 // 6. `host`: runs many replicas in one process
 // 7. `testing`, `fuzz` and `guide`
 
 mod access;
 mod addresses;
 mod client;
-mod cluster;
 mod codec;
 mod consistency;
 mod database;
@@ -136,6 +135,7 @@ mod panics;
 mod quoted;
 mod replica;
 pub mod runtime;
+mod start;
 mod state_machine;
 mod status;
 pub mod storage;
@@ -151,16 +151,6 @@ pub use access::{Access, Principal};
 pub use addresses::host_in;
 pub use addresses::{Addresses, ParseAddressesError};
 pub use client::{Answered, BackupError, Client, ClientError, ClientOptions, Session};
-#[doc(hidden)]
-pub use cluster::auto::Automatic;
-pub use cluster::begin::{Begin, ServeError};
-#[cfg(feature = "tls")]
-pub use cluster::connect::connect_with_tls;
-pub use cluster::connect::{ConnectOptions, connect};
-pub use cluster::join::{JoinError, cluster_to_join};
-#[doc(hidden)]
-pub use cluster::own_storage::OwnStart;
-pub use cluster::serve::{ServeOptions, serve};
 #[doc(hidden)]
 pub use codec::budget::{Budget, Exceeded};
 pub use codec::state::{restore_into, snapshot_of};
@@ -189,6 +179,16 @@ pub use replica::leadership::Leadership;
 pub use replica::metrics::{Latencies, Metrics};
 pub use replica::raft::{Forwarding, Raft};
 pub use runtime::Runtime;
+#[doc(hidden)]
+pub use start::auto::Automatic;
+pub use start::begin::{Begin, ServeError};
+#[cfg(feature = "tls")]
+pub use start::connect::connect_with_tls;
+pub use start::connect::{ConnectOptions, connect};
+pub use start::join::{JoinError, cluster_to_join};
+#[doc(hidden)]
+pub use start::own_storage::OwnStart;
+pub use start::serve::{ServeOptions, serve};
 pub use state_machine::{Admission, Authorization, Context, SnapshotView, StateMachine};
 pub use status::{
     CatchUp, Divergence, FollowerStatus, Refused, Remembered, Status, TableStatus, TlsStatus,

@@ -6,6 +6,7 @@
 //! `event_loop.rs` is a private runtime, on which the sockets and the driver of a node share a thread.
 
 pub(crate) mod event_loop;
+mod job;
 mod pool;
 pub(crate) mod random;
 mod suspension;
@@ -21,6 +22,7 @@ use std::time::{Duration, SystemTime};
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
 
+pub(crate) use self::job::Job;
 pub use self::threads::ThreadRuntime;
 #[cfg(feature = "tokio")]
 pub use self::tokio::TokioRuntime;
@@ -35,9 +37,18 @@ pub trait Runtime: Send + Sync + 'static {
     /// the node. It never blocks its thread for long.
     fn spawn(&self, name: &str, task: BoxFuture<'static, ()>);
 
-    /// Runs `work`, which may block for any time, even as long as the node runs. Any number of such
-    /// calls run at the same time. None of them waits for another.
+    /// Runs `work`, which may block for any time, even as long as the node runs. The runtime must run any
+    /// number of such calls at the same time, and must not let one of them wait for another.
+    ///
+    /// A [host](crate::host) limits the calls itself: it runs the work of its replicas in four pools, each with
+    /// at most 32 calls at a time.
     fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>);
+
+    /// Like [`Runtime::spawn_blocking`], for work of a known kind. Only a runtime of this crate overrides it.
+    #[doc(hidden)]
+    fn spawn_job(&self, job: Job, work: Box<dyn FnOnce() + Send>) {
+        self.spawn_blocking(job.name(), work);
+    }
 
     /// Completes after `duration` has passed on the clock of [`Runtime::now`], never earlier.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
@@ -87,10 +98,18 @@ pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, WorkLost> {
     let (sender, receiver) = oneshot::channel();
+    runtime.spawn_blocking(name, with_result(work, sender));
+    receiver.await.map_err(|_| WorkLost)
+}
+
+/// Returns a function that runs `work` in the current span, and sends its result.
+fn with_result<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+    sender: oneshot::Sender<T>,
+) -> Box<dyn FnOnce() + Send> {
     let span = tracing::Span::current();
     // Sending fails if the caller has stopped waiting. The result is not needed then.
-    runtime.spawn_blocking(name, Box::new(move || drop(sender.send(span.in_scope(work)))));
-    receiver.await.map_err(|_| WorkLost)
+    Box::new(move || drop(sender.send(span.in_scope(work))))
 }
 
 /// Returns the output of `future`, or `None` after `timeout`. The future must not block.

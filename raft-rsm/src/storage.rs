@@ -25,43 +25,41 @@
 //! | `env.rs` | the options, the file system and the runtime of a [`FileStorage`] |
 //! | `fs.rs` | the interface to the file system |
 //! | `log_state.rs` | the effect of a [`Write`] on the state of a log, for all storages |
-//! | `shared.rs` | the log that all groups of a host share |
+//! | `group.rs` | the interface of a storage that is a part of a larger log |
 //! | `memory.rs` | [`MemoryStorage`] |
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
 mod advice;
 pub(crate) mod backup;
-mod data_dir;
+pub(crate) mod data_dir;
 mod disaster_recovery;
 mod empty_dir;
 mod env;
 pub(crate) mod export;
-mod file;
-mod file_check;
+pub(crate) mod file;
+pub(crate) mod file_check;
 pub mod fs;
+pub(crate) mod group;
 mod incomplete;
 mod inspection;
-mod log_state;
+pub(crate) mod log_state;
 mod memory;
 pub(crate) mod own;
 #[cfg(feature = "redb")]
 mod redb;
 pub(crate) mod repair;
-mod reserve;
+pub(crate) mod reserve;
 pub(crate) mod room;
 mod scan;
-pub(crate) mod shared;
 pub(crate) mod snapshots;
 mod state_folder;
-mod wal;
+pub(crate) mod wal;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
-
 pub use backup::restore::Restore;
 pub(crate) use data_dir::IDENTITY;
 pub use data_dir::is_unused;
@@ -69,16 +67,17 @@ pub use disaster_recovery::{Recovered, Recovery};
 pub(crate) use empty_dir::EmptyDir;
 pub(crate) use env::Env;
 pub use file::{FileStorage, FileStorageOptions};
+#[doc(hidden)]
+pub use group::GroupStorage;
 pub(crate) use incomplete::INCOMPLETE;
 pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
 #[doc(hidden)]
 pub use own::OwnStorage;
 pub use own::StorageFactory;
+use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 #[cfg(feature = "redb")]
 pub use redb::RedbStorage;
-#[doc(hidden)]
-pub use shared::GroupStorage;
 pub(crate) use state_folder::StateFolder;
 
 use crate::codec::image::STUB_BYTES;
@@ -168,7 +167,7 @@ pub trait Storage: Send + Sync + 'static {
 
     /// Returns the part of a host's shared log, if this storage is one.
     #[doc(hidden)]
-    fn on_host(&self) -> Option<GroupStorage> {
+    fn on_host(&self) -> Option<GroupStorage<'_>> {
         None
     }
 
@@ -214,7 +213,7 @@ impl StorageError {
         move |source| StorageError::Io { action, path: path.to_owned(), source }
     }
 
-    fn damaged(path: &Path, offset: u64, problem: &str) -> StorageError {
+    pub(crate) fn damaged(path: &Path, offset: u64, problem: &str) -> StorageError {
         StorageError::Damaged { path: path.to_owned(), offset, problem: problem.to_owned() }
     }
 
@@ -248,7 +247,7 @@ impl StorageError {
 }
 
 /// Returns the CRC32 of `salt`, in little-endian order, followed by `bytes`.
-fn salted_checksum(bytes: &[u8], salt: u64) -> u32 {
+pub(crate) fn salted_checksum(bytes: &[u8], salt: u64) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&salt.to_le_bytes());
     hasher.update(bytes);

@@ -13,19 +13,14 @@
 //! | `net` | their implementation, also over streams: connections, handshakes, frames and queues |
 //! | `tls` | mutual TLS: reads certificates, and checks the certificate of the other side |
 //! | [`memory`] | a network in memory, for tests |
-//! | `contacts`, `host_link` | the beats between hosts, and the link between a host and one of its replicas |
-//! | `tail_budget` | limits the log entries that the replicas of a host keep in memory |
 //! | `request` | sends one request to a node of any release |
 
 pub(crate) mod budget;
-pub(crate) mod contacts;
-pub(crate) mod host_link;
 mod listen;
 pub mod memory;
 pub(crate) mod net;
 mod options;
 pub(crate) mod request;
-mod tail_budget;
 mod tcp;
 #[cfg(feature = "tls")]
 mod tls;
@@ -38,7 +33,6 @@ use bytes::Bytes;
 use raft_core::{Member, NodeId};
 
 pub use self::budget::{ConnectionBudget, Counted};
-pub(crate) use self::host_link::HostLink;
 pub use self::listen::listen;
 pub use self::net::counters::TransportCounters;
 #[doc(hidden)]
@@ -109,12 +103,6 @@ pub trait Transport: Send + Sync + 'static {
     /// Like [`Transport::send`], between hosts. The receiver calls [`Inbox::deliver_in_group`].
     #[doc(hidden)]
     fn send_in_group(&self, _group: GroupId, _packet: Packet) {}
-
-    /// Returns the link to the host, if this is the transport of a replica on a host.
-    #[doc(hidden)]
-    fn host_link(&self) -> Option<Arc<HostLink>> {
-        None
-    }
 
     /// Returns the longest packet that the transport carries, in bytes of its binary form. `None`
     /// means no limit.

@@ -106,7 +106,7 @@ async fn subscribe<M: StateMachine>(request: Request, count: Option<u64>) -> Res
                 if let Err(error) = write(format!("{line}\n").as_bytes()) {
                     return stdout_outcome(error);
                 }
-                left = left - 1;
+                left -= 1;
                 has_answered = true;
             }
             // Without any answer, the list is more likely wrong than the cluster down.

@@ -204,7 +204,7 @@ impl Host {
             }
             Event::Synced(readies) => {
                 self.is_writing = false;
-                self.syncs = self.syncs + 1;
+                self.syncs += 1;
                 for (group, number, messages) in readies {
                     self.groups[group].core.on_persist_ready(number);
                     self.stepped.push(group);

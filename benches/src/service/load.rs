@@ -113,7 +113,7 @@ impl Load {
             if has_succeeded {
                 tally.succeeded += 1;
             } else {
-                tally.failed = tally.failed + 1;
+                tally.failed += 1;
                 tally.error = error;
                 tokio::task::yield_now().await;
             }

@@ -246,7 +246,7 @@ fn bytes_of(changes: &Changes) -> usize {
             Change::Deleted { .. } => 0,
         };
         let bytes = EVENT_OVERHEAD_BYTES + key.len() + value;
-        all = all + bytes;
+        all += bytes;
         largest = bytes.max(largest);
     }
     all + TEXT_FACTOR * largest

@@ -256,8 +256,8 @@ impl State {
 
     fn begin_interval(&mut self) {
         self.now += INTERVAL;
-        self.calm = self.calm + 1;
-        self.idle = self.idle + 1;
+        self.calm += 1;
+        self.idle += 1;
         let now = self.now;
         for id in IDS {
             if !self.is_up(id) {

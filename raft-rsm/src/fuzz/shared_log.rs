@@ -7,8 +7,8 @@ use std::sync::Arc;
 use raft_core::{EntryId, NodeId, Restored};
 
 use super::files::{RUNTIME, checksum, length};
+use crate::host::log::SharedLog;
 use crate::storage::fs::StdFileSystem;
-use crate::storage::shared::SharedLog;
 use crate::storage::{Env, FileStorageOptions};
 use crate::{ClusterId, Storage, block_on};
 

@@ -16,8 +16,8 @@ use super::GroupId;
 use super::replica::Parts;
 use super::routes::Routes;
 use crate::Runtime;
+use crate::host::link::HostSet;
 use crate::sync::{Permits, Watcher, lock};
-use crate::transport::host_link::HostSet;
 
 /// For this time after a change of a session, or after a request to a replica without a leader, the host
 /// wakes only [`STEP`] replicas in each [`STEP_PAUSE`]. So the awaited elections find short queues.

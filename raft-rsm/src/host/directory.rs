@@ -9,7 +9,7 @@ use super::groups::Groups;
 use super::record::Record;
 use super::{GroupId, GroupLabel};
 use crate::Identity;
-use crate::storage::shared::StoppedLog;
+use crate::host::log::StoppedLog;
 use crate::storage::{Inspection, StorageError};
 
 /// The locked directory of a stopped host. It serves the commands `inspect` and `backup`.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{GroupError, GroupId};
 use crate::Runtime;
-use crate::runtime::blocking;
+use crate::runtime::Job;
 
 /// A step in the life of a replica on this host: see [`super::HostOptions::on_replica`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(super) async fn tell(
     event: ReplicaEvent,
 ) -> Result<(), GroupError> {
     let Some(listener) = listener.cloned() else { return Ok(()) };
-    blocking(runtime, "open database", move || listener(group, event)).await.map_err(|_| {
+    Job::OpenDatabase.run(runtime, move || listener(group, event)).await.map_err(|_| {
         let problem =
             format!("the function `on_replica` has panicked at {event:?} of group {group}");
         tracing::error!("{problem}");

@@ -16,12 +16,12 @@ use super::record::{Record, Stored};
 use super::replica::{Age, Need, Parts, Replica};
 use super::reservations::Reservations;
 use super::{GroupError, GroupId, GroupLabel, GroupStatus, check_machine, hash};
+use crate::host::log::{ReplicaStorage, SharedLog};
 use crate::panics::catch;
 use crate::replica::raft::start::check_options;
-use crate::runtime::{blocking, within};
+use crate::runtime::{Job, blocking, within};
 use crate::storage::export::EXPORT;
 use crate::storage::fs::ReadOnly;
-use crate::storage::shared::{GroupStorage, SharedLog};
 use crate::storage::{Recovery, Restore, StorageError};
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
@@ -101,7 +101,7 @@ impl Groups {
                 }
             }
         };
-        let _ = blocking(&**self.parts.lane(GroupId(0)), "open storage", clean).await;
+        let _ = Job::OpenStorage.run(&**self.parts.lane(GroupId(0)), clean).await;
         records
             .into_iter()
             .for_each(|(group, record)| self.follow_with(group, record, need, Age::Stored));
@@ -459,23 +459,20 @@ impl Groups {
         let source = self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
         let reader = Arc::clone(&source);
         let path = backup.clone();
-        let label = self.blocking(group, "backup", move || GroupLabel::read(&*reader, &path));
+        let label = self.backup_work(group, move || GroupLabel::read(&*reader, &path));
         check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
         let restored = async {
             let target = Arc::clone(fs);
             let to = dir.clone();
             let copy =
                 move || Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target);
-            self.blocking(group, "backup", copy).await?;
+            self.backup_work(group, copy).await?;
             let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
             let identity = recovery.begin_cluster_as(host, &members).await?.identity;
             let machine = machine.to_owned();
             let origin = identity.incarnation.0;
             let record = Record::Replica(Stored { machine, origin, identity, first: None });
-            self.blocking(group, "backup", move || {
-                storage.import(&record.encode()).map(|()| record)
-            })
-            .await
+            self.backup_work(group, move || storage.import(&record.encode()).map(|()| record)).await
         };
         let restored = restored.await;
         // After a failure of the log, only a restart shows whether the replica exists.
@@ -572,19 +569,19 @@ impl Groups {
     }
 
     /// Removes the folder of a group that has no replica, and returns its storage.
-    async fn without_files(&self, group: GroupId) -> Result<GroupStorage, GroupError> {
+    async fn without_files(&self, group: GroupId) -> Result<ReplicaStorage, GroupError> {
         let log = Arc::clone(&self.parts.log);
         let remove = move || log.storage(group).and_then(|it| it.remove_files().map(|()| it));
-        self.blocking(group, "remove segments", remove).await.map_err(|error| self.failed(&error))
+        let removed = blocking(&**self.parts.lane(group), "remove segments", remove).await;
+        removed.unwrap_or(Err(StorageError::Stopped)).map_err(|error| self.failed(&error))
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn backup_work<T: Send + 'static>(
         &self,
         group: GroupId,
-        name: &str,
         work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {
-        blocking(&**self.parts.lane(group), name, work).await.map_err(|_| StorageError::Stopped)?
+        Job::Backup.run(&**self.parts.lane(group), work).await.map_err(|_| StorageError::Stopped)?
     }
 
     fn failed(&self, error: &StorageError) -> GroupError {

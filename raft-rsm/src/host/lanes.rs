@@ -22,6 +22,7 @@ use super::pool::{Pool, Work};
 use super::{GroupId, hash};
 use crate::Runtime;
 use crate::replica::worker::{Worker, WorkerHandle};
+use crate::runtime::Job;
 
 /// The simulator must not depend on the machine that runs it.
 const SIMULATED_LANES: usize = 4;
@@ -184,14 +185,22 @@ impl Runtime for LaneRuntime {
     }
 
     fn spawn_blocking(&self, name: &str, work: Work) {
-        let pool = match name {
-            "apply" => &self.pools.commands,
-            "query" => &self.pools.queries,
-            "snapshot" | "open snapshot" | "read snapshot" | "backup" | "open storage"
-            | "open database" | "drop machine" => &self.pools.bulk,
-            _ => &self.pools.disk,
+        self.pools.disk.run(name, work);
+    }
+
+    fn spawn_job(&self, job: Job, work: Work) {
+        let pool = match job {
+            Job::Apply => &self.pools.commands,
+            Job::Query => &self.pools.queries,
+            Job::BuildSnapshot
+            | Job::OpenSnapshot
+            | Job::ReadSnapshot
+            | Job::Backup
+            | Job::OpenStorage
+            | Job::OpenDatabase
+            | Job::DropMachine => &self.pools.bulk,
         };
-        pool.run(name, work);
+        pool.run(job.name(), work);
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

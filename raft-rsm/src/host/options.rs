@@ -11,6 +11,7 @@ use raft_core::NodeId;
 use tracing::Instrument;
 
 use super::connector::Hosts;
+use super::copy::refuse_copy;
 use super::events::{Listener, ReplicaEvent};
 use super::groups::{Groups, WAIT_MAX};
 use super::lanes::{Lanes, Threads};
@@ -18,18 +19,17 @@ use super::replica::{Factory, GroupOptions, Need, Parts, factory};
 use super::routes::Routes;
 use super::server::Server;
 use super::{GroupId, Host, NO_NAME, Probe};
-use crate::cluster::copy::refuse_copy_of_host;
-#[cfg(feature = "tokio")]
-use crate::cluster::sockets::RuntimeKind;
-use crate::cluster::sockets::{Sockets, retry_while_held};
+use crate::host::link::HostParts;
+use crate::host::link::contacts::Contacts;
+use crate::host::log::SharedLog;
 use crate::identity::node_span;
+#[cfg(feature = "tokio")]
+use crate::runtime::Job;
 use crate::runtime::within;
+use crate::start::sockets::{RuntimeKind, Sockets, retry_while_held};
 use crate::storage::fs::{FileSystem, StdFileSystem};
-use crate::storage::shared::SharedLog;
 use crate::storage::{Env, FileStorageOptions, StorageError};
 use crate::sync::Permits;
-use crate::transport::contacts::Contacts;
-use crate::transport::host_link::HostParts;
 use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
@@ -292,14 +292,8 @@ impl HostOptions {
         let records = Groups::records(&log, &env.options.dir)?;
         let silence =
             SILENCE_EACH.saturating_mul(records.len().try_into().unwrap_or(u32::MAX)).min(WAIT_MAX);
-        refuse_copy_of_host(
-            log.identity,
-            log.own_addresses(),
-            silence,
-            &*ports.connector(None),
-            &*runtime,
-        )
-        .await?;
+        refuse_copy(log.identity, log.own_addresses(), silence, &*ports.connector(None), &*runtime)
+            .await?;
 
         let identity = log.identity;
         let starting = Permits::new(STARTING_MAX);
@@ -359,7 +353,7 @@ impl HostOptions {
 /// Waits while the disk is too full for a start.
 async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
     let is_locked = |error: &_| matches!(error, StorageError::InUse { .. });
-    let open = || env.blocking("open storage", SharedLog::open);
+    let open = || env.run(Job::OpenStorage, SharedLog::open);
     let mut has_warned = false;
     loop {
         match retry_while_held(&*env.runtime, is_locked, open).await {

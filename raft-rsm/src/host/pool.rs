@@ -40,7 +40,7 @@ impl Pool {
     fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let next = state.waiting.front().filter(|_| state.free > 0 && !state.is_starting);
         let Some(name) = next.map(|(name, _)| name.clone()) else { return };
-        state.free = state.free - 1;
+        state.free -= 1;
         state.is_starting = true;
         drop(state);
         let worker = Worker { pool: Arc::clone(self), has_started: false };

@@ -11,23 +11,26 @@ use futures::future::{BoxFuture, Either, select};
 use raft_core::{EntryId, LogIndex, Member, NodeId};
 
 use super::connector::Hosts;
+use super::driver::OnHost;
 use super::events::{self, Listener, ReplicaEvent};
 use super::health::{self, Health, Warning};
 use super::lanes::Lanes;
+use super::link::{HostLink, HostParts};
 use super::record::Stored;
 use super::routes::Routes;
 use super::{GroupError, GroupId, GroupStatus, Probe};
-use crate::cluster::restart::{await_source, other_nodes};
+use crate::host::log::SharedLog;
 use crate::panics::{catch, describe};
-use crate::replica::backups::{Backups, Open};
+use crate::replica::backups::Backups;
 use crate::replica::raft::Starting;
 use crate::replica::raft::database::last_in;
-use crate::runtime::{blocking, within};
+use crate::runtime::{Job, within};
+use crate::start::restart::{await_source, other_nodes};
 use crate::storage::StorageError;
+use crate::storage::backup::OpenSource;
 use crate::storage::fs::FileSystem;
-use crate::storage::shared::SharedLog;
+use crate::storage::group::SharedStorage;
 use crate::sync::{OnDrop, Permit, Permits, Watch, Watcher, lock};
-use crate::transport::host_link::HostParts;
 use crate::{
     Identity, Incarnation, Options, Raft, Runtime, ServeError, StateMachine, Status, Storage,
     with_causes,
@@ -127,7 +130,6 @@ struct Progress {
 
 trait AnyRaft: Any + Send {
     fn read_status(&self, read: &mut dyn FnMut(&Status));
-    fn is_asleep(&self) -> bool;
     fn mark_awaited(&self);
     fn begin_shutdown(&self);
 }
@@ -135,10 +137,6 @@ trait AnyRaft: Any + Send {
 impl<M: StateMachine> AnyRaft for Raft<M> {
     fn read_status(&self, read: &mut dyn FnMut(&Status)) {
         Raft::read_status(self, read);
-    }
-
-    fn is_asleep(&self) -> bool {
-        Raft::is_asleep(self)
     }
 
     fn mark_awaited(&self) {
@@ -251,7 +249,7 @@ impl Replica {
         let options = options.map_err(GroupError::Refused)?;
         let export =
             move || log.upgrade().ok_or(StorageError::Stopped)?.storage(group)?.export_stopped();
-        let new = || Arc::new(Backups::of_source(Some(Arc::new(export) as Open), &options));
+        let new = || Arc::new(Backups::of_source(Some(Arc::new(export) as OpenSource), &options));
         Ok(Arc::clone(lock(&self.state).backups.get_or_insert_with(new)))
     }
 
@@ -289,7 +287,7 @@ impl Replica {
             machine: self.stored.machine.clone(),
             leader: None,
             configuration: Default::default(),
-            asleep: state.raft.as_ref().is_some_and(|raft| raft.is_asleep()),
+            asleep: state.raft.is_some() && self.host.is_asleep(self.group),
             problem: state.problem.clone(),
             warning: None,
             is_voter: false,
@@ -339,7 +337,7 @@ impl Replica {
         let state = lock(&self.state);
         let mut health = Health::of_stopped(state.need);
         if let Some(raft) = &state.raft {
-            let is_asleep = raft.is_asleep();
+            let is_asleep = self.host.is_asleep(self.group);
             raft.read_status(&mut |status| {
                 read(status, is_asleep);
                 if state.problem.is_none() {
@@ -445,7 +443,7 @@ async fn launch<M: StateMachine>(
         let damage = storage.verify(database.transpose()?)?;
         Ok::<_, StorageError>((storage, damage, machine, options(group)))
     };
-    let opened = blocking(&*runtime, "open storage", open).await;
+    let opened = Job::OpenStorage.run(&*runtime, open).await;
     let opened = opened.map_err(|_| "the function for its machine or its options has panicked")?;
     let started = async {
         let (storage, damage, machine, mut options) = opened?;
@@ -468,9 +466,11 @@ async fn launch<M: StateMachine>(
             Some(probe) => probe.storage(group, identity.incarnation, storage),
             None => storage,
         };
-        let transport = parts.routes.of_group(group);
+        let link = HostLink::new(group, Arc::clone(&parts.routes.host));
+        let transport = parts.routes.transport_of(Arc::clone(&link));
         let worker = parts.lanes.next_worker();
-        let mut starting = Starting::on_worker(options, &machine, &runtime, worker)?;
+        let mut starting =
+            Starting::on_worker(options, &machine, &runtime, worker, Some(OnHost::new(link)))?;
         starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
         Ok(starting.raft)
     };

@@ -9,11 +9,11 @@ use raft_core::{Member, NodeId};
 
 use super::GroupId;
 use super::tombstones::Arrival;
-use crate::codec::beat::HostMessage;
+use crate::host::link::beat::HostMessage;
+use crate::host::link::{HostLink, HostParts};
 use crate::identity::GroupMap;
 use crate::sync::{Watch, Watcher, lock};
-use crate::transport::host_link::HostParts;
-use crate::transport::{HostLink, Inbox, Packet, Service, TransportCounters};
+use crate::transport::{Inbox, Packet, Service, TransportCounters};
 use crate::{Cluster, TlsStatus, Transport};
 
 pub(super) struct Routes {
@@ -68,9 +68,9 @@ impl Routes {
         async move { _ = watcher.until(|is_stopped| *is_stopped).await }
     }
 
-    pub(super) fn of_group(self: &Arc<Self>, group: GroupId) -> Arc<dyn Transport> {
-        let link = HostLink::new(group, Arc::clone(&self.host));
-        Arc::new(GroupTransport { routes: Arc::clone(self), group, link })
+    /// Returns the transport for the replica of `link`.
+    pub(super) fn transport_of(self: &Arc<Self>, link: Arc<HostLink>) -> Arc<dyn Transport> {
+        Arc::new(GroupTransport { routes: Arc::clone(self), group: link.group, link })
     }
 
     pub(super) fn link(&self, group: GroupId) -> Option<Arc<HostLink>> {
@@ -151,10 +151,6 @@ impl Transport for GroupTransport {
         if !self.routes.disk_hangs.load(Ordering::Relaxed) {
             self.routes.transport.send_in_group(self.group, packet);
         }
-    }
-
-    fn host_link(&self) -> Option<Arc<HostLink>> {
-        Some(Arc::clone(&self.link))
     }
 
     fn packet_bytes_max(&self) -> Option<usize> {

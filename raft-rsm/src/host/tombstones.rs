@@ -17,7 +17,7 @@ use super::groups::Groups;
 use super::protocol::Change;
 use super::{GroupError, GroupId};
 use crate::Runtime;
-use crate::codec::beat::HostMessage;
+use crate::host::link::beat::HostMessage;
 use crate::sync::lock;
 
 /// The host drops further arrivals. The next packet of the replica repeats them.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::groups::Groups;
 use super::protocol::{Answer, Outcome, Upload};
 use super::{GroupError, GroupId};
-use crate::runtime::blocking;
+use crate::runtime::Job;
 use crate::storage::export::EXPORT;
 use crate::storage::fs::FileSystem;
 
@@ -38,7 +38,7 @@ pub(super) async fn take(groups: &Groups, group: GroupId, machine: &str, step: U
         }
         stored
     };
-    let stored = blocking(&**parts.lane(group), "backup", work).await;
+    let stored = Job::Backup.run(&**parts.lane(group), work).await;
     let stored = stored.map_err(|_| groups.unavailable("its runtime has stopped"))?;
     stored.map_err(|error| refused(format!("cannot store the backup: {error}")))?;
     groups.tried(group).await;

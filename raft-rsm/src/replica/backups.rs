@@ -17,9 +17,9 @@ use tracing::Instrument;
 
 use crate::codec::protocol::{self, BackupRequest, Begun, Chunk, Failure};
 use crate::replica::handle::Handle;
-use crate::runtime::{blocking, within};
+use crate::runtime::{Job, within};
 use crate::storage::StorageError;
-use crate::storage::backup::Source;
+use crate::storage::backup::{OpenSource, Source};
 use crate::storage::own::OwnStorage;
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::Reply;
@@ -36,9 +36,6 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
 type Read = (Chunk, Reply);
-
-/// Opens the files of a backup. It blocks.
-pub(crate) type Open = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
 
 /// The circumstances of one backup.
 pub(crate) struct BackupContext {
@@ -66,7 +63,7 @@ impl BackupContext {
 }
 
 pub(crate) struct Backups {
-    source: Option<Open>,
+    source: Option<OpenSource>,
     chunk_bytes_max: usize,
     /// How long a backup waits for the node's own disk.
     write_stall_max: Duration,
@@ -82,17 +79,18 @@ impl Backups {
         options: &Options,
     ) -> Backups {
         let source = if let Some(group) = storage.on_host() {
-            Some(Arc::new(move || group.export()) as Open)
+            Some(group.0.backup_source())
         } else if let Some(own) = own.map(Arc::downgrade) {
             // The user's transport may keep its service. That must not keep the directory locked.
-            Some(Arc::new(move || own.upgrade().ok_or(StorageError::Stopped)?.export()) as Open)
+            Some(Arc::new(move || own.upgrade().ok_or(StorageError::Stopped)?.export())
+                as OpenSource)
         } else {
             storage.data_dir().map(|(fs, dir)| Arc::new(move || Source::open(&fs, &dir)) as _)
         };
         Backups::of_source(source, options)
     }
 
-    pub(crate) fn of_source(source: Option<Open>, options: &Options) -> Backups {
+    pub(crate) fn of_source(source: Option<OpenSource>, options: &Options) -> Backups {
         // The options guarantee that the transport carries a chunk of a snapshot.
         let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
         let write_stall_max = options.core.write_stall_max;
@@ -147,7 +145,7 @@ impl Backups {
             if within(&*for_task, write_stall_max, durable).await.is_none() {
                 tracing::warn!(%node, "the disk is stuck, so the backup lacks the latest commands; back up another node");
             }
-            let opened = blocking(&*for_task, "backup", move || source()).await;
+            let opened = Job::Backup.run(&*for_task, move || source()).await;
             match opened {
                 Ok(Ok(source)) => {
                     let begun =
@@ -205,7 +203,7 @@ async fn answer_reads(source: Arc<Source>, mut reads: mpsc::Receiver<Read>, runt
             Err(error) => refuse(reply, &with_causes(&error)),
         };
         // If the runtime drops the work, the client learns that there is no answer.
-        let _ = blocking(runtime, "backup", answer).await;
+        let _ = Job::Backup.run(runtime, answer).await;
     }
 }
 

@@ -29,7 +29,7 @@
 //! | `log_clock.rs` | the log time, with which a leader stamps its entries |
 //! | `meter.rs` | counts requests and measures latencies |
 //! | `node_map.rs` | a small map from nodes to values |
-//! | `on_host.rs` | sleep and budgets, if the replica runs on a host |
+//! | `hosting.rs` | the calls that a process with many groups gets in each round; a single node makes none |
 //! | `io.rs` | storage, transport and tasks |
 
 mod apply_schedule;
@@ -37,22 +37,22 @@ mod callers;
 mod commit_notices;
 mod commit_schedule;
 mod date_clock;
-mod duties;
+pub(crate) mod duties;
 mod effects;
 mod fetches;
 #[cfg(test)]
 mod fixtures;
+mod hosting;
 mod inputs;
 mod io;
 mod log_clock;
 mod meter;
 mod node_map;
-mod on_host;
-mod peer_message;
+pub(crate) mod peer_message;
 mod proposals;
 mod requests;
 mod review;
-mod state;
+pub(crate) mod state;
 
 use std::mem;
 use std::sync::Arc;
@@ -67,10 +67,9 @@ use self::commit_notices::CommitNotices;
 use self::duties::Duties;
 pub(crate) use self::duties::{is_wait_of_driver, was_member};
 use self::fetches::Fetches;
+pub(crate) use self::hosting::{Hosting, RoundSummary, SnapshotLimits};
 pub(crate) use self::io::{Io, Parts};
 use self::meter::Meter;
-use self::on_host::OnHost;
-pub(crate) use self::on_host::await_turn;
 use self::proposals::Proposals;
 use self::review::Reviewed;
 use self::state::State;
@@ -81,6 +80,7 @@ use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
 use crate::replica::intake::{Batch, Intake, Pending};
 use crate::replica::machine::Machine;
 use crate::replica::mailbox::Alert;
+use crate::runtime::Job;
 use crate::transport::Packet;
 
 /// [`Options::apply_inline_max`] for a machine that never blocks, unless the option is set.
@@ -145,7 +145,8 @@ pub(crate) struct Driver {
     /// The result of [`crate::Runtime::audits_steps`].
     audits_steps: bool,
     meter: Meter,
-    on_host: Option<Box<OnHost>>,
+    /// `None` for a single node.
+    hosting: Option<Box<dyn Hosting>>,
     /// The role and the term that the handles see.
     published_role: Option<(Role, Term)>,
     /// The fencing number that the handles see. The copy saves a lock in each round.
@@ -164,6 +165,7 @@ impl Driver {
         own_version: u32,
         stored: Stored,
         io: Io,
+        mut hosting: Option<Box<dyn Hosting>>,
     ) -> Box<Driver> {
         if machine.commits() {
             // Any work of the applier may include a commit.
@@ -175,7 +177,7 @@ impl Driver {
         state.dated_versions = machine.dated_versions();
         state.awaits_rules = machine.commits() && !state.options.holds_library_back();
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
-        let claim = io.parts.storage.on_host().map(|storage| storage.claim());
+        let claim = io.parts.storage.on_host().map(|storage| storage.0.claim());
         let random = io.parts.runtime.random();
         let duties = Duties::new(&mut state, &stored, claim, machine.version(), listed, random);
         let mut schedule = ApplySchedule::default();
@@ -192,9 +194,12 @@ impl Driver {
         }
         // The queue is empty, so `run` only stores the idle applier in it.
         applier.run(None);
+        if let Some(hosting) = &mut hosting {
+            hosting.attach(&mut state);
+        }
         Box::new(Driver {
             meter: Meter::new(Arc::clone(&io.handle().metrics)),
-            on_host: io.parts.transport.host_link().map(|link| OnHost::new(link, &mut state)),
+            hosting,
             audits_steps: io.parts.runtime.audits_steps(),
             state,
             io,
@@ -219,7 +224,7 @@ impl Driver {
     /// Returns the span for the log lines of this replica.
     pub(super) fn span(&self) -> tracing::Span {
         let node = self.state.node.id();
-        self.on_host.as_ref().map_or_else(|| node_span(node), |it| it.span(node))
+        self.hosting.as_ref().map_or_else(|| node_span(node), |it| it.span(node))
     }
 
     /// Answers all callers. The future waits for the work in progress, and then publishes `reason`.
@@ -241,7 +246,7 @@ impl Driver {
         }
         if let Some(applier) = self.applying.queue.close() {
             // The last commit may block, and dropping a large machine takes long.
-            self.io.tasks.spawn_blocking("drop machine", || drop(applier.run(None)));
+            self.io.tasks.spawn_job(Job::DropMachine, || drop(applier.run(None)));
         }
         self.abandon();
         let skips_write = self.duties.disk_space.blocks_write(&self.state);
@@ -279,7 +284,7 @@ impl Driver {
         self.report_pending(has_requests || answered > 0);
         if has_reports || self.duties.are_due_at_once() || (has_work && self.has_futures()) {
             cx.waker().wake_by_ref();
-        } else if self.on_host.as_ref().is_some_and(|it| it.has_many_replicas()) {
+        } else if self.hosting.as_ref().is_some_and(|it| it.has_many_replicas()) {
             self.free_lists();
         }
         Ok(Visited { answered, deadline: self.next_deadline() })
@@ -298,19 +303,17 @@ impl Driver {
         }
         self.start_effects(cx, lists)?;
         self.duties.watch_machine(&mut self.state, self.applying.queue.applied());
-        if let Some(on_host) = &mut self.on_host {
+        if let Some(hosting) = &mut self.hosting {
             let Pending { queries, others } = self.callers.pending();
-            let has_callers = queries.count + others > 0;
-            if is_review || has_callers || !on_host.keeps_following(&self.state) {
-                on_host.end_round(&mut self.state, &self.duties, has_callers);
-                on_host.pace(&mut self.state, self.notices.are_waiting());
-            } else {
-                on_host.await_commit(&self.state);
-            }
-            on_host.limit_tail(&mut self.state);
+            let summary = RoundSummary {
+                is_review,
+                has_callers: queries.count + others > 0,
+                has_commit_notices: self.notices.are_waiting(),
+            };
+            hosting.end_round(&mut self.state, &self.duties, summary);
         }
         if self.state.now >= self.shrink_at
-            && self.on_host.as_ref().is_none_or(|it| it.may_shrink(&self.state))
+            && self.hosting.as_ref().is_none_or(|it| it.may_shrink(&self.state))
         {
             self.shrink();
         }
@@ -335,8 +338,8 @@ impl Driver {
         self.applying.queue.shrink();
         self.meter.shrink();
         self.notices.shrink();
-        if let Some(on_host) = &mut self.on_host {
-            on_host.shrink(&mut self.state);
+        if let Some(hosting) = &mut self.hosting {
+            hosting.shrink(&mut self.state);
         }
     }
 
@@ -359,12 +362,12 @@ impl Driver {
 
     /// Takes the inputs that do not pass through the mailbox. Is ready if there are any.
     fn poll_futures(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Poll<()> {
-        let from_host = self.on_host.as_mut().map_or(Poll::Pending, |on_host| on_host.poll(cx));
-        if from_host.is_ready() {
+        let from_hosting = self.hosting.as_mut().map_or(Poll::Pending, |hosting| hosting.poll(cx));
+        if from_hosting.is_ready() {
             self.duties.request_review();
         }
         let polls = [
-            from_host,
+            from_hosting,
             self.io.poll(cx, &mut lists.batch.completions),
             self.applying.queue.poll_reports(cx, &mut lists.reports),
         ];
@@ -376,7 +379,7 @@ impl Driver {
     fn has_futures(&self) -> bool {
         self.io.has_calls()
             || self.io.has_written()
-            || self.on_host.as_ref().is_some_and(|it| it.awaits_permit())
+            || self.hosting.as_ref().is_some_and(|it| it.awaits_permit())
     }
 
     fn next_deadline(&self) -> Duration {
@@ -385,15 +388,15 @@ impl Driver {
 
     /// Returns the next deadline of the core, the duties and the host.
     fn review_deadline(&self) -> Duration {
-        let Some(on_host) = &self.on_host else {
+        let Some(hosting) = &self.hosting else {
             return self.state.node.next_tick().min(self.duties.next_deadline());
         };
-        on_host.next_deadline(&self.state, &self.duties)
+        hosting.next_deadline(&self.state, &self.duties)
     }
 
     /// Returns the next deadline for which a step suffices.
     fn step_deadline(&self) -> Duration {
-        let shrinks = self.on_host.as_ref().is_some_and(|it| it.may_shrink(&self.state));
+        let shrinks = self.hosting.as_ref().is_some_and(|it| it.may_shrink(&self.state));
         let deadlines = [
             if shrinks { self.shrink_at } else { Duration::MAX },
             self.proposals.next_deadline(&self.state),
@@ -432,7 +435,7 @@ impl Driver {
         self.callers.stop();
         self.proposals.stop();
         self.duties.stop();
-        self.on_host.iter_mut().for_each(|on_host| on_host.stop());
+        self.hosting.iter_mut().for_each(|hosting| hosting.stop());
         self.io.stop();
     }
 }

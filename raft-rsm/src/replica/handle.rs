@@ -35,6 +35,8 @@ pub(crate) struct Handle {
     pub(crate) session_limits: TableLimits,
     pub(crate) name_limits: TableLimits,
     pub(crate) request_timeout: Duration,
+    /// Whether the driver has a [`Hosting`](super::driver::Hosting).
+    is_hosted: bool,
     pub(crate) forwarder: Forwarder,
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
     /// An automatic node gets its transport, its address and its cluster only when it has data.
@@ -43,7 +45,12 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    pub(crate) fn new(options: &Options, status: Status, intake: Intake) -> Arc<Handle> {
+    pub(crate) fn new(
+        options: &Options,
+        status: Status,
+        intake: Intake,
+        is_hosted: bool,
+    ) -> Arc<Handle> {
         Arc::new(Handle {
             intake: Arc::new(intake),
             metrics: Arc::default(),
@@ -54,6 +61,7 @@ impl Handle {
             session_limits: options.session_limits(),
             name_limits: options.name_limits(),
             request_timeout: options.request_timeout,
+            is_hosted,
             forwarder: Forwarder::new(options),
             runtime: OnceLock::new(),
             transport: OnceLock::new(),
@@ -72,7 +80,7 @@ impl Handle {
 
     /// Lets a replica on a host look for its leader before the replicas without callers do.
     pub(crate) fn mark_awaited(&self) {
-        if self.transport().is_some_and(|transport| transport.host_link().is_some()) {
+        if self.is_hosted && self.transport().is_some() {
             self.intake.complete(Completion::Awaited);
         }
     }

@@ -108,7 +108,7 @@ mod tests {
         let restored = Restored::first_start(Configuration::default());
         let node = Node::new(options.core.clone(), restored).unwrap();
         let intake = crate::replica::intake::Intake::new(&options);
-        Handle::new(&options, first_status(&node, None, 0, &options), intake)
+        Handle::new(&options, first_status(&node, None, 0, &options), intake, false)
     }
 
     /// Logs the end of the work.

@@ -59,11 +59,6 @@ impl<M: StateMachine> Raft<M> {
     pub(crate) fn take_foreign_peer(&self) -> Option<(crate::ClusterId, NodeId)> {
         self.handle.transport()?.take_foreign_peer()
     }
-
-    pub(crate) fn is_asleep(&self) -> bool {
-        let link = self.handle.transport().and_then(|transport| transport.host_link());
-        link.is_some_and(|link| link.published().is_asleep)
-    }
 }
 
 impl<M: StateMachine> Clone for Raft<M> {

@@ -1,6 +1,8 @@
 //! Tracks the tasks of a node. A node that stops can wait until all of them have ended, and a
 //! running node learns of a task that was lost.
 
+use std::any::Any;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -9,6 +11,7 @@ use tracing::Instrument;
 use crate::Runtime;
 use crate::error::StopReason;
 use crate::replica::intake::{Completion, Intake};
+use crate::runtime::Job;
 use crate::sync::{Watch, Watcher};
 
 #[derive(Clone)]
@@ -35,14 +38,22 @@ impl Tasks {
         self.runtime.spawn(name, Box::pin(task.in_current_span().map(|()| guard.end())));
     }
 
-    pub(crate) fn spawn_blocking(&self, name: &str, work: impl FnOnce() + Send + 'static) {
+    pub(crate) fn spawn_job(&self, job: Job, work: impl FnOnce() + Send + 'static) {
+        self.runtime.spawn_job(job, self.guarded(work));
+    }
+
+    /// Gives a caught panic to the runtime, outside of the current task. The node then stops.
+    pub(crate) fn raise(&self, panic: Box<dyn Any + Send>) {
+        self.runtime.spawn_blocking("panic", self.guarded(|| resume_unwind(panic)));
+    }
+
+    fn guarded(&self, work: impl FnOnce() + Send + 'static) -> Box<dyn FnOnce() + Send> {
         let guard = self.begin();
         let span = tracing::Span::current();
-        let guarded = move || {
+        Box::new(move || {
             span.in_scope(work);
             guard.end();
-        };
-        self.runtime.spawn_blocking(name, Box::new(guarded));
+        })
     }
 
     fn begin(&self) -> Guard {

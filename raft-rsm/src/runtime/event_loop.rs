@@ -224,7 +224,7 @@ impl Shared {
     fn run_round(&self, generation: u64, uses_threads: bool) -> Option<MutexGuard<'_, State>> {
         let mut state = lock(&self.state);
         state.phase = Phase::Round;
-        state.progress = state.progress + 1;
+        state.progress += 1;
         if mem::take(&mut state.is_standby_parked) {
             self.changed.notify_all();
         }
@@ -296,7 +296,7 @@ impl Shared {
     /// Ends the generation, and drops the remaining tasks. The next new task starts the loop again.
     fn stop(&self, mut state: MutexGuard<'_, State>) {
         state.phase = Phase::Stopped;
-        state.generation = state.generation + 1;
+        state.generation += 1;
         let tasks = mem::take(&mut state.tasks);
         let ready = mem::take(&mut state.ready);
         let sleepers = self.timer.detach();

@@ -21,7 +21,7 @@ impl StorageError {
     }
 
     /// The same for a host. `if_lost` is the remedy for the loss of its data.
-    pub(super) fn at_start_of_host(self, if_lost: &str) -> StorageError {
+    pub(crate) fn at_start_of_host(self, if_lost: &str) -> StorageError {
         self.with_io_remedy("start the host again", if_lost)
     }
 

@@ -29,6 +29,9 @@ use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
 use crate::identity::GroupLabel;
+
+/// A function that opens the files of a backup. It blocks.
+pub(crate) type OpenSource = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
 use crate::sync::OnDrop;
 
 /// Why a directory has no state to copy. Clients recognize this case by the text, so it must not change.

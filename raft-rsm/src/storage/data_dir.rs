@@ -28,28 +28,29 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::advice::JOIN_AGAIN;
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
-use super::shared::SHARED;
 use super::{Env, FileStorageOptions, StorageError, incomplete, own};
 use crate::identity::{ClusterId, Identity, Incarnation};
 
-pub(super) const LOG: &str = "log";
-pub(super) const SNAPSHOTS: &str = "snapshots";
-pub(super) const STATE: &str = "state";
-pub(super) const SYNC_MARKER: &str = "synced";
+pub(crate) const LOG: &str = "log";
+pub(crate) const SNAPSHOTS: &str = "snapshots";
+pub(crate) const STATE: &str = "state";
+pub(crate) const SYNC_MARKER: &str = "synced";
 pub(super) const FILE_LIST: &str = "files";
 pub(super) const GROUP_LABEL: &str = "group";
 pub(super) const DAMAGED: &str = "damaged";
 
 /// The file that holds the identity. A directory with this file is the data directory of a node.
 pub(crate) const IDENTITY: &str = "identity";
-const OF_HOST: &str = "it has the folder 'shared' of a host of many groups, and is no data directory of a \
+/// The folder of a log that many groups share. A single node refuses a directory that has it.
+pub(crate) const SHARED: &str = "shared";
+const HAS_SHARED_LOG: &str = "it has the folder 'shared' of a host of many groups, and is no data directory of a \
                        single node; check the path, or back up a group of the host";
 const OF_OWN_STORAGE: &str = "the node keeps its log in a storage of its own; start it with \
                               `ServeOptions::own_storage`, and back it up over the network";
 const NO_IDENTITY: &str =
     "this is not a data directory, there is no file 'identity' in it; check the path";
 const IDENTITY_TEMPORARY: &str = "identity.tmp";
-pub(super) const LOCK: &str = "lock";
+pub(crate) const LOCK: &str = "lock";
 const FORMER: &str = "before";
 const UNFINISHED: &str = "recovery unfinished";
 const HAS_FILE_LIST: &str = "backup with a list of files";
@@ -88,9 +89,9 @@ const CLUTTER: [&str; 9] = [
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
-pub(super) struct DataDir {
-    pub(super) path: PathBuf,
-    pub(super) owner: Owner,
+pub(crate) struct DataDir {
+    pub(crate) path: PathBuf,
+    pub(crate) owner: Owner,
     /// Whether the directory had the marker of an incomplete copy when it was opened.
     is_incomplete: bool,
     _lock: Box<dyn Lock>,
@@ -98,25 +99,25 @@ pub(super) struct DataDir {
 
 /// The node to which a data directory belongs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Owner {
-    pub(super) identity: Identity,
+pub(crate) struct Owner {
+    pub(crate) identity: Identity,
     /// The identities that the directory had before its recoveries. Log files from before a
     /// recovery still name them.
-    pub(super) former: Vec<Identity>,
+    pub(crate) former: Vec<Identity>,
     /// Whether a recovery has started and is not complete, or the directory is a backup. A node
     /// cannot start from such a directory.
-    pub(super) is_unfinished: bool,
+    pub(crate) is_unfinished: bool,
     /// Whether the directory is a backup that must have the file [`FILE_LIST`].
-    pub(super) has_file_list: bool,
+    pub(crate) has_file_list: bool,
     /// The last entry that the log had before it was damaged, until the log is repaired.
-    pub(super) lost: Option<EntryId>,
+    pub(crate) lost: Option<EntryId>,
     /// The term in which the node starts after a repair. It is set until the damaged data is
     /// removed and the log holds this term.
-    pub(super) repair_term: Option<Term>,
+    pub(crate) repair_term: Option<Term>,
 }
 
 impl Owner {
-    pub(super) fn of(identity: Identity) -> Owner {
+    pub(crate) fn of(identity: Identity) -> Owner {
         Owner {
             identity,
             former: Vec::new(),
@@ -137,7 +138,7 @@ impl DataDir {
     /// Creates a data directory. `fill` creates the first files, after the directories for the log
     /// and the snapshots exist. A crash leaves a complete data directory or an unfinished one. Only
     /// this function accepts an unfinished directory, and creates its files again.
-    pub(super) fn create(
+    pub(crate) fn create(
         fs: &dyn FileSystem,
         path: &Path,
         owner: Owner,
@@ -194,7 +195,7 @@ impl DataDir {
     }
 
     /// `advice` is the remedy for a damaged identity.
-    pub(super) fn open_or_advise(
+    pub(crate) fn open_or_advise(
         fs: &dyn FileSystem,
         path: &Path,
         advice: &str,
@@ -262,7 +263,7 @@ impl DataDir {
 }
 
 /// Fails if data with this identity belongs to another node or cluster than the options name.
-pub(super) fn check_belongs(
+pub(crate) fn check_belongs(
     identity: Identity,
     options: &FileStorageOptions,
 ) -> Result<(), StorageError> {
@@ -289,7 +290,7 @@ pub(super) fn check_belongs(
 }
 
 /// Returns whether these file names belong to a data directory whose creation was complete.
-pub(super) fn has_node_files(names: &[String]) -> bool {
+pub(crate) fn has_node_files(names: &[String]) -> bool {
     let has = |wanted| names.iter().any(|name| name == wanted);
     has(IDENTITY) || (!has(IDENTITY_TEMPORARY) && (has(SYNC_MARKER) || (has(LOG) && has(LOCK))))
 }
@@ -302,7 +303,7 @@ pub(super) fn no_identity(names: &[String]) -> &'static str {
 /// Returns the problem if the files `names` belong to a host, or to a node with another storage.
 fn of_other_kind(names: &[String]) -> Option<&'static str> {
     names.iter().find_map(|name| match name.as_str() {
-        SHARED => Some(OF_HOST),
+        SHARED => Some(HAS_SHARED_LOG),
         own::OWNER => Some(OF_OWN_STORAGE),
         _ => None,
     })
@@ -334,7 +335,7 @@ fn without_identity(path: &Path, names: &[String]) -> StorageError {
 }
 
 /// Returns whether a data directory can be created beside the file with this name.
-pub(super) fn is_clutter(name: &str) -> bool {
+pub(crate) fn is_clutter(name: &str) -> bool {
     name == LOCK
         || name.starts_with('.')
         || CLUTTER.iter().any(|clutter| clutter.eq_ignore_ascii_case(name))
@@ -447,7 +448,7 @@ fn is_unsupported(error: &io::Error) -> bool {
 }
 
 /// Creates a directory and its missing parents, and makes them durable.
-pub(super) fn create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
+pub(crate) fn create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
     let parent = match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
         Some(parent) => parent,
@@ -577,7 +578,7 @@ pub(super) fn render(owner: &Owner) -> String {
     text
 }
 
-pub(super) fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, StorageError> {
+pub(crate) fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, StorageError> {
     let file = fs.open(path).map_err(StorageError::io("open", path))?;
     let mut bytes = vec![0; IDENTITY_BYTES_MAX];
     let read = read_up_to(file.as_ref(), &mut bytes, 0).map_err(StorageError::io("read", path))?;

@@ -12,6 +12,7 @@ use raft_core::{Configuration, Incarnation, NodeId};
 use super::data_dir::{has_node_files, refuse_foreign, take_lock};
 use super::fs::{FileSystem, Lock, empty_if_missing, read_up_to};
 use super::{Env, FileStorage, StorageError};
+use crate::runtime::Job;
 
 /// The name of the file that stores the incarnation. The file holds the incarnation twice, which
 /// reveals an incomplete write. It also holds the node id: a node with another id, on a copy of the
@@ -49,7 +50,7 @@ impl EmptyDir {
             let lock = take_lock(fs, dir)?;
             Ok(Some(EmptyDir { incarnation: keep_incarnation(env)?, lock }))
         };
-        env.blocking("open storage", work).await
+        env.run(Job::OpenStorage, work).await
     }
 
     /// Creates the data directory with the stored incarnation: see [`FileStorage::create`].
@@ -60,7 +61,7 @@ impl EmptyDir {
     ) -> Result<FileStorage, StorageError> {
         drop(self.lock);
         let storage = FileStorage::create_as(env, Some(self.incarnation), configuration).await?;
-        env.blocking("open storage", |env| forget(&*env.fs, &env.options.dir)).await?;
+        env.run(Job::OpenStorage, |env| forget(&*env.fs, &env.options.dir)).await?;
         Ok(storage)
     }
 }

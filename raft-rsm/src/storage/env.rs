@@ -6,7 +6,7 @@ use raft_core::LogIndex;
 
 use super::fs::FileSystem;
 use super::{FileStorageOptions, StorageError};
-use crate::runtime::{Runtime, blocking};
+use crate::runtime::{Job, Runtime, blocking};
 
 #[derive(Clone)]
 pub(crate) struct Env {
@@ -36,5 +36,15 @@ impl Env {
         blocking(&*self.runtime, name, move || work(&env))
             .await
             .map_err(|_| StorageError::Stopped)?
+    }
+
+    /// Like [`Env::blocking`], for work of a known kind.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        job: Job,
+        work: impl FnOnce(&Env) -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let env = self.clone();
+        job.run(&*self.runtime, move || work(&env)).await.map_err(|_| StorageError::Stopped)?
     }
 }

@@ -17,7 +17,7 @@ use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError};
 use crate::codec::image::STUB_BYTES;
 
 /// Entries are copied in steps of about this size.
-pub(super) const STEP_BYTES: usize = 4 * 1024 * 1024;
+pub(crate) const STEP_BYTES: usize = 4 * 1024 * 1024;
 
 /// The beginning of the name of a folder in which a backup is prepared.
 pub(crate) const EXPORT: &str = "backup-";
@@ -29,7 +29,7 @@ pub(super) fn is_export(name: &str) -> bool {
 }
 
 /// The data of a replica, which may change between any two calls.
-pub(super) trait Original {
+pub(crate) trait Original {
     /// Returns the path that errors name.
     fn place(&self) -> PathBuf;
 
@@ -48,7 +48,7 @@ pub(super) trait Original {
 
 /// Opens a copy of the replica, in a new folder within `parent`. Its files vanish with the result.
 /// `database` is the folder of its database, if no machine has that open.
-pub(super) fn export(
+pub(crate) fn export(
     original: &dyn Original,
     database: Option<&StateFolder>,
     env: &Env,
@@ -74,7 +74,7 @@ pub(super) fn export(
 }
 
 /// Returns `false` if the replica has compacted or replaced entries in the meantime.
-pub(super) fn write_copy(
+pub(crate) fn write_copy(
     original: &dyn Original,
     database: Option<&StateFolder>,
     env: &Env,

@@ -22,7 +22,7 @@ use super::{
     Env, SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError, file_check, repair,
 };
 use crate::identity::{ClusterId, Identity, Incarnation};
-use crate::runtime::{Runtime, blocking};
+use crate::runtime::{Job, Runtime, blocking};
 use crate::sync::lock;
 
 /// The pause before the next attempt of a write that does not fit on the disk.
@@ -159,7 +159,7 @@ impl Inner {
 
 /// Returns the first write of each node that founds a cluster automatically. All these nodes start
 /// in term 1, so no leader creates another entry with the same id.
-pub(super) fn first_write(configuration: Configuration) -> Write {
+pub(crate) fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));
     // A sole voter leads at once only if its configuration is committed.
     let commit = if configuration.voters().len() == 1 { id.index } else { LogIndex::ZERO };
@@ -268,7 +268,7 @@ impl FileStorage {
             repair::resume(env, &mut dir)?;
             FileStorage::of(env, dir, None)
         };
-        env.blocking("open storage", open).await.map_err(StorageError::at_start)
+        env.run(Job::OpenStorage, open).await.map_err(StorageError::at_start)
     }
 
     /// Opens the log and the snapshots. `replay` is the log, if the caller has read it already.

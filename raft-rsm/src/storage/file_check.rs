@@ -13,7 +13,7 @@ use super::fs::{File, FileSystem, read_up_to};
 
 /// Checks the directory itself, its identity, and the file `lock`. Without that file, a second
 /// process could use the directory.
-pub(super) fn data_dir(
+pub(crate) fn data_dir(
     fs: &dyn FileSystem,
     dir: &DataDir,
     lock_file: Option<&dyn File>,
@@ -31,7 +31,7 @@ pub(super) fn data_dir(
 ///
 /// Most errors prove nothing about the file. For example, the process may have too many open files
 /// for a moment. The next check tries again.
-pub(super) fn change(is_same: io::Result<bool>) -> Option<&'static str> {
+pub(crate) fn change(is_same: io::Result<bool>) -> Option<&'static str> {
     match is_same.map_err(|error| error.kind()) {
         Ok(false) | Err(ErrorKind::NotADirectory | ErrorKind::IsADirectory) => {
             Some("it was replaced or cut short while the node ran")
@@ -54,7 +54,7 @@ pub(super) fn unchanged(path: &Path, is_same: io::Result<bool>) -> Result<(), St
 }
 
 /// Like [`unchanged`], for the result of reading the file again.
-pub(super) fn readable(
+pub(crate) fn readable(
     path: &Path,
     is_same: Result<bool, StorageError>,
 ) -> Result<(), StorageError> {

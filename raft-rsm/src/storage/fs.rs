@@ -5,13 +5,11 @@
 //! The interface is small, so that a simulator can implement it. The simulator can then lose, tear
 //! or corrupt written data on purpose.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, fs, io};
 
 use super::advice::lacks_descriptors;
 
@@ -162,7 +160,7 @@ pub(crate) fn read_up_to(file: &dyn File, data: &mut [u8], offset: u64) -> io::R
 }
 
 /// Treats a missing file or directory like an empty one.
-pub(super) fn empty_if_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub(crate) fn empty_if_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         result => result,

@@ -13,10 +13,9 @@ use raft_core::{Configuration, Entry, EntryId, LogIndex, Restored};
 use super::backup::file_list;
 use super::data_dir::{self, IDENTITY, LOG, Owner, SNAPSHOTS};
 use super::fs::{FileSystem, ReadOnly};
-use super::incomplete;
 use super::scan::Scan;
 use super::wal::{LogReader, SyncMarker};
-use super::{StateFolder, StorageError, snapshots};
+use super::{StateFolder, StorageError, incomplete, snapshots};
 use crate::identity::{GroupLabel, Identity};
 use crate::status::has_member;
 
@@ -46,7 +45,7 @@ pub struct Inspection {
     pub has_file_list: bool,
     /// The group, if the directory is a backup from a host. The backups of release 0.1.2 name none.
     pub group: Option<GroupLabel>,
-    pub(super) owner: Owner,
+    pub(crate) owner: Owner,
     log: LogReader,
     pub(super) marker: Option<SyncMarker>,
 }
@@ -73,7 +72,7 @@ impl Inspection {
         Inspection::within(&(Arc::new(ReadOnly) as _), dir)
     }
 
-    pub(super) fn within(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<Inspection, StorageError> {
+    pub(crate) fn within(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<Inspection, StorageError> {
         // A record that the node is writing can look like damage, and a file that the node has just
         // removed causes an error. A real problem is the same at the next attempt.
         let mut before = None;

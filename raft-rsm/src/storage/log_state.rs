@@ -8,18 +8,18 @@ use raft_core::{
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct LogState {
-    pub(super) hard_state: HardState,
-    pub(super) start: SnapshotMeta,
-    pub(super) terms: TermRuns,
+pub(crate) struct LogState {
+    pub(crate) hard_state: HardState,
+    pub(crate) start: SnapshotMeta,
+    pub(crate) terms: TermRuns,
     /// The configurations in the entries after `start`, in ascending order, each with the index of
     /// its entry.
-    pub(super) configurations: Vec<(LogIndex, Configuration)>,
+    pub(crate) configurations: Vec<(LogIndex, Configuration)>,
 }
 
 /// The form in which a [`LogState`] is stored, by postcard.
 #[derive(Serialize, Deserialize)]
-pub(super) struct StoredState {
+pub(crate) struct StoredState {
     hard_state: HardState,
     start: SnapshotMeta,
     runs: Vec<EntryId>,
@@ -27,13 +27,13 @@ pub(super) struct StoredState {
 }
 
 impl StoredState {
-    pub(super) fn of(state: &LogState) -> StoredState {
+    pub(crate) fn of(state: &LogState) -> StoredState {
         let LogState { hard_state, start, terms, configurations } = state.clone();
         StoredState { hard_state, start, runs: terms.runs().collect(), configurations }
     }
 
     /// Returns `None` if the terms are not those of a log.
-    pub(super) fn into_state(self) -> Option<LogState> {
+    pub(crate) fn into_state(self) -> Option<LogState> {
         let StoredState { hard_state, start, runs, configurations } = self;
         let mut terms = TermRuns::new(start.last);
         for last in runs {
@@ -56,7 +56,7 @@ pub(super) struct LogEnd {
 
 impl LogState {
     /// Returns the latest configuration.
-    pub(super) fn configuration(&self) -> &Configuration {
+    pub(crate) fn configuration(&self) -> &Configuration {
         self.configurations.last().map_or(&self.start.configuration, |(_, latest)| latest)
     }
 
@@ -64,19 +64,19 @@ impl LogState {
         LogEnd { term: self.hard_state.term, last: self.terms.last() }
     }
 
-    pub(super) fn first_start(configuration: Configuration) -> LogState {
+    pub(crate) fn first_start(configuration: Configuration) -> LogState {
         LogState::of(Restored::first_start(configuration)).0
     }
 
     /// The reverse of [`LogState::restored`].
-    pub(super) fn of(restored: Restored) -> (LogState, Option<SnapshotMeta>) {
+    pub(crate) fn of(restored: Restored) -> (LogState, Option<SnapshotMeta>) {
         let Restored { incarnation: _, hard_state, start, terms, configurations, snapshot } =
             restored;
         (LogState { hard_state, start, terms, configurations }, snapshot)
     }
 
     /// Returns the state from which a node restarts.
-    pub(super) fn restored(
+    pub(crate) fn restored(
         self,
         incarnation: Incarnation,
         snapshot: Option<SnapshotMeta>,
@@ -114,14 +114,14 @@ impl LogState {
     }
 
     /// Removes all entries. The log then starts after `snapshot`.
-    pub(super) fn reset(&mut self, snapshot: &SnapshotMeta) {
+    pub(crate) fn reset(&mut self, snapshot: &SnapshotMeta) {
         self.start = snapshot.clone();
         self.terms = TermRuns::new(snapshot.last);
         self.configurations.clear();
     }
 
     /// Removes the entries that `snapshot` contains.
-    pub(super) fn compact(&mut self, snapshot: &SnapshotMeta) -> Result<(), String> {
+    pub(crate) fn compact(&mut self, snapshot: &SnapshotMeta) -> Result<(), String> {
         if !self.terms.contains(snapshot.last) {
             return Err(format!(
                 "it compacts up to entry {}, which is not in the log from {} to {}",
@@ -137,7 +137,7 @@ impl LogState {
     }
 
     /// Removes the entry at the index of `first`, and all later entries.
-    pub(super) fn truncate(&mut self, first: EntryId) -> Result<(), String> {
+    pub(crate) fn truncate(&mut self, first: EntryId) -> Result<(), String> {
         if first.index <= self.start.last.index {
             return Err(format!(
                 "it replaces entry {}, but everything up to {} is compacted",
@@ -149,7 +149,7 @@ impl LogState {
         Ok(())
     }
 
-    pub(super) fn append(&mut self, entry: EntryId) -> Result<(), String> {
+    pub(crate) fn append(&mut self, entry: EntryId) -> Result<(), String> {
         let last = self.terms.last();
         if entry.index != last.index.next() || !self.terms.push(entry.term) {
             return Err(format!("it appends entry {} after entry {last}", entry));
@@ -157,7 +157,7 @@ impl LogState {
         Ok(())
     }
 
-    pub(super) fn set_hard_state(&mut self, hard_state: HardState) -> Result<(), String> {
+    pub(crate) fn set_hard_state(&mut self, hard_state: HardState) -> Result<(), String> {
         let last = self.terms.last();
         if hard_state.commit > last.index {
             let commit = hard_state.commit;

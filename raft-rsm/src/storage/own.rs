@@ -34,9 +34,8 @@ use raft_core::{
 };
 
 pub(super) use self::dir::FOLDER;
-pub(crate) use self::dir::Found;
-pub(crate) use self::dir::OWNER;
 use self::dir::OwnDir;
+pub(crate) use self::dir::{Found, OWNER};
 use super::backup::Source;
 use super::data_dir::{Owner, check_belongs};
 use super::export::{self, Original};
@@ -45,6 +44,7 @@ use super::{
     Env, FileStorageOptions, SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError,
     file_check, has_stub, snapshots,
 };
+use crate::runtime::Job;
 use crate::sync::lock;
 use crate::{ClusterId, Identity, Runtime};
 
@@ -144,7 +144,7 @@ impl OwnStorage {
             return Ok(None);
         };
         let inner = Arc::clone(&self.inner);
-        if !self.dir.env.blocking("open storage", move |_| has_stub(&*inner)).await? {
+        if !self.dir.env.run(Job::OpenStorage, move |_| has_stub(&*inner)).await? {
             return Ok(None);
         }
         let last = state.terms.last().max(snapshot.last).max(lost.unwrap_or_default());

@@ -1,7 +1,7 @@
 //! Repairs a damaged data directory with the entries of other nodes.
 //!
 //! 1. `scan.rs` finds the damage. `wal/damage.rs` finds the last term and entry that the log had.
-//! 2. `cluster/restart.rs` makes sure that another voter has the entries.
+//! 2. `start/restart.rs` makes sure that another voter has the entries.
 //! 3. `Damage::repair` copies the affected log files, in case that voter fails too. It records the
 //!    term and the entry in the file `identity`. From then on, each start continues the repair.
 //! 4. `resume` removes the damaged data, and writes the next term into the log.

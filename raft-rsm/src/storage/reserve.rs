@@ -21,7 +21,7 @@ use crate::sync::lock;
 pub(super) const NAME: &str = "reserve";
 
 /// The usual size of a block of a file system, in bytes.
-pub(super) const BLOCK_BYTES: u64 = 4096;
+pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 pub(super) struct Reserve {
     fs: Arc<dyn FileSystem>,
@@ -118,7 +118,7 @@ impl Reserve {
 }
 
 /// `has_room` tells whether the disk has room to write the whole reserve again.
-pub(super) fn open_or_create(
+pub(crate) fn open_or_create(
     fs: &dyn FileSystem,
     dir: &Path,
     has_room: bool,
@@ -133,7 +133,7 @@ pub(super) fn open_or_create(
 }
 
 /// Returns the size of a whole reserve, in bytes.
-pub(super) fn reserve_bytes(env: &Env) -> u64 {
+pub(crate) fn reserve_bytes(env: &Env) -> u64 {
     (env.options.segment_bytes / 16).clamp(1024, 4 * 1024 * 1024)
 }
 
@@ -149,7 +149,7 @@ fn shorten(file: &dyn File, reserve_bytes: u64) -> bool {
 }
 
 /// Returns the content of the reserve between two offsets. It comes from a xorshift generator.
-pub(super) fn incompressible(start: u64, end: u64) -> Vec<u8> {
+pub(crate) fn incompressible(start: u64, end: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(end - start).unwrap_or(0)];
     let mut state = !start;
     for word in bytes.chunks_mut(8) {
@@ -163,7 +163,7 @@ pub(super) fn incompressible(start: u64, end: u64) -> Vec<u8> {
 
 /// Runs a step of a start. While the step finds the disk full, frees some space and repeats it. The
 /// step must be safe to repeat after any error, and the caller must have locked the directory.
-pub(super) fn at_start<T>(
+pub(crate) fn at_start<T>(
     env: &Env,
     mut step: impl FnMut() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {

@@ -15,7 +15,7 @@ pub(crate) struct SharedRoom {
 }
 
 impl SharedRoom {
-    pub(super) fn set(&self, bytes: u64) {
+    pub(crate) fn set(&self, bytes: u64) {
         self.measured_bytes.store(bytes, Ordering::Relaxed);
     }
 

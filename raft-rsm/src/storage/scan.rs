@@ -47,7 +47,7 @@ impl Scan {
         let is_shared = |names: Vec<String>| names.iter().any(|name| name.contains('-'));
         let mut log = Replay::read(fs, &dir.join(LOG), owner)?;
         if log.state.is_none()
-            && dir.ends_with(super::shared::SHARED)
+            && dir.ends_with(super::data_dir::SHARED)
             && fs.list(&dir.join(LOG)).is_ok_and(is_shared)
         {
             let problem =

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
 use self::image::ImageReader;
-pub(super) use self::image::ImageWriter;
+pub(crate) use self::image::ImageWriter;
 use super::data_dir::{DataDir, SNAPSHOTS, STATE, create_dirs};
 use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
@@ -130,7 +130,7 @@ impl Snapshots {
 }
 
 /// Whether this is the name of an unfinished snapshot.
-pub(super) fn is_temporary(name: &str) -> bool {
+pub(crate) fn is_temporary(name: &str) -> bool {
     name.ends_with(TEMPORARY_SUFFIX)
 }
 
@@ -165,17 +165,17 @@ pub(super) fn seek(position: &mut u64, image_bytes: u64, to: io::SeekFrom) -> io
 
 /// The newest intact snapshot of a data directory, and the damaged ones that are newer.
 #[derive(Default)]
-pub(super) struct Verified {
-    pub(super) intact: Option<SnapshotMeta>,
+pub(crate) struct Verified {
+    pub(crate) intact: Option<SnapshotMeta>,
     /// The files, each with its damage.
-    pub(super) damaged: Vec<(PathBuf, StorageError)>,
+    pub(crate) damaged: Vec<(PathBuf, StorageError)>,
 }
 
 /// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
 ///
 /// `database` is the last entry of the database in the data directory. The node does not need a snapshot
 /// up to that entry, so its image is not read. A later stub counts as damaged.
-pub(super) fn verify(
+pub(crate) fn verify(
     fs: &dyn FileSystem,
     dir: &Path,
     database: Option<LogIndex>,
@@ -202,20 +202,20 @@ pub(super) fn verify(
 }
 
 /// The error for a stub that the database in `folder` does not reach.
-pub(super) fn lost_database(folder: &Path) -> StorageError {
+pub(crate) fn lost_database(folder: &Path) -> StorageError {
     let problem =
         "the database is lost or damaged, or comes from an old copy, or must still be moved here";
     StorageError::damaged(folder, 0, problem)
 }
 
 /// Returns the file name of the snapshot that ends with entry `last`.
-pub(super) fn name(last: EntryId) -> String {
+pub(crate) fn name(last: EntryId) -> String {
     format!("{:020}-{:020}{SUFFIX}", last.index.0, last.term.0)
 }
 
 /// Returns the id of the last entry of a snapshot, which the name of its file contains. Returns
 /// `None` if the file is not a snapshot.
-pub(super) fn id(of: &str) -> Option<EntryId> {
+pub(crate) fn id(of: &str) -> Option<EntryId> {
     let (index, term) = of.strip_suffix(SUFFIX)?.split_once('-')?;
     let id = EntryId::new(Term(term.parse().ok()?), LogIndex(index.parse().ok()?));
     (name(id) == of).then_some(id)

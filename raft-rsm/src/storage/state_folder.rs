@@ -32,11 +32,11 @@ impl StateFolder {
 
     /// Returns the folder that `storage` offers to a database.
     pub(crate) fn of(storage: &dyn Storage) -> Option<StateFolder> {
-        let on_host = storage.on_host().map(|group| group.state_folder());
-        on_host.or_else(|| storage.data_dir().map(|(fs, dir)| StateFolder::new(fs, &dir)))
+        let of_group = storage.on_host().map(|group| group.0.state_folder());
+        of_group.or_else(|| storage.data_dir().map(|(fs, dir)| StateFolder::new(fs, &dir)))
     }
 
-    pub(super) fn with_clusters(self, clusters: Vec<ClusterId>) -> StateFolder {
+    pub(crate) fn with_clusters(self, clusters: Vec<ClusterId>) -> StateFolder {
         StateFolder { clusters: Some(clusters), ..self }
     }
 
@@ -83,7 +83,7 @@ impl StateFolder {
 
     /// Fails if the files of a running node's database are gone. `has_seen_files` remembers whether an earlier
     /// call has found some.
-    pub(super) fn check(&self, has_seen_files: &AtomicBool) -> Result<(), StorageError> {
+    pub(crate) fn check(&self, has_seen_files: &AtomicBool) -> Result<(), StorageError> {
         if let Ok(is_empty) = self.is_empty()
             && has_seen_files.fetch_or(!is_empty, Ordering::Relaxed)
             && is_empty
@@ -119,7 +119,7 @@ impl StateFolder {
     }
 
     /// Returns the length of all files that can be read.
-    pub(super) fn len_bytes(&self) -> u64 {
+    pub(crate) fn len_bytes(&self) -> u64 {
         let files = self.files().unwrap_or_default();
         files.iter().filter_map(|path| self.fs.len_bytes(path).ok()).sum()
     }

@@ -21,7 +21,8 @@
 //! | **both** | |
 //! | [`context`], [`counters`] | the limits, tasks and counters that all connections share |
 //! | [`dial`], [`resolver`], [`backoff`] | open a connection, look up a name, wait between attempts |
-//! | [`reader`], [`writer`], [`queue`], [`turns`] | read and write the frames of a connection |
+//! | [`reader`], [`writer`], [`queue`] | read and write the frames of a connection |
+//! | [`groups`] | lets many groups share a connection |
 //! | [`frame`], [`batch`], [`handshake`] | the bytes on the wire |
 //! | [`connection`], [`security`] | add TLS to a socket |
 //! | [`socket`] | the time limits of a stream, and the sources of streams |
@@ -38,6 +39,7 @@ pub(crate) mod counters;
 mod dial;
 pub(super) mod endpoint;
 pub(crate) mod frame;
+pub(crate) mod groups;
 pub(crate) mod handshake;
 mod incoming;
 mod link;
@@ -50,10 +52,8 @@ mod requests;
 mod resolver;
 pub(super) mod runs;
 pub(crate) mod security;
-mod shares;
 pub(crate) mod socket;
 mod target;
-mod turns;
 mod writer;
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The modules of `src` depend in one direction. This test reads their sources, without comments
-//! and test code, and follows each path that starts with `crate::` or `super::`.
+//! and test code, and follows each path that starts with `crate::` or `super::`. It also checks that
+//! no code of hosts lies in a lower layer, so that a reader of one group does not meet it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,10 +13,17 @@ const LAYERS: [&str; 7] = [
     "codec",
     "storage transport",
     "client replica",
-    "cluster",
+    "start",
     "host",
     "fuzz guide testing",
 ];
+
+/// The words by which a name belongs to hosts. `Host` matches `Host`, `HostLink` and `OnHost`, but not `Hosting`,
+/// which is the driver's one interface to a host.
+const WORDS_OF_HOSTS: [&str; 6] = ["Host", "Hosts", "Beat", "Contacts", "Sleeper", "SharedLog"];
+
+/// The names in which `Host` means the host part of a network address.
+const NAMES_OF_ADDRESSES: [&str; 1] = ["HostName"];
 
 /// A word, a `::` or another single character, with the number of its line.
 type Token<'s> = (&'s str, usize);
@@ -33,6 +41,8 @@ struct Source {
     uses: Vec<Use>,
     /// The submodules that have their own files, as paths from this file's module.
     modules: Vec<String>,
+    /// The names that belong to hosts.
+    names_of_hosts: Vec<Use>,
 }
 
 #[test]
@@ -44,10 +54,7 @@ fn modules_use_only_lower_layers() {
     let mut problems = Vec::new();
     for top in &tops {
         let own = layer(top).unwrap_or_else(|| panic!("add the module `{top}` to `LAYERS`"));
-        let mut modules = vec![top.clone()];
-        while let Some(module) = modules.pop() {
-            let source = parse(&read(&module), module.split('/').count());
-            modules.extend(source.modules.iter().map(|child| format!("{module}/{child}")));
+        for (module, source) in sources(top) {
             for Use { name, line } in source.uses {
                 let origin = origins.get(name.as_str()).copied().unwrap_or(&name);
                 let is_too_high = layer(origin).is_some_and(|used| used > 0 && used >= own);
@@ -58,6 +65,26 @@ fn modules_use_only_lower_layers() {
         }
     }
     assert!(problems.is_empty(), "these lines break the order:\n{}", problems.join("\n"));
+}
+
+#[test]
+fn layers_below_hosts_have_no_types_of_hosts() {
+    let lower_layers = &LAYERS[..layer("host").unwrap()];
+    let mut problems = Vec::new();
+    for (module, source) in lower_layers.iter().flat_map(|it| it.split(' ')).flat_map(sources) {
+        for Use { name, line } in source.names_of_hosts {
+            problems.push(format!("src/{module}.rs:{line}: `{name}`"));
+        }
+    }
+    assert!(problems.is_empty(), "move this code to `src/host`:\n{}", problems.join("\n"));
+    assert!(sources("host").iter().any(|(_, source)| !source.names_of_hosts.is_empty()));
+}
+
+#[test]
+fn parser_finds_names_of_hosts_by_whole_words() {
+    let text = "struct OnHost(HostLink, Hosting, HostName, Heartbeat, Sleeper); // Host";
+    let names: Vec<_> = parse(text, 1).names_of_hosts.into_iter().map(|it| it.name).collect();
+    assert_eq!(names, ["OnHost", "HostLink", "Sleeper"]);
 }
 
 #[test]
@@ -77,6 +104,24 @@ fn parser_finds_uses_of_the_root_outside_tests() {
 
 fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| layer.split(' ').any(|name| name == module))
+}
+
+/// Parses the module `top` and all its submodules. Returns each with its path.
+fn sources(top: &str) -> Vec<(String, Source)> {
+    let mut sources = Vec::new();
+    let mut modules = vec![top.to_owned()];
+    while let Some(module) = modules.pop() {
+        let source = parse(&read(&module), module.split('/').count());
+        modules.extend(source.modules.iter().map(|child| format!("{module}/{child}")));
+        sources.push((module, source));
+    }
+    sources
+}
+
+fn belongs_to_hosts(name: &str) -> bool {
+    let ends_word = |rest: &str| !rest.starts_with(|next: char| next.is_lowercase());
+    let has_word = |word: &&str| name.split(word).skip(1).any(ends_word);
+    WORDS_OF_HOSTS.iter().any(has_word) && !NAMES_OF_ADDRESSES.contains(&name)
 }
 
 fn read(module: &str) -> String {
@@ -121,7 +166,13 @@ fn parse(text: &str, depth: usize) -> Source {
             [("crate" | "super", _), ("::", _), ..] => {
                 follow(rest, depth + inline.len(), &mut source.uses)
             }
-            _ => &rest[1..],
+            [(name, line), rest @ ..] => {
+                if belongs_to_hosts(name) {
+                    source.names_of_hosts.push(Use { name: (*name).to_owned(), line: *line });
+                }
+                rest
+            }
+            [] => rest,
         };
     }
     source

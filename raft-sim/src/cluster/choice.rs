@@ -108,7 +108,7 @@ impl<M: StateMachine> Comparing<M> {
         let answer = select(self.asker.status(node).boxed(), cluster.sleep(wait)).await;
         let is_answered = matches!(answer, Either::Left((Ok(_), _)));
         if let Some(round) = self.choice().rounds.get_mut(&began_at) {
-            round.open = round.open - 1;
+            round.open -= 1;
             round.is_answered = round.is_answered || is_answered;
         }
         is_answered.then_some(CLUSTER)

@@ -154,7 +154,7 @@ impl Storage for ObservedStorage {
         self.inner.data_dir()
     }
 
-    fn on_host(&self) -> Option<raft_rsm::storage::GroupStorage> {
+    fn on_host(&self) -> Option<raft_rsm::storage::GroupStorage<'_>> {
         self.inner.on_host()
     }
 

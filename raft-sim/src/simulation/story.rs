@@ -159,7 +159,7 @@ pub(super) async fn catch_up<M: StateMachine>(cluster: &Cluster<M>) {
             if slowest() <= before {
                 return;
             }
-            until = until + CATCH_UP_MAX;
+            until += CATCH_UP_MAX;
             before = slowest();
         }
         if let Some(leader) = cluster.leader().and_then(|id| cluster.status(id)) {

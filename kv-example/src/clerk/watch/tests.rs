@@ -75,8 +75,8 @@ impl Connector for Stage {
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
         let State { now, nodes, questions, answers_to_lose } = &mut *self.state();
-        *now = *now + CALL;
-        *questions = *questions + 1;
+        *now += CALL;
+        *questions += 1;
         let node = nodes.get(&to).filter(|node| node.up_from <= *now);
         let is_stale = read_consistency(&request) == Some(Consistency::Stale);
         let Some(node) = node.filter(|node| is_stale || node.is_up_to_date) else {

@@ -109,7 +109,7 @@ fn long_answer_continues_within_same_revision() {
         }
         all.extend(told);
         cursor = next;
-        answers = answers + 1;
+        answers += 1;
     }
     assert_eq!((all.len(), answers), (12, 4));
     all.dedup();
@@ -292,7 +292,7 @@ fn idle_watch_advances_before_its_position_is_forgotten() {
             assert_eq!((told.len(), next), (0, from(index + 1)));
             assert!(!is_ready(&store, "a", next, index), "it waits again");
             cursor = next;
-            answers = answers + 1;
+            answers += 1;
         }
     }
     // The watch gets an answer each time that new events fill half of the history, and at no other

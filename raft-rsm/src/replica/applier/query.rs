@@ -5,10 +5,9 @@
 
 use std::cell::Cell;
 use std::cmp::Ordering;
-use std::io;
-use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::{io, mem};
 
 use raft_core::LogIndex;
 
@@ -17,6 +16,7 @@ use crate::codec::encode::Encode;
 use crate::panics::{Panic, describe};
 use crate::replica::machine::{Reader, Value};
 use crate::replica::responder::Form;
+use crate::runtime::Job;
 use crate::subscription::{Position, digest};
 use crate::versions;
 
@@ -93,7 +93,7 @@ impl Applier {
         let queue = Arc::clone(&self.shared.queue);
         let rule = self.panic_rule();
         let has_scope = self.uses_read_scopes();
-        self.shared.tasks.spawn_blocking("query", move || {
+        self.shared.tasks.spawn_job(Job::Query, move || {
             while let Some((Query { id, value, form, seen, .. }, time)) = queue.next_read() {
                 let output = || {
                     let (answer, index) = match has_scope {

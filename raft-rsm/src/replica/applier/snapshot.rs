@@ -12,7 +12,7 @@ use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
 use crate::error::{StopReason, with_causes};
 use crate::replica::bookmark::read_state;
 use crate::replica::sessions::FrozenSessions;
-use crate::runtime::blocking;
+use crate::runtime::Job;
 use crate::storage::has_stub;
 use crate::{SnapshotView, Storage, versions};
 
@@ -159,7 +159,7 @@ impl Applier {
                     |panic| report_panic(&told, " while it wrote a snapshot", panic),
                 )
             };
-            queue.report(match blocking(&*runtime, "snapshot", work).await {
+            queue.report(match Job::BuildSnapshot.run(&*runtime, work).await {
                 Ok(written) => written.unwrap_or_else(Report::Stop),
                 Err(lost) => Report::Stop(StopReason::Machine { problem: lost.to_string() }),
             });

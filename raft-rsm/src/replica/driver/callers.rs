@@ -37,7 +37,7 @@ const LEADERLESS_TIMEOUTS: u32 = 5;
 
 /// All times are on the runtime's clock.
 #[derive(Default)]
-pub(super) struct Callers {
+pub(crate) struct Callers {
     /// The callers of entries that are not committed yet.
     proposed: Waiters,
     /// The callers of committed entries, which the applier has got.

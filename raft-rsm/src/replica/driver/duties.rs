@@ -80,17 +80,17 @@ use crate::storage::room::Claim;
 /// The result of a duty that needs no timer.
 const NEVER: Duration = Duration::MAX;
 
-pub(super) struct Duties {
+pub(crate) struct Duties {
     pub(super) storage_check: StorageCheck,
     /// `None` if the node has no connector.
-    pub(super) peers: Option<Box<Peers>>,
-    pub(super) versions: Versions,
-    pub(super) disk_space: DiskSpace,
+    pub(crate) peers: Option<Box<Peers>>,
+    pub(crate) versions: Versions,
+    pub(crate) disk_space: DiskSpace,
     pub(super) membership: Membership,
     pub(super) tick_entries: TickEntries,
     apply_stall: ApplyStall,
     pub(super) leadership: LeadershipTransfer,
-    pub(super) priorities: Priorities,
+    pub(crate) priorities: Priorities,
     warnings: Warnings,
     pub(super) transfers: Transfers,
     pub(super) snapshots: Snapshots,
@@ -255,7 +255,7 @@ impl Duties {
     }
 
     /// Lets the duties run in this round. After phase 3, this requests another round.
-    pub(super) fn request_review(&mut self) {
+    pub(crate) fn request_review(&mut self) {
         self.deadline = None;
     }
 
@@ -263,13 +263,13 @@ impl Duties {
         self.deadline.is_none()
     }
 
-    pub(super) fn next_deadline(&self) -> Duration {
+    pub(crate) fn next_deadline(&self) -> Duration {
         self.deadline.unwrap_or(NEVER).min(self.apply_stall.next_deadline())
     }
 
     /// Like [`Duties::next_deadline`], for a replica that sleeps. `reaches` tells whether the host of a
     /// member is in contact.
-    pub(super) fn next_deadline_asleep(
+    pub(crate) fn next_deadline_asleep(
         &self,
         state: &State,
         reaches: impl Fn(NodeId) -> bool,
@@ -280,7 +280,7 @@ impl Duties {
     }
 
     /// Records that a peer that needed to send no message was alive at the time `at`.
-    pub(super) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
+    pub(crate) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
         self.disk_space.heard_beat(peer, at);
         self.tick_entries.heard_beat(peer, at);
         self.followers.heard(peer, at);

@@ -63,7 +63,7 @@ impl Driver {
         let id = self.state.node.id();
         for action in self.state.actions.drain(..) {
             match action {
-                Action::Send(to, _) if self.on_host.as_ref().is_some_and(|it| it.ignores(to)) => {}
+                Action::Send(to, _) if self.hosting.as_ref().is_some_and(|it| it.ignores(to)) => {}
                 Action::Send(to, message) => io.send(message.encode(id, to)),
                 Action::SetPeers(peers) => io.parts.transport.set_peers(&peers),
                 Action::CheckStorage => io.check_storage(),
@@ -99,8 +99,8 @@ impl Driver {
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
             effects;
 
-        if let Some(on_host) = &self.on_host {
-            messages.retain(|message| !on_host.ignores(message.to));
+        if let Some(hosting) = &self.hosting {
+            messages.retain(|message| !hosting.ignores(message.to));
         }
         if !messages.is_empty() || self.notices.next_deadline(state) <= state.now {
             duties.catch_ups.sending(messages);

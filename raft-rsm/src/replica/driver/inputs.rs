@@ -17,8 +17,8 @@ impl Driver {
         // gets any input. If the process was paused, the core therefore does not rely on a lease
         // that has expired during the pause.
         self.state.now = self.io.now();
-        if let Some(on_host) = &mut self.on_host {
-            on_host.begin_round(&mut self.state, &mut self.duties, batch);
+        if let Some(hosting) = &mut self.hosting {
+            hosting.begin_round(&mut self.state, &mut self.duties, batch);
         }
         self.take_time_and_write_result()?;
         self.state.update_clock();
@@ -28,7 +28,7 @@ impl Driver {
         if let Some(peers) = &mut self.duties.peers {
             peers.limit_votes(&mut self.state);
             if !peers.is_waiting()
-                && let Some(held) = self.on_host.as_mut().and_then(|it| it.take_held())
+                && let Some(held) = self.hosting.as_mut().and_then(|it| it.take_held())
             {
                 self.take_packet(held)?;
             }
@@ -43,8 +43,8 @@ impl Driver {
             self.duties.followers.disconnected(peer);
             self.state.node.step(Input::Disconnected(peer));
         }
-        if let Some(on_host) = &mut self.on_host {
-            on_host.take_signals(&mut self.state, &mut self.duties);
+        if let Some(hosting) = &mut self.hosting {
+            hosting.take_signals(&mut self.state, &mut self.duties);
         }
         self.state.update_clock();
         Ok(())
@@ -184,7 +184,7 @@ impl Driver {
             Completion::FreeSpace(bytes) => duties.disk_space.measured(bytes, state),
             Completion::PeerStatus(peer, status) => {
                 if let Some(peers) = &mut duties.peers {
-                    if self.on_host.is_some() && status.is_some() {
+                    if self.hosting.is_some() && status.is_some() {
                         peers.host_answered(peer, true);
                     }
                     peers.take_status(peer, status.map(|status| *status), state);
@@ -230,10 +230,10 @@ impl Driver {
                     self.take_peer_message(from, PeerMessage::decode(packet))?
                 }
             }
-        } else if let Some(on_host) = &mut self.on_host
+        } else if let Some(hosting) = &mut self.hosting
             && self.duties.peers.as_ref().is_some_and(|it| it.is_waiting())
         {
-            on_host.hold(packet);
+            hosting.hold(packet);
         }
         Ok(())
     }
@@ -248,7 +248,7 @@ impl Driver {
             duties.disk_space.heard(from, state.now);
             duties.followers.answered(from, incarnation, state);
             // If a host without a session fails, nothing wakes this leader, so it needs a timer.
-            if self.on_host.as_ref().is_some_and(|on_host| !on_host.has_session_with(from)) {
+            if self.hosting.as_ref().is_some_and(|hosting| !hosting.has_session_with(from)) {
                 duties.followers.disconnected(from);
             }
             duties.transfers.alive_until(from, state.after(state.election_timeout()));
@@ -260,11 +260,11 @@ impl Driver {
         if is_of_follower && state.leads() && term == state.node.term() && state.is_member(from) {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
-            if let Some(on_host) = &mut self.on_host {
+            if let Some(hosting) = &mut self.hosting {
                 // Promises name only the host. A new replica there must not count for a lost voter.
                 let members = state.node.configuration();
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
-                    on_host.answered(from, state.now);
+                    hosting.answered(from, state.now);
                 }
                 duties.membership.keep_running_voter(from, incarnation, state, &mut self.callers);
             }
@@ -301,7 +301,7 @@ impl Driver {
                 duties.disk_space.heard_of_disk(from, is_full && is_member, state);
             }
             PeerMessage::Offer { priority } => {
-                let since = self.on_host.as_ref().and_then(|it| it.in_contact_since(from));
+                let since = self.hosting.as_ref().and_then(|it| it.in_contact_since(from));
                 duties.priorities.take_offer(from, priority, since, state, &duties.membership);
             }
             PeerMessage::Chosen if is_member => duties.priorities.take_choice(state),

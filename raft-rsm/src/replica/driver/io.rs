@@ -2,7 +2,7 @@
 //! file makes no decisions.
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,6 +15,7 @@ use futures::{FutureExt, StreamExt};
 use raft_core::{Fetch, Fetched, NodeId, Write, WriteId};
 
 use super::Home;
+use super::hosting::SnapshotLimits;
 use crate::error::StopReason;
 use crate::options::Options;
 use crate::replica::applier::{Applier, Frozen};
@@ -23,10 +24,10 @@ use crate::replica::intake::Completion;
 use crate::replica::snapshot_transfer::receiving::{Chunks, Receiving};
 use crate::replica::snapshot_transfer::sending::{Answers, Sending, TransferResult};
 use crate::replica::tasks::Tasks;
+use crate::runtime::Job;
 use crate::status::Status;
-use crate::storage::{GroupStorage, StorageError};
-use crate::sync::Pace;
-use crate::transport::host_link::HostParts;
+use crate::storage::StorageError;
+use crate::sync::{Pace, Permits};
 use crate::transport::request::status_of;
 use crate::transport::{Connector, Packet, SnapshotChunk};
 use crate::{Runtime, Storage, Transport};
@@ -60,29 +61,33 @@ pub(crate) struct Io {
     /// The queue to the task that receives snapshots. The first chunk starts this task.
     chunks: Option<Arc<Chunks>>,
     pace: Arc<Pace>,
-    host: Option<Arc<HostParts>>,
-    storage_on_host: Option<GroupStorage>,
+    /// The permits to send a snapshot, if the replica shares its process with others.
+    shared_senders: Option<Arc<Permits>>,
     /// This field is the last one, so the storage is released before the node publishes that it has
     /// stopped. A caller that sees the reason may open the storage again.
     stop: StopGuard,
 }
 
 impl Io {
-    pub(crate) fn new(parts: Parts, stop: StopGuard, options: &Options) -> Io {
-        let own_pace = || Arc::new(Pace::new(options.snapshot_bytes_per_second_max));
-        let host = parts.transport.host_link().map(|link| Arc::clone(&link.host));
+    pub(crate) fn new(
+        parts: Parts,
+        stop: StopGuard,
+        options: &Options,
+        shared_limits: Option<SnapshotLimits>,
+    ) -> Io {
+        let (pace, shared_senders) = match shared_limits {
+            Some(SnapshotLimits { pace, senders }) => (pace, Some(senders)),
+            None => (Arc::new(Pace::new(options.snapshot_bytes_per_second_max)), None),
+        };
         Io {
             tasks: Tasks::new(Arc::clone(&stop.handle.intake), Arc::clone(&parts.runtime)),
-            storage_on_host: parts.storage.on_host(),
             parts,
             write: MaybeDone::Gone,
             check: None,
             calls: None,
             chunks: None,
-            pace: host
-                .as_ref()
-                .map_or_else(own_pace, |it| Arc::clone(it.pace.get_or_init(own_pace))),
-            host,
+            pace,
+            shared_senders,
             stop,
         }
     }
@@ -157,7 +162,7 @@ impl Io {
 
     /// Returns whether the storage has files to check. A host checks the files that its replicas share.
     pub(super) fn has_files(&self) -> bool {
-        self.storage_on_host.as_ref().is_none_or(GroupStorage::has_files)
+        self.parts.storage.on_host().is_none_or(|group| group.0.has_files())
     }
 
     pub(super) fn check_storage(&mut self) {
@@ -218,11 +223,11 @@ impl Io {
             runtime: Arc::clone(&self.parts.runtime),
         };
         let (mut sender, frozen) = (home == Home::Folder).then(oneshot::channel).unzip();
-        if let Some(sender) = sender.take_if(|_| self.host.is_none()) {
+        if let Some(sender) = sender.take_if(|_| !self.shares_process()) {
             freeze(sender);
         }
         let intake = Arc::clone(&self.handle().intake);
-        let turn = OptionFuture::from(self.host.as_ref().map(|host| host.sending.acquire()));
+        let turn = OptionFuture::from(self.shared_senders.as_ref().map(Permits::acquire));
         self.spawn("snapshot sender", async move {
             let _permit = match select(turn, pin!(sending.answers.cancelled())).await {
                 Either::Left((permit, _)) => permit,
@@ -273,13 +278,18 @@ impl Io {
                 Ok(Some(late)) => late,
                 Ok(None) => return,
                 // The next round stops the node. The runtime gets the panic outside of this task.
-                Err(panic) => return self.tasks.spawn_blocking("panic", || resume_unwind(panic)),
+                Err(panic) => return self.tasks.raise(panic),
             };
         }
-        match self.host {
-            Some(_) => apply_in_slices(applier, &self.tasks),
-            None => self.tasks.spawn_blocking("apply", || drop(applier.run(None))),
+        if self.shares_process() {
+            apply_in_slices(applier, &self.tasks);
+        } else {
+            self.tasks.spawn_job(Job::Apply, || drop(applier.run(None)));
         }
+    }
+
+    fn shares_process(&self) -> bool {
+        self.shared_senders.is_some()
     }
 
     fn spawn(&self, name: &str, task: impl Future<Output = Completion> + Send + 'static) {
@@ -331,7 +341,7 @@ impl Io {
 /// Gives the thread to the next replica of the host after each [`APPLY_SLICE`].
 fn apply_in_slices(applier: Box<Applier>, tasks: &Tasks) {
     let own = tasks.clone();
-    tasks.spawn_blocking("apply", move || {
+    tasks.spawn_job(Job::Apply, move || {
         if let Some(unfinished) = applier.run(Some(own.runtime.now().saturating_add(APPLY_SLICE))) {
             apply_in_slices(unfinished, &own);
         }

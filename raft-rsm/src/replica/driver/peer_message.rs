@@ -44,7 +44,7 @@ impl Program {
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum PeerMessage {
+pub(crate) enum PeerMessage {
     /// A checksum of the sender's state.
     Checksum(ChecksumPoint),
     /// Asks for the receiver's versions.

@@ -19,23 +19,23 @@ use crate::versions;
 
 /// The core, and the facts around it. It is plain data, so a test can give it to any part of the
 /// driver. All times are on the runtime's clock.
-pub(super) struct State {
-    pub(super) node: Node,
+pub(crate) struct State {
+    pub(crate) node: Node,
     /// The replicas of a host share equal options. So the priority in them is 0.
-    pub(super) options: Arc<Options>,
-    pub(super) priority: u32,
+    pub(crate) options: Arc<Options>,
+    pub(crate) priority: u32,
     /// The time at which the current round began.
-    pub(super) now: Duration,
+    pub(crate) now: Duration,
     /// The result of [`crate::Storage::log_bytes`] when the current round began.
     pub(super) log_bytes: u64,
     /// A host lowers [`Options::snapshot_log_bytes`] to this share of its budget.
-    pub(super) log_share_bytes: u64,
+    pub(crate) log_share_bytes: u64,
     /// When the write in progress began.
     pub(super) writing_since: Option<Duration>,
     /// The last entry that the state will contain once the applier has finished its queue.
-    pub(super) queued: LogIndex,
+    pub(crate) queued: LogIndex,
     /// The last entry that the applier has reported as applied.
-    pub(super) applied: LogIndex,
+    pub(crate) applied: LogIndex,
     /// The latest term in which this node, as the leader, has applied an entry of that term.
     pub(super) up_to_date_in: Option<Term>,
     /// The index of an applied entry of the term `up_to_date_in`, as the state machine sees it.
@@ -49,7 +49,7 @@ pub(super) struct State {
     pub(super) own_version: u32,
     /// The version of the library that is in force at `applied`.
     pub(super) library_version: u32,
-    pub(super) clock: LogClock,
+    pub(crate) clock: LogClock,
     pub(super) date: DateClock,
     /// Whether the first commands of a new cluster wait briefly for the version of the library. Those of a
     /// database may need its rules, such as the date.
@@ -58,15 +58,15 @@ pub(super) struct State {
     pub(super) dated_versions: Vec<u32>,
     /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
-    pub(super) is_on_host: bool,
+    pub(crate) is_on_host: bool,
     /// Whether [`crate::Storage::check`] has any files to check.
     pub(super) has_files: bool,
     /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
-    pub(super) may_offer: bool,
+    pub(crate) may_offer: bool,
     /// How long a commit notice waits for the next entries, because the host is busy.
-    pub(super) commit_notice_delay: Duration,
+    pub(crate) commit_notice_delay: Duration,
     /// Whether this round repeats no message or call, because the replica waits for its turn on a host.
-    pub(super) is_throttled: bool,
+    pub(crate) is_throttled: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
     pub(super) actions: Vec<Action>,
@@ -158,15 +158,15 @@ impl State {
     }
 
     /// Returns the current time plus `wait`.
-    pub(super) fn after(&self, wait: Duration) -> Duration {
+    pub(crate) fn after(&self, wait: Duration) -> Duration {
         self.now.saturating_add(wait)
     }
 
-    pub(super) fn election_timeout(&self) -> Duration {
+    pub(crate) fn election_timeout(&self) -> Duration {
         self.options.core.election_timeout
     }
 
-    pub(super) fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.node.role() == Role::Leader
     }
 
@@ -214,7 +214,7 @@ impl State {
         self.queued > self.node.durable()
     }
 
-    pub(super) fn is_member(&self, id: NodeId) -> bool {
+    pub(crate) fn is_member(&self, id: NodeId) -> bool {
         self.node.configuration().contains(id)
     }
 
@@ -223,7 +223,7 @@ impl State {
         members.filter(|id| *id != self.node.id()).collect()
     }
 
-    pub(super) fn send(&mut self, to: NodeId, message: PeerMessage) {
+    pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
         self.actions.push(Action::Send(to, message));
     }
 

@@ -94,9 +94,9 @@ impl Harness {
         };
         let (worker, adding) = Worker::new(Arc::clone(&world) as _);
         let status = first_status(&node, None, 0, &options);
-        let handle = Handle::new(&options, status, adding.new_intake(&options));
-        let io = Io::new(parts, StopGuard { handle, reason: StopReason::Dropped }, &options);
-        adding.add(Driver::new(node, options, Box::new(()), 1, Stored::default(), io));
+        let handle = Handle::new(&options, status, adding.new_intake(&options), false);
+        let io = Io::new(parts, StopGuard { handle, reason: StopReason::Dropped }, &options, None);
+        adding.add(Driver::new(node, options, Box::new(()), 1, Stored::default(), io, None));
         let mut harness = Harness { world, worker };
         for _ in 0..3 {
             harness.pass(SECOND);

@@ -10,7 +10,7 @@ use crate::replica::applier::Opened;
 use crate::replica::bookmark::{Bookmark, Unreadable};
 use crate::replica::driver::{Home, was_member};
 use crate::replica::machine::Machine;
-use crate::runtime::blocking;
+use crate::runtime::Job;
 use crate::storage::{StateFolder, StorageError, has_stub};
 use crate::{ClusterId, Runtime, Storage, versions};
 
@@ -56,7 +56,7 @@ impl Loaded {
         };
         // The machine may keep its database when a host deletes the replica. If the group returns, that database
         // has committed entries which the new replica is still to get.
-        let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.host(), log));
+        let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.0.owner(), log));
         let may_be_ahead = home == Home::OwnDatabase && is_new_replica;
         // A repair also cuts off entries, but the node gets those again.
         let storage = Arc::clone(storage);
@@ -78,7 +78,7 @@ impl Loaded {
             };
             (machine, bookmark, clusters)
         };
-        let done = blocking(runtime, "open database", work).await;
+        let done = Job::OpenDatabase.run(runtime, work).await;
         let (machine, bookmark, clusters) = done.map_err(|_| StorageError::Stopped)?;
         let refused = |problem| StartError::Database { problem };
         let bookmark = bookmark.map_err(|unusable| match unusable {

@@ -14,11 +14,9 @@ use super::{Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::backups::Backups;
-use crate::replica::driver::{
-    Driver, Io, Parts, Stored, await_turn, is_wait_of_driver, was_member,
-};
+use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, is_wait_of_driver, was_member};
 use crate::replica::handle::{Handle, StopGuard};
-use crate::replica::intake::{Batch, Completion, Intake};
+use crate::replica::intake::{Batch, Completion};
 use crate::replica::machine::MachineGate;
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
@@ -26,7 +24,7 @@ use crate::replica::worker::{Worker, WorkerHandle};
 use crate::storage::StateFolder;
 use crate::storage::own::OwnStorage;
 use crate::sync::Watcher;
-use crate::transport::{Connector, HostLink};
+use crate::transport::Connector;
 use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
 
 /// A replica that has a handle, but no driver yet. If this value is dropped before the driver runs,
@@ -39,6 +37,8 @@ pub(crate) struct Starting<M: StateMachine> {
     worker: Option<WorkerHandle>,
     /// The worker of a single node, until it runs.
     own_worker: Option<Worker>,
+    /// `None` for a single node, and once the driver has taken it.
+    hosting: Option<Box<dyn Hosting>>,
     /// `None` once the driver has taken it.
     stop: Option<StopGuard>,
 }
@@ -50,7 +50,7 @@ impl<M: StateMachine> Starting<M> {
         runtime: &Arc<dyn Runtime>,
     ) -> Result<Starting<M>, StartError> {
         let (own_worker, worker) = Worker::new(Arc::clone(runtime));
-        let starting = Starting::on_worker(options, machine, runtime, worker)?;
+        let starting = Starting::on_worker(options, machine, runtime, worker, None)?;
         Ok(Starting { own_worker: Some(own_worker), ..starting })
     }
 
@@ -60,13 +60,14 @@ impl<M: StateMachine> Starting<M> {
         machine: &M,
         runtime: &Arc<dyn Runtime>,
         worker: WorkerHandle,
+        hosting: Option<Box<dyn Hosting>>,
     ) -> Result<Starting<M>, StartError> {
         let own_version = M::version().min(options.version_max);
         let node = empty_node(raft_core::Options::new(options.core.id))?;
         let mut status = first_status(&node, None, 0, &options);
         status.version_known = own_version;
         let gate = MachineGate::of(machine, own_version);
-        let handle = Handle::new(&options, status, worker.new_intake(&options));
+        let handle = Handle::new(&options, status, worker.new_intake(&options), hosting.is_some());
         handle.runtime.get_or_init(|| Arc::downgrade(runtime));
         let stop = Some(StopGuard { handle: Arc::clone(&handle), reason: StopReason::Dropped });
         Ok(Starting {
@@ -75,6 +76,7 @@ impl<M: StateMachine> Starting<M> {
             own_storage: None,
             worker: Some(worker),
             own_worker: None,
+            hosting,
             stop,
         })
     }
@@ -192,14 +194,17 @@ impl<M: StateMachine> Starting<M> {
             Server { handle: Arc::clone(handle), gate, backups, has_refused_forward: false.into() };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
         let Some((stop, worker)) = self.stop.take().zip(self.worker.take()) else { return Ok(()) };
-        let link = transport.host_link();
-        let intake = Arc::clone(&handle.intake);
+        let hosting = self.hosting.take();
+        let permission = hosting.as_ref().map(|it| it.await_start(Arc::clone(&handle.intake)));
         let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
         let stored = Stored { snapshot, database, home, free_bytes, was_member };
-        let io = Io::new(parts, stop, &options);
-        let add = move || worker.add(Driver::new(node, options, machine, own_version, stored, io));
-        match link {
-            Some(link) => runtime.spawn("replica", add_at_its_turn(Box::new(add), link, intake)),
+        let shared_limits = hosting.as_ref().map(|it| it.snapshot_limits(&options));
+        let io = Io::new(parts, stop, &options, shared_limits);
+        let add = move || {
+            worker.add(Driver::new(node, options, machine, own_version, stored, io, hosting));
+        };
+        match permission {
+            Some(permission) => runtime.spawn("replica", run_after(permission, Box::new(add))),
             None => add(),
         }
         if let Some(own_worker) = self.own_worker.take() {
@@ -209,14 +214,14 @@ impl<M: StateMachine> Starting<M> {
     }
 }
 
-fn add_at_its_turn(
-    add: Box<dyn FnOnce() + Send>,
-    link: Arc<HostLink>,
-    intake: Arc<Intake>,
+/// `work` is boxed, so that the future is small, and is compiled only once for all state machines.
+fn run_after(
+    first: BoxFuture<'static, ()>,
+    work: Box<dyn FnOnce() + Send>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        await_turn(&link, &intake).await;
-        add();
+        first.await;
+        work();
     })
 }
 

@@ -25,7 +25,7 @@ use self::window::{Lost, Window};
 use crate::codec::image::STUB_BYTES;
 use crate::error::{StopReason, with_causes};
 use crate::replica::applier::Frozen;
-use crate::runtime::{blocking, within};
+use crate::runtime::{Job, blocking, within};
 use crate::storage::SnapshotReader;
 use crate::sync::{Pace, Watch, Watcher, lock};
 use crate::transport::{Packet, SnapshotChunk, SnapshotStatus};
@@ -137,7 +137,7 @@ impl Sending {
     /// The disk has failed, and the node must stop.
     pub(crate) async fn run(self) -> Result<TransferResult, StopReason> {
         let storage = Arc::clone(&self.storage);
-        let opened = blocking(&*self.runtime, "open snapshot", move || storage.open_snapshot());
+        let opened = Job::OpenSnapshot.run(&*self.runtime, move || storage.open_snapshot());
         let Ok(opened) = opened.await else { return Ok(TransferResult::Failed) };
         // A stub may have replaced the snapshot since the driver began this transfer.
         let reader =
@@ -173,8 +173,7 @@ impl Sending {
             ),
         };
         let began_at = self.runtime.now();
-        let open =
-            blocking(&*self.runtime, "open snapshot", move || Stream::open(frozen, &answers));
+        let open = Job::OpenSnapshot.run(&*self.runtime, move || Stream::open(frozen, &answers));
         let opened = open.await.map_err(io::Error::other).and_then(|opened| opened);
         let Some(stream) = opened.map_err(failed)?? else { return Ok(TransferResult::Failed) };
         let counting_took = self.runtime.now().saturating_sub(began_at);
@@ -292,7 +291,7 @@ impl Sending {
             let data = lock(&image).read(chunk.offset, len, confirmed)?;
             Ok(SnapshotChunk { data, ..chunk }.sealed())
         };
-        blocking(&*self.runtime, "read snapshot", work).await.map_err(io::Error::other)?
+        Job::ReadSnapshot.run(&*self.runtime, work).await.map_err(io::Error::other)?
     }
 }
 

@@ -69,7 +69,7 @@ async fn start(worker: WorkerHandle) -> Raft<Counter> {
     let runtime: Arc<dyn Runtime> = Arc::new(World);
     let storage = Arc::new(MemoryStorage::new(Configuration::new([ID], [])));
     let machine = Counter::default();
-    let mut starting = Starting::on_worker(options, &machine, &runtime, worker).unwrap();
+    let mut starting = Starting::on_worker(options, &machine, &runtime, worker, None).unwrap();
     starting.launch(machine, storage, Arc::new(World), runtime, None).await.unwrap();
     let mut changes = starting.raft.status_changes();
     while changes.next().await.unwrap().leader.is_none() {}
@@ -181,7 +181,8 @@ fn worker_replaces_a_timer_that_is_behind_the_clock() {
     let (mut worker, handle) = Worker::new(Arc::clone(&runtime));
     let storage = Arc::new(MemoryStorage::new(Configuration::new([ID, NodeId(2)], [])));
     let machine = Counter::default();
-    let mut starting = Starting::on_worker(Options::new(ID), &machine, &runtime, handle).unwrap();
+    let mut starting =
+        Starting::on_worker(Options::new(ID), &machine, &runtime, handle, None).unwrap();
     crate::block_on(starting.launch(machine, storage, Arc::new(World), runtime, None)).unwrap();
     let cx = &mut Context::from_waker(Waker::noop());
     assert!(worker.poll(cx).is_pending());

@@ -17,6 +17,7 @@ use super::super::state_folder::remove_from;
 use super::super::{Env, Storage, StorageError, empty_dir, incomplete, reserve};
 use super::{OwnStorage, StorageFactory};
 use crate::Identity;
+use crate::runtime::Job;
 
 pub(crate) const OWNER: &str = "own-storage";
 /// This file marks the storage as unfinished, so a later change of the owner needs another name.
@@ -65,7 +66,7 @@ impl Found {
             }
             names(env)
         };
-        if env.blocking("open storage", list).await?.iter().any(|name| name == IDENTITY) {
+        if env.run(Job::OpenStorage, list).await?.iter().any(|name| name == IDENTITY) {
             if is_first_start {
                 let problem = "it is a data directory already; restart the node with this data \
                                (`Begin::Again`), or choose an empty directory";
@@ -73,7 +74,7 @@ impl Found {
             }
             super::import::import(env, &*factory).await?;
         }
-        let Locked { lock, names, owner } = env.blocking("open storage", lock_and_read).await?;
+        let Locked { lock, names, owner } = env.run(Job::OpenStorage, lock_and_read).await?;
         let dir = OwnDir { env: env.clone(), factory, _lock: lock };
         if let Some(owner) = owner.clone() {
             check_belongs(owner.identity, &env.options)?;
@@ -132,13 +133,13 @@ impl OwnDir {
         if owner.as_ref() != Some(&current) {
             self.write_owner(current.clone()).await?;
         }
-        self.env.blocking("open storage", tidy).await?;
+        self.env.run(Job::OpenStorage, tidy).await?;
         Ok(Found::Data(OwnStorage::new(inner, current, self)))
     }
 
     /// Returns the incarnation of a node that starts automatically: see `empty_dir.rs`.
     pub(crate) async fn keep_incarnation(&self) -> Result<Incarnation, StorageError> {
-        self.env.blocking("open storage", empty_dir::keep_incarnation).await
+        self.env.run(Job::OpenStorage, empty_dir::keep_incarnation).await
     }
 
     /// Creates the storage of a new node. [`FileStorage::create_as`](super::super::FileStorage::create_as)
@@ -204,7 +205,7 @@ async fn files_in_folder(env: &Env) -> Result<Vec<String>, StorageError> {
         let names = env.fs.list(&path).map_err(StorageError::io("list", &path))?;
         Ok(names.into_iter().filter(|name| !is_clutter(name)).collect())
     };
-    env.blocking("open storage", list).await
+    env.run(Job::OpenStorage, list).await
 }
 
 /// Records that a later start may replace whatever the storage holds.
@@ -222,7 +223,7 @@ pub(super) async fn begin_import(
     factory: &dyn StorageFactory,
     identity: Identity,
 ) -> Result<(), StorageError> {
-    if env.blocking("open storage", names).await?.iter().any(|name| name == OWNER_TEMPORARY) {
+    if env.run(Job::OpenStorage, names).await?.iter().any(|name| name == OWNER_TEMPORARY) {
         return Ok(());
     }
     let runtime = Arc::clone(&env.runtime);

@@ -57,7 +57,7 @@ fn blocks_bytes(image_bytes: u64) -> u64 {
 }
 
 #[derive(Debug)]
-pub(in super::super) struct ImageWriter {
+pub(crate) struct ImageWriter {
     file: Arc<dyn File>,
     image_bytes: u64,
     /// The number of bytes that were written to the file.
@@ -73,7 +73,7 @@ pub(in super::super) struct ImageWriter {
 }
 
 impl ImageWriter {
-    pub(in super::super) fn new(file: Arc<dyn File>, is_received: bool) -> ImageWriter {
+    pub(crate) fn new(file: Arc<dyn File>, is_received: bool) -> ImageWriter {
         ImageWriter {
             file,
             image_bytes: 0,
@@ -108,11 +108,7 @@ impl ImageWriter {
 
     /// Writes the rest of the file and syncs it. The caller then makes the name of the file
     /// durable.
-    pub(in super::super) fn finish(
-        mut self,
-        path: &Path,
-        meta: &SnapshotMeta,
-    ) -> Result<(), StorageError> {
+    pub(crate) fn finish(mut self, path: &Path, meta: &SnapshotMeta) -> Result<(), StorageError> {
         if self.failed {
             return Err(StorageError::Stopped);
         }

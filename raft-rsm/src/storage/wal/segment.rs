@@ -65,7 +65,7 @@ pub(super) fn number(name: &str) -> Option<u64> {
 }
 
 /// Whether this is the name of an unfinished segment.
-pub(in super::super) fn is_temporary(name: &str) -> bool {
+pub(crate) fn is_temporary(name: &str) -> bool {
     name.strip_suffix(TEMPORARY_SUFFIX)
         .is_some_and(|stem| number(&format!("{stem}{SUFFIX}")).is_some())
 }
@@ -91,10 +91,7 @@ pub(super) fn temporary_path(dir: &Path, number: u64) -> PathBuf {
 }
 
 /// Creates a file, or empties the one that a failed attempt has left.
-pub(in super::super) fn create_empty(
-    fs: &dyn FileSystem,
-    path: &Path,
-) -> std::io::Result<Arc<dyn File>> {
+pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> std::io::Result<Arc<dyn File>> {
     match fs.create(path) {
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
             fs.open(path).and_then(|file| file.set_len(0).map(|()| file))

@@ -41,20 +41,20 @@ const MARKER_BYTES: usize = FIELDS_BYTES + 4;
 const SYNC_AFTER: Duration = Duration::from_millis(250);
 
 #[derive(Copy, Clone, Debug)]
-pub(in super::super) struct SyncMarker {
-    pub(in super::super) sequence: u64,
+pub(crate) struct SyncMarker {
+    pub(crate) sequence: u64,
     /// The term and the last entry after that record.
     pub(super) end: LogEnd,
 }
 
 impl SyncMarker {
     /// Returns a marker that names only a record, and no term or entry.
-    pub(in super::super) fn of(sequence: u64) -> SyncMarker {
+    pub(crate) fn of(sequence: u64) -> SyncMarker {
         SyncMarker { sequence, end: LogEnd::default() }
     }
 
     /// Reads the marker of the log in the directory `log`. Returns `None` if there is no valid marker.
-    pub(in super::super) fn read(
+    pub(crate) fn read(
         fs: &dyn FileSystem,
         log: &Path,
         incarnation: Incarnation,
@@ -73,7 +73,7 @@ impl SyncMarker {
         Ok((marker.encode(incarnation) == bytes).then_some(marker))
     }
 
-    pub(in super::super) fn encode(&self, incarnation: Incarnation) -> [u8; MARKER_BYTES] {
+    pub(crate) fn encode(&self, incarnation: Incarnation) -> [u8; MARKER_BYTES] {
         let LogEnd { term, last } = self.end;
         let mut bytes = [0; MARKER_BYTES];
         let mut rest = &mut bytes[..];
@@ -86,7 +86,7 @@ impl SyncMarker {
     }
 }
 
-pub(in super::super) struct MarkerFile {
+pub(crate) struct MarkerFile {
     file: Arc<dyn File>,
     path: PathBuf,
     incarnation: Incarnation,
@@ -98,7 +98,7 @@ pub(in super::super) struct MarkerFile {
 
 impl MarkerFile {
     /// Opens or creates the file beside the directory `log`, and makes `marker` durable.
-    pub(in super::super) fn open(
+    pub(crate) fn open(
         fs: &dyn FileSystem,
         log: &Path,
         incarnation: Incarnation,
@@ -120,19 +120,19 @@ impl MarkerFile {
         Ok(opened)
     }
 
-    pub(in super::super) fn sync(&self) -> Result<(), StorageError> {
+    pub(crate) fn sync(&self) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", &self.path))
     }
 
     /// Fails if the file was removed, replaced or overwritten.
-    pub(in super::super) fn check(&self) -> Result<(), StorageError> {
+    pub(crate) fn check(&self) -> Result<(), StorageError> {
         unchanged(&self.path, self.file.is_at(&self.path))?;
         let Some(bytes) = &self.bytes else { return Ok(()) };
         unchanged(&self.path, starts_with(self.file.as_ref(), bytes))
     }
 
     /// Starts the task that syncs the file after later writes.
-    pub(in super::super) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
+    pub(crate) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
         let (written, mut writes) = mpsc::channel(0);
         let file = Arc::clone(&self.file);
         let path = self.path.clone();
@@ -153,7 +153,7 @@ impl MarkerFile {
         self.written = Some(written);
     }
 
-    pub(in super::super) fn write(&mut self, marker: SyncMarker) -> Result<(), StorageError> {
+    pub(crate) fn write(&mut self, marker: SyncMarker) -> Result<(), StorageError> {
         let bytes = marker.encode(self.incarnation);
         self.bytes = None;
         self.file.write_at(&bytes, 0).map_err(StorageError::io("write", &self.path))?;

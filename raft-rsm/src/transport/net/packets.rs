@@ -9,8 +9,8 @@ use raft_core::{Envelope, Message, NodeId};
 use super::batch::WriteBatch;
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameKind, GOODBYE};
+use super::groups::is_beat;
 use super::reader::{FrameReader, ReadError};
-use crate::codec::beat::HostMessage;
 use crate::codec::packet_codec::decode_packet;
 use crate::identity::GroupId;
 use crate::transport::Packet;
@@ -68,9 +68,7 @@ pub(super) async fn receive_packets(
                 if needs_heartbeat_response(&packet) {
                     heartbeat = Some((group, packet.clone(), runtime.now()));
                 }
-                if group == Some(GroupId::HOST)
-                    && let Some((_, HostMessage::Beat { .. })) = HostMessage::decode(&packet)
-                {
+                if is_beat(group, &packet) {
                     beat = Some((group, packet.clone(), runtime.now()));
                 }
                 was_chunk = matches!(&packet, Packet::SnapshotChunk(it) if !it.data.is_empty());

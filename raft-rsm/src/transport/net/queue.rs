@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 
-use super::turns::Turns;
+use super::groups::turns::Turns;
 use crate::identity::GroupId;
 use crate::sync::lock;
 

@@ -16,10 +16,10 @@ use super::connection::Connection;
 use super::context::Context;
 use super::endpoint::Delivery;
 use super::frame::{Frame, FrameKind, GOODBYE};
+use super::groups::shares::{Load, Shares};
 use super::queue::{BatchQueue, PushError};
 use super::reader::{FrameReader, ReadError};
 use super::security::{Cause, Denial};
-use super::shares::{Load, Shares};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::Principal;
 use crate::identity::GroupId;
@@ -218,7 +218,7 @@ impl Requests {
                 inflight.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            inflight.count = inflight.count + 1;
+            inflight.count += 1;
             inflight.bytes = bytes;
             Poll::Ready(true)
         })
@@ -277,8 +277,8 @@ impl Requests {
                 let Outgoing::Answer { id, answer, request_bytes } = item else {
                     return batch.keep_alive(GOODBYE);
                 };
-                count = count + 1;
-                bytes = bytes + request_bytes;
+                count += 1;
+                bytes += request_bytes;
                 if let Err(error) = encode(id, answer, context.limits.frame_bytes_max, batch) {
                     context.counters.dropped_too_long.add(1);
                     tracing::warn!(%error, "an answer is too long to be sent");

@@ -200,7 +200,7 @@ mod tests {
                 }
                 if is_transferred {
                     leader = (leader + 1) % nodes.len();
-                    term = term + 1;
+                    term += 1;
                     transfers.push(command);
                 }
                 now += SECOND;

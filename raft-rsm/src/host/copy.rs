@@ -1,0 +1,82 @@
+//! Refuses to start a copy of a host's directory while the original runs. `start/copy.rs` gives the reason.
+
+use std::time::Duration;
+
+use crate::start::copy::ANSWER_WAIT;
+use crate::transport::Connector;
+use crate::{Identity, Runtime, ServeError};
+
+/// Asks each address that a group records for this host. An original that is
+/// starting has opened its port, but may not answer for the time `silence`.
+pub(super) async fn refuse_copy(
+    own: Identity,
+    addresses: impl IntoIterator<Item = String>,
+    silence: Duration,
+    connector: &dyn Connector,
+    runtime: &dyn Runtime,
+) -> Result<(), ServeError> {
+    let silent_until = runtime.now().saturating_add(silence);
+    for address in addresses {
+        let found = loop {
+            let began_at = runtime.now();
+            let found = connector.identify(&address, ANSWER_WAIT).await;
+            let now = runtime.now();
+            if found.is_ok() || now < began_at.saturating_add(ANSWER_WAIT) || now >= silent_until {
+                break found;
+            }
+            tracing::info!(
+                address,
+                "no answer from an address of this host; asking again in case it is starting there"
+            );
+        };
+        if found == Ok(own) {
+            return Err(ServeError::Copied { id: own.node, incarnation: own.incarnation, address });
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::runtime::ThreadRuntime;
+    use crate::transport::{CallError, IdentifyError};
+    use crate::{ClusterId, Incarnation, NodeId};
+
+    const OWN: Identity =
+        Identity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
+
+    /// Reaches an original that answers only the second question.
+    struct Starting(AtomicBool);
+
+    #[async_trait::async_trait]
+    impl Connector for Starting {
+        async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+            panic!("a call")
+        }
+
+        fn nodes(&self) -> Vec<NodeId> {
+            Vec::new()
+        }
+
+        async fn identify(&self, address: &str, wait: Duration) -> Result<Identity, IdentifyError> {
+            if self.0.swap(true, Ordering::Relaxed) {
+                return Ok(OWN);
+            }
+            std::thread::sleep(wait);
+            Err(IdentifyError { address: address.to_owned(), reason: "no answer".to_owned() })
+        }
+    }
+
+    #[test]
+    fn copy_of_a_host_waits_for_an_original_that_is_starting() {
+        let original = Starting(false.into());
+        let runtime = ThreadRuntime::new();
+        let check = refuse_copy(OWN, [String::new()], Duration::MAX, &original, &runtime);
+        assert!(matches!(crate::block_on(check), Err(ServeError::Copied { .. })));
+    }
+}

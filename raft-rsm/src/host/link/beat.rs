@@ -1,0 +1,110 @@
+//! The beats, promises and notices between hosts. `docs/formats.md` has the format.
+//!
+//! [`Packet`] cannot get a new variant, so they travel as the numbers of a [`SnapshotResponse`] of the
+//! group [`GroupId::HOST`].
+
+use raft_core::sleep::{Epoch, Signal, Stamp};
+use raft_core::{NodeId, Term};
+
+use crate::codec::packet::{Packet, SnapshotResponse, SnapshotStatus};
+use crate::identity::GroupId;
+use crate::transport::net::groups::BEAT;
+
+const PROMISE: u64 = 2;
+const NOTICE: u64 = 3;
+const TOMBSTONE: u64 = 4;
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum HostMessage {
+    /// `hears` tells whether the sender works, and gets the receiver's beats. `is_full` tells whether its disk
+    /// has no room for commands, and `reminds` whether its followers send reminders.
+    Beat { hears: bool, is_full: bool, reminds: bool },
+    /// `priority` is the [`crate::Options::priority`] of the sending replica.
+    Signal { group: GroupId, signal: Signal, priority: u32 },
+    /// The group was destroyed. The stamp has no meaning.
+    Tombstone(GroupId),
+}
+
+impl HostMessage {
+    pub(crate) fn encode(self, stamp: Stamp, from: NodeId, to: NodeId) -> Packet {
+        let mut held = Vec::with_capacity(7);
+        held.extend([stamp.from.run, stamp.from.number, stamp.to.run, stamp.to.number]);
+        let (transfer, reception) = match self {
+            HostMessage::Beat { hears, is_full, reminds } => {
+                held.extend([is_full, reminds].map(u64::from));
+                (BEAT, hears.into())
+            }
+            HostMessage::Signal { group, signal: Signal::Promise(term), priority } => {
+                held.extend([term.0, priority.into()]);
+                (PROMISE, group.0)
+            }
+            HostMessage::Signal { group, signal: Signal::Notice, .. } => (NOTICE, group.0),
+            HostMessage::Tombstone(group) => (TOMBSTONE, group.0),
+        };
+        let status = SnapshotStatus::Continue { reception, offset: stamp.notices, held };
+        Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
+    }
+
+    /// Returns `None` for a message of a later release.
+    pub(crate) fn decode(packet: &Packet) -> Option<(Stamp, HostMessage)> {
+        let Packet::SnapshotResponse(SnapshotResponse { transfer, status, .. }) = packet else {
+            return None;
+        };
+        let SnapshotStatus::Continue { reception, offset, held } = status else { return None };
+        let ([run, number, to_run, to_number], rest) = held.split_first_chunk()?;
+        let from = Epoch { run: *run, number: *number };
+        let stamp =
+            Stamp { from, to: Epoch { run: *to_run, number: *to_number }, notices: *offset };
+        let (signal, priority) = match (*transfer, rest) {
+            (BEAT, _) => {
+                let is_full = rest.first() == Some(&1);
+                let reminds = rest.get(1) == Some(&1);
+                return Some((
+                    stamp,
+                    HostMessage::Beat { hears: *reception != 0, is_full, reminds },
+                ));
+            }
+            (PROMISE, [term, priority, ..]) => {
+                (Signal::Promise(Term(*term)), u32::try_from(*priority).ok()?)
+            }
+            (NOTICE, _) => (Signal::Notice, 0),
+            (TOMBSTONE, _) => return Some((stamp, HostMessage::Tombstone(GroupId(*reception)))),
+            _ => return None,
+        };
+        Some((stamp, HostMessage::Signal { group: GroupId(*reception), signal, priority }))
+    }
+}
+
+#[test]
+fn host_messages_have_their_documented_form() {
+    let from = NodeId(1);
+    let to = NodeId(2);
+    let group = GroupId(9);
+    let epoch = |run, number| Epoch { run, number };
+    let stamp = Stamp { from: epoch(11, 12), to: epoch(13, 14), notices: 15 };
+    let promise = HostMessage::Signal { group, signal: Signal::Promise(Term(3)), priority: 4 };
+    for (message, transfer, reception, rest) in [
+        (HostMessage::Beat { hears: true, is_full: false, reminds: true }, 1, 1, &[0, 1][..]),
+        (HostMessage::Beat { hears: true, is_full: true, reminds: false }, 1, 1, &[1, 0]),
+        (promise, 2, 9, &[3, 4]),
+        (HostMessage::Signal { group, signal: Signal::Notice, priority: 0 }, 3, 9, &[]),
+        (HostMessage::Tombstone(group), 4, 9, &[]),
+    ] {
+        let packet = |held| {
+            let status = SnapshotStatus::Continue { reception, offset: 15, held };
+            Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
+        };
+        let whole = packet([&[11, 12, 13, 14], rest].concat());
+        assert_eq!(message.encode(stamp, from, to), whole);
+        assert_eq!(HostMessage::decode(&whole), Some((stamp, message)));
+        assert_eq!(HostMessage::decode(&packet(vec![11, 12, 13])), None);
+    }
+}
+
+#[test]
+fn beat_of_release_0_1_2_announces_no_reminders() {
+    let status = SnapshotStatus::Continue { reception: 1, offset: 0, held: vec![11, 12, 13, 14] };
+    let response = SnapshotResponse { from: NodeId(1), to: NodeId(2), transfer: 1, status };
+    let (_, beat) = HostMessage::decode(&Packet::SnapshotResponse(response)).unwrap();
+    assert_eq!(beat, HostMessage::Beat { hears: true, is_full: false, reminds: false });
+}

@@ -1,0 +1,221 @@
+//! The contacts of a host with the other hosts: it sends and checks their beats, promises and notices.
+//! `raft_core::sleep` has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raft_core::NodeId;
+use raft_core::sleep::{Contact, Session, Signal};
+
+use super::{Delivered, HostSet};
+use crate::Runtime;
+use crate::host::link::beat::HostMessage;
+use crate::identity::GroupId;
+use crate::sync::{Watch, lock};
+use crate::transport::{Packet, Transport};
+
+/// A host ignores the beats of further unknown hosts. Its groups with these hosts do not sleep.
+const UNKNOWN_HOSTS_MAX: usize = 4096;
+
+pub(crate) struct Contacts {
+    own: NodeId,
+    run: u64,
+    /// Whether the followers on this host send reminders. Only a test unsets this, to imitate an earlier release.
+    pub(crate) reminds: bool,
+    transport: Arc<dyn Transport>,
+    runtime: Arc<dyn Runtime>,
+    /// Messages are stamped and sent under this lock, so that they leave in the order of their stamps.
+    by_host: Mutex<BTreeMap<NodeId, Contact>>,
+    /// When the latest session with each host has begun.
+    opened_at: Mutex<BTreeMap<NodeId, Duration>>,
+    /// Whether this host cannot keep its promises. Its beats then end the sessions.
+    is_stuck: AtomicBool,
+    /// Whether the disk of this host has no room for commands.
+    pub(crate) is_full: AtomicBool,
+    /// The hosts whose latest beats have told of a full disk. A sleeping replica would not tell its leader.
+    full_hosts: Mutex<BTreeSet<NodeId>>,
+    /// Whether `full_hosts` has any host. It saves the lock in each round of a leader.
+    has_full_hosts: AtomicBool,
+    /// Grows whenever a session begins or ends.
+    changes: AtomicU64,
+    /// The hosts whose sessions have begun or ended. The task that wakes the replicas empties the set.
+    pub(crate) changed: Arc<Watch<HostSet>>,
+}
+
+impl Contacts {
+    pub(crate) fn new(
+        own: NodeId,
+        reminds: bool,
+        transport: Arc<dyn Transport>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Contacts {
+        Contacts {
+            own,
+            run: runtime.random(),
+            reminds,
+            transport,
+            runtime,
+            by_host: Mutex::default(),
+            opened_at: Mutex::default(),
+            is_stuck: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
+            full_hosts: Mutex::default(),
+            has_full_hosts: AtomicBool::new(false),
+            changes: AtomicU64::new(0),
+            changed: Arc::default(),
+        }
+    }
+
+    /// Begins to send beats to `host`.
+    pub(crate) fn add(&self, host: NodeId) {
+        if host != self.own {
+            let mut by_host = lock(&self.by_host);
+            self.beat(host, by_host.entry(host).or_insert_with(|| Contact::new(self.run)));
+        }
+    }
+
+    pub(crate) fn session(&self, host: NodeId) -> Session {
+        lock(&self.by_host).get(&host).map(Contact::session).unwrap_or_default()
+    }
+
+    /// Returns the hosts with which a session is open.
+    pub(crate) fn open(&self) -> Vec<NodeId> {
+        let by_host = lock(&self.by_host);
+        by_host.iter().filter(|(_, it)| it.session().is_open).map(|(host, _)| *host).collect()
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.is_stuck.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn full_hosts(&self) -> Vec<NodeId> {
+        match self.has_full_hosts.load(Ordering::Relaxed) {
+            true => lock(&self.full_hosts).iter().copied().collect(),
+            false => Vec::new(),
+        }
+    }
+
+    fn heard_of_disk(&self, host: NodeId, is_full: bool) {
+        let mut full_hosts = lock(&self.full_hosts);
+        if is_full {
+            full_hosts.insert(host);
+        } else {
+            full_hosts.remove(&host);
+        }
+        self.has_full_hosts.store(!full_hosts.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Returns since when this host is in contact with `host`.
+    pub(crate) fn opened_at(&self, host: NodeId) -> Option<Duration> {
+        self.session(host).is_open.then(|| lock(&self.opened_at).get(&host).copied())?
+    }
+
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::SeqCst)
+    }
+
+    /// Ends the sessions with the hosts that were silent for `timeout`, and sends a beat to each host.
+    pub(crate) fn beat_all(&self, timeout: Duration, is_stuck: bool) {
+        if !self.is_stuck.swap(is_stuck, Ordering::Relaxed) && is_stuck {
+            tracing::error!(host = %self.own, "a state machine or the disk hangs; the other hosts take over");
+        }
+        let now = self.runtime.now();
+        for (host, contact) in lock(&self.by_host).iter_mut() {
+            self.watch(*host, contact, |contact| contact.tick(now, timeout));
+            self.beat(*host, contact);
+        }
+    }
+
+    pub(crate) fn disconnected(&self, host: NodeId) {
+        if let Some(contact) = lock(&self.by_host).get_mut(&host) {
+            self.watch(host, contact, Contact::close);
+        }
+    }
+
+    /// Sends the signal of a replica. Drops a promise unless the session `session` is open.
+    pub(crate) fn send(
+        &self,
+        (to, session, signal): (NodeId, u64, Signal),
+        group: GroupId,
+        priority: u32,
+    ) {
+        let mut by_host = lock(&self.by_host);
+        let is_open = |it: &&mut Contact| it.session().is_open;
+        let Some(contact) = by_host.get_mut(&to).filter(is_open) else { return };
+        let stamp = match signal {
+            Signal::Notice => contact.stamp_notice(),
+            Signal::Promise(_) if contact.session().number == session => contact.stamp(),
+            Signal::Promise(_) => return,
+        };
+        let packet = HostMessage::Signal { group, signal, priority }.encode(stamp, self.own, to);
+        self.transport.send_in_group(GroupId::HOST, packet);
+    }
+
+    /// Takes a packet of [`GroupId::HOST`]. Passes a valid signal to `deliver`, in the order of the stamps.
+    pub(crate) fn receive(&self, packet: &Packet, deliver: impl FnOnce(GroupId, Delivered)) {
+        let Some((stamp, message)) = HostMessage::decode(packet) else { return };
+        let from = packet.from();
+        let now = self.runtime.now();
+        let mut by_host = lock(&self.by_host);
+        if from == self.own || (by_host.len() >= UNKNOWN_HOSTS_MAX && !by_host.contains_key(&from))
+        {
+            return;
+        }
+        let contact = by_host.entry(from).or_insert_with(|| Contact::new(self.run));
+        let before = (contact.stamp(), contact.hears());
+        self.watch(from, contact, |contact| match message {
+            HostMessage::Beat { hears, is_full, reminds } => {
+                self.heard_of_disk(from, is_full);
+                contact.receive_beat(stamp, hears, now);
+                if reminds {
+                    contact.expect_reminders(stamp);
+                }
+            }
+            HostMessage::Tombstone(_) => {}
+            HostMessage::Signal { group, signal, priority } => {
+                let is_valid = match signal {
+                    Signal::Promise(_) => contact.receive_promise(stamp),
+                    Signal::Notice => contact.receive_notice(stamp),
+                };
+                if is_valid {
+                    let session = contact.session().number;
+                    deliver(group, Delivered { from, session, signal, priority });
+                }
+            }
+        });
+        // An early beat opens the next session within a few round trips.
+        if before != (contact.stamp(), contact.hears()) {
+            self.beat(from, contact);
+        }
+    }
+
+    /// Runs `change`, and reports if it has begun or ended a session.
+    fn watch(&self, host: NodeId, contact: &mut Contact, change: impl FnOnce(&mut Contact)) {
+        let before = contact.session();
+        change(contact);
+        // One beat can end a session, and open the next one.
+        let was_open = before.is_open && before.number == contact.session().number;
+        match (was_open, contact.session().is_open) {
+            (false, true) => {
+                lock(&self.opened_at).insert(host, self.runtime.now());
+                tracing::info!(me = %self.own, %host, "in contact with a host");
+            }
+            (true, false) => tracing::warn!(me = %self.own, %host, "lost the contact with a host"),
+            (true, true) | (false, false) => return,
+        }
+        self.changes.fetch_add(1, Ordering::SeqCst);
+        self.changed.change(|hosts| {
+            *hosts = hosts.with(HostSet::from_iter([host]));
+            true
+        });
+    }
+
+    fn beat(&self, to: NodeId, contact: &Contact) {
+        let hears = contact.hears() && !self.is_stuck();
+        let is_full = self.is_full.load(Ordering::Relaxed);
+        let beat = HostMessage::Beat { hears, is_full, reminds: self.reminds };
+        self.transport.send_in_group(GroupId::HOST, beat.encode(contact.stamp(), self.own, to));
+    }
+}

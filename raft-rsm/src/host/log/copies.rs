@@ -1,0 +1,123 @@
+//! A backup of a group is an ordinary data directory. This file converts in both directions, and all its
+//! functions block.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use raft_core::{Entry, LogIndex};
+
+use super::ReplicaStorage;
+use super::index::{Log, base};
+use super::record::{Change, Sections};
+use super::request::IfFull;
+use super::space::Purpose;
+use crate::storage::backup::Source;
+use crate::storage::data_dir::{IDENTITY, LOCK, LOG, Owner, SYNC_MARKER};
+use crate::storage::export::{Original, STEP_BYTES, export};
+use crate::storage::fs::empty_if_missing;
+use crate::storage::group::SharedStorage;
+use crate::storage::log_state::LogState;
+use crate::storage::{Inspection, SnapshotReader, StateFolder, StorageError};
+use crate::sync::OnDrop;
+
+impl Original for ReplicaStorage {
+    fn place(&self) -> PathBuf {
+        self.dir()
+    }
+
+    fn log(&self) -> Result<(Owner, LogState), StorageError> {
+        let Log { identity, former, state, lost } = self.with(|_, log| log.clone())?;
+        Ok((Owner { former, lost, ..Owner::of(identity) }, state))
+    }
+
+    fn entries(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        self.read_now(first, last, bytes_max)
+    }
+
+    fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.open_image()
+    }
+}
+
+impl ReplicaStorage {
+    /// Opens a copy of the replica. Its files vanish with the result.
+    pub(crate) fn export(&self) -> Result<Source, StorageError> {
+        self.export_with(None)
+    }
+
+    /// Like [`ReplicaStorage::export`], for a replica that does not run. Its database can take no snapshot, so
+    /// the copy gets the files of that database.
+    pub(crate) fn export_stopped(&self) -> Result<Source, StorageError> {
+        self.export_with(Some(&self.state_folder()))
+    }
+
+    fn export_with(&self, database: Option<&StateFolder>) -> Result<Source, StorageError> {
+        let image_bytes = self.open_image()?.map_or(0, |image| image.len_bytes());
+        let database_bytes = database.map_or(0, StateFolder::len_bytes);
+        let log_bytes = self.with(|group, _| group.log_bytes())?;
+        let bytes = image_bytes.saturating_add(database_bytes).saturating_add(log_bytes);
+        let of_others = self.log.exporting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let _reserved = OnDrop(|| _ = self.log.exporting_bytes.fetch_sub(bytes, Ordering::Relaxed));
+        if bytes.saturating_add(of_others) >= self.log.usage().room_bytes {
+            let problem = format!(
+                "a backup needs room for {bytes} bytes on the disk of the host; free some space, take \
+                 fewer backups at a time, or stop the host and back up its directory"
+            );
+            return Err(StorageError::refused(&self.dir(), problem));
+        }
+        export(self, database, &self.log.env, &self.log.groups_dir())
+    }
+
+    /// Makes the data directory in the folder of the group its replica. The snapshot and the database
+    /// stay in their files. The last change is the base, so a crash leaves a whole replica or none.
+    pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
+        // With another purpose, a later deletion could be written first, and `Clear` would erase its label.
+        let clear = || {
+            Sections::default()
+                .with(self.lease.group, Change::Clear)
+                .with_purpose(Purpose::Deletion)
+        };
+        self.log.write_now(clear(), &self.lease)?;
+        // Otherwise the entries that have filled the disk would count as live until the next start.
+        self.write_imported(label)
+            .inspect_err(|_| drop(self.log.submit(clear(), None, IfFull::Wait)))
+    }
+
+    fn write_imported(&self, label: &[u8]) -> Result<(), StorageError> {
+        let fs = &self.log.env.fs;
+        let group = self.lease.group;
+        let dir = self.dir();
+        let mut found = Inspection::within(fs, &dir)?;
+        found.damage.take().map_or(Ok(()), Err)?;
+        let restored = found.state.take().ok_or(StorageError::Stopped)?;
+        let (state, snapshot) = LogState::of(restored);
+        let mut next = state.start.last.index.next();
+        while let Some(entries) = found.entries(next, LogIndex(u64::MAX), STEP_BYTES)? {
+            let sections =
+                Sections::default().with_entries(group, Change::Entries(next), &entries)?;
+            self.log.write_now(sections, &self.lease)?;
+            next = LogIndex(next.0.saturating_add(entries.len() as u64));
+        }
+        let former = std::mem::take(&mut found.owner.former);
+        let log = Log { identity: found.identity, former, state, lost: None };
+        let mut sections = Sections::default().with(group, base(label, Some(&log)));
+        if let Some(meta) = snapshot {
+            sections = sections.with(group, Change::Snapshot(meta));
+        }
+        self.log.write_now(sections, &self.lease)?;
+        // On Windows, a folder with an open file may be impossible to remove.
+        drop(found);
+        // The replica exists now, so a failure only leaves unused files.
+        let remove = |name| empty_if_missing(fs.remove(&dir.join(name)));
+        let removed = [IDENTITY, SYNC_MARKER, LOCK].into_iter().try_for_each(remove);
+        if let Err(error) = removed.and_then(|()| fs.remove_all(&dir.join(LOG))) {
+            tracing::warn!(%group, %error, "cannot remove the log of a restored backup");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,147 @@
+//! Verifies the data of a replica before it starts, and removes the damaged part.
+//!
+//! The steps are those of `storage/repair.rs`. But the lists still have the term and the last entry, and
+//! one record makes the whole change.
+
+use std::sync::atomic::Ordering;
+
+use raft_core::{Configuration, EntryId, HardState, LogIndex, NodeId, Term};
+
+use super::ReplicaStorage;
+use super::index::{Log, Snapshot, base};
+use super::record::{Change, Sections};
+use super::request::IfFull;
+use super::space::Purpose;
+use crate::codec::image::STUB_BYTES;
+use crate::storage::data_dir::STATE;
+use crate::storage::log_state::LogState;
+use crate::storage::{StorageError, snapshots};
+
+/// Damage that only the data of another voter can replace.
+pub(crate) struct Damage {
+    pub(crate) error: StorageError,
+    /// The last entry that the log had.
+    pub(crate) last: EntryId,
+    /// The addresses of the members.
+    pub(crate) members: Vec<(NodeId, String)>,
+    repair: Sections,
+}
+
+impl ReplicaStorage {
+    /// Reads all data of the replica. `database` is the last entry of its database, if it has one in
+    /// its folder. This function blocks.
+    pub(crate) fn verify(
+        &self,
+        database: Option<LogIndex>,
+    ) -> Result<Option<Damage>, StorageError> {
+        let group = self.lease.group;
+        let snapshot = self.snapshot()?;
+        let has_files =
+            database.is_some() || snapshot.as_ref().is_some_and(|it| it.image.is_none());
+        self.lease.flags.has_files.store(has_files, Ordering::Relaxed);
+        self.remove_old_images(true)?;
+        let mut log = self.with(|_, log| log.clone())?;
+        let (cut, in_log) = self.first_damaged_entry(&log.state)?.unzip();
+        let mut in_snapshot = match snapshot.as_ref().map(|it| self.verify_image(it, database)) {
+            Some(Err(damage @ StorageError::Damaged { .. })) => Some(damage),
+            verified => verified.transpose().map(|_| None)?,
+        };
+        let mut repair = Sections::default().with_purpose(Purpose::Upkeep);
+        let has_all_entries = log.state.start.last.index == LogIndex::ZERO;
+        if let Some((damage, snapshot)) = in_snapshot.as_ref().zip(snapshot.as_ref()) {
+            repair = repair.with(group, Change::NoSnapshot);
+            if has_all_entries && cut.is_none() && log.state.terms.contains(snapshot.meta.last) {
+                tracing::warn!(%group, %damage, "rebuilding the state from the log");
+                return self.log.write_now(repair, &self.lease).map(|()| None);
+            }
+        }
+        let of_snapshot = snapshot.iter().map(|it| &it.meta.configuration);
+        let members = of_snapshot.chain([log.state.configuration()]).flat_map(|it| it.members());
+        let members = members.map(|member| (member.id, member.address.clone())).collect();
+        // Even an empty log has a configuration: see `start/restart.rs`.
+        let LogState { hard_state, terms, .. } = &log.state;
+        let last = terms.last().max(log.lost.unwrap_or_default());
+        let last = last.max(EntryId::new(Term(1), LogIndex(1)));
+        let term = hard_state.term.max(last.term).next();
+        let commit = hard_state.commit;
+        if in_snapshot.is_some() && !has_all_entries {
+            log.state = LogState::first_start(Configuration::default());
+        } else if let Some(index) = cut {
+            log.state.terms.truncate(index);
+            log.state.configurations.retain(|(at, _)| *at < index);
+        }
+        let Some(error) = in_log.or(in_snapshot.take()) else { return Ok(None) };
+        let commit = commit.min(log.state.terms.last().index);
+        log.state.hard_state = HardState { term, vote: None, commit };
+        let log = Log { lost: Some(last).filter(|last| *last > log.state.terms.last()), ..log };
+        let label = self.with(|group, _| group.base.as_ref().map(|base| base.label.clone()))?;
+        let repair = repair.with(group, base(&label.unwrap_or_default(), Some(&log)));
+        Ok(Some(Damage { error, last, members, repair }))
+    }
+
+    /// Removes the damaged data. The replica then gets it again from the leader.
+    pub(crate) fn repair(&self, damage: Damage) -> impl Future<Output = Result<(), StorageError>> {
+        self.log.write(damage.repair, Some(&self.lease), IfFull::Wait)
+    }
+
+    /// Returns the first damage in the entries or the snapshot, and changes nothing. This function blocks.
+    pub(crate) fn first_damage(&self) -> Result<Option<StorageError>, StorageError> {
+        let state = self.with(|_, log| log.state.clone())?;
+        if let Some((_, damage)) = self.first_damaged_entry(&state)? {
+            return Ok(Some(damage));
+        }
+        match self.snapshot()?.map_or(Ok(()), |snapshot| self.verify_image(&snapshot, None)) {
+            Err(damage @ StorageError::Damaged { .. }) => Ok(Some(damage)),
+            verified => verified.map(|()| None),
+        }
+    }
+
+    fn first_damaged_entry(
+        &self,
+        state: &LogState,
+    ) -> Result<Option<(LogIndex, StorageError)>, StorageError> {
+        let mut next = state.start.last.index.next();
+        while state.start.last.index < next && next <= state.terms.last().index {
+            let found = self.with(|group, _| group.extents_from(next).next())?;
+            let Some((key, extent)) = found else {
+                let problem = format!("entry {next} of group {} is missing", self.lease.group);
+                return Ok(Some((
+                    next,
+                    StorageError::damaged(&self.log.segments.dir, 0, &problem),
+                )));
+            };
+            match self.log.segments.piece(&extent) {
+                Err(damage @ StorageError::Damaged { .. }) => return Ok(Some((next, damage))),
+                // Without a result, the piece has moved.
+                read => next = read?.map_or(next, |_| extent.end(key)),
+            }
+            if next.0 == u64::MAX {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    fn verify_image(
+        &self,
+        snapshot: &Snapshot,
+        database: Option<LogIndex>,
+    ) -> Result<(), StorageError> {
+        let last = snapshot.meta.last;
+        let dir = self.snapshots_dir();
+        if snapshot.image.is_none() {
+            let mut verified = snapshots::verify(&*self.log.env.fs, &dir, database)?;
+            let problem = format!("the snapshot up to entry {} is missing", last.index);
+            return match verified.damaged.pop() {
+                Some((_, damage)) => Err(damage),
+                None if verified.intact.as_ref() == Some(&snapshot.meta) => Ok(()),
+                None => Err(StorageError::damaged(&dir, 0, &problem)),
+            };
+        }
+        let is_stub = self.open_image()?.is_some_and(|image| image.len_bytes() == STUB_BYTES);
+        match is_stub && database.is_some_and(|saved| saved < last.index) {
+            true => Err(snapshots::lost_database(&dir.with_file_name(STATE))),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The [`Storage`] of one replica, on the shared log of its host.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use raft_core::{Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Write};
+
+use super::index::{Extent, Group, Log};
+use super::record::Sections;
+use super::request::IfFull;
+use super::{Lease, SharedLog};
+use crate::codec::entry_codec::decode_entry;
+use crate::runtime::blocking;
+use crate::storage::backup::OpenSource;
+use crate::storage::fs::FileSystem;
+use crate::storage::group::{GroupStorage, SharedStorage};
+use crate::storage::room::Claim;
+use crate::storage::{
+    SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError, file_check,
+};
+use crate::sync::lock;
+
+/// The data of one group on a host.
+#[derive(Clone)]
+pub(crate) struct ReplicaStorage {
+    pub(super) log: Arc<SharedLog>,
+    pub(super) lease: Arc<Lease>,
+}
+
+#[derive(Default)]
+pub(super) struct Flags {
+    /// Set during a write. It stays set if the write fails or is given up.
+    is_writing: AtomicBool,
+    /// Whether the group has its own files, which an operator could remove.
+    pub(super) has_files: AtomicBool,
+    has_seen_database: AtomicBool,
+}
+
+impl ReplicaStorage {
+    /// Returns the folder of the group, which need not exist.
+    pub(super) fn dir(&self) -> PathBuf {
+        self.log.dir_of(self.lease.group)
+    }
+
+    pub(super) fn with<T>(&self, read: impl FnOnce(&Group, &Log) -> T) -> Result<T, StorageError> {
+        let index = lock(&self.log.index);
+        let group = index.groups.get(&self.lease.group);
+        let found = group.and_then(|group| Some(read(group, group.log()?)));
+        found.ok_or_else(|| StorageError::refused(&self.dir(), "the replica is deleted"))
+    }
+
+    /// Does the work of [`Storage::load_partial`].
+    pub(crate) fn stored(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        self.with(|group, log| {
+            let snapshot = group.snapshot.as_ref().map(|it| it.meta.clone());
+            (log.state.clone().restored(log.identity.incarnation, snapshot), log.lost)
+        })
+    }
+
+    /// Removes the folder of the group, if it exists. This function blocks.
+    pub(crate) fn remove_files(&self) -> Result<(), StorageError> {
+        let fs = &self.log.env.fs;
+        let dir = self.dir();
+        if fs.list(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            return Ok(());
+        }
+        fs.remove_all(&dir).map_err(StorageError::io("remove", &dir))?;
+        let parent = self.log.groups_dir();
+        fs.sync_dir(&parent).map_err(StorageError::io("sync", &parent))
+    }
+
+    /// Does the work of [`Storage::read`]. This function blocks.
+    pub(crate) fn read_now(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        'moved: loop {
+            let mut entries = Vec::new();
+            let mut bytes = 0_usize;
+            let (extents, last) = self.extents(first, last, bytes_max)?;
+            for (key, extent) in extents {
+                let Some(data) = self.log.segments.piece(&extent)? else { continue 'moved };
+                let mut data = Bytes::from(data);
+                for index in (key.0..extent.end(key).0).take_while(|index| *index <= last.0) {
+                    let missing = || self.log.segments.damaged(&extent, "an entry is missing");
+                    let entry = decode_entry(&mut data).ok().filter(|it| it.id.index.0 == index);
+                    let entry = entry.ok_or_else(missing)?;
+                    if index >= first.0 {
+                        bytes = bytes.saturating_add(entry.cost_bytes());
+                        if bytes > bytes_max && !entries.is_empty() {
+                            return Ok(Some(entries));
+                        }
+                        entries.push(entry);
+                    }
+                }
+            }
+            return Ok(Some(entries).filter(|entries| !entries.is_empty()));
+        }
+    }
+
+    /// Returns enough pieces for a read, and its last entry.
+    fn extents(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<(Vec<(LogIndex, Extent)>, LogIndex), StorageError> {
+        self.with(|group, Log { state, .. }| {
+            let last = last.min(state.terms.last().index);
+            let mut bytes = 0;
+            let mut extents = Vec::new();
+            let is_held = state.start.last.index < first && first <= last;
+            for (key, extent) in group.extents_from(first).take_while(|_| is_held) {
+                // An entry takes less than twice its cost. The read may need little of the first piece.
+                if key > last || bytes / 2 > bytes_max as u64 {
+                    break;
+                }
+                bytes += if key > first { u64::from(extent.piece.bytes) } else { 0 };
+                extents.push((key, extent));
+            }
+            (extents, last)
+        })
+    }
+
+    fn check_files(&self) -> Result<(), StorageError> {
+        self.state_folder().check(&self.lease.flags.has_seen_database)?;
+        file_check::readable(&self.dir(), self.open_snapshot().map(|_| true))
+    }
+}
+
+impl SharedStorage for ReplicaStorage {
+    fn owner(&self) -> NodeId {
+        self.log.identity.node
+    }
+
+    fn has_files(&self) -> bool {
+        self.lease.flags.has_files.load(Ordering::Relaxed)
+    }
+
+    fn claim(&self) -> Claim {
+        self.log.room.claim()
+    }
+
+    fn state_folder(&self) -> StateFolder {
+        let identities = self.with(|_, log| [&[log.identity][..], &log.former].concat());
+        let clusters = identities.iter().flatten().map(|identity| identity.cluster).collect();
+        StateFolder::new(Arc::clone(&self.log.env.fs), &self.dir()).with_clusters(clusters)
+    }
+
+    fn backup_source(&self) -> OpenSource {
+        let storage = self.clone();
+        Arc::new(move || storage.export())
+    }
+}
+
+#[async_trait]
+impl Storage for ReplicaStorage {
+    async fn load(&self) -> Result<Restored, StorageError> {
+        match self.load_partial().await? {
+            (restored, None) => Ok(restored),
+            (_, Some(_)) => Err(StorageError::refused(&self.dir(), "its repair is not complete")),
+        }
+    }
+
+    async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        self.stored()
+    }
+
+    async fn write(&self, write: Write) -> Result<(), StorageError> {
+        if self.lease.flags.is_writing.swap(true, Ordering::Relaxed) {
+            return Err(StorageError::Stopped);
+        }
+        let sections = Sections::default().with_write(self.lease.group, write)?;
+        self.log.write(sections, Some(&self.lease), IfFull::Wait).await?;
+        self.lease.flags.is_writing.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn read(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        let own = self.clone();
+        let read = move || own.read_now(first, last, bytes_max);
+        let read = blocking(&*self.log.env.runtime, "read", read).await;
+        read.map_err(|_| StorageError::Stopped)?
+            .map_err(|error| error.with_advice("restart the host"))
+    }
+
+    fn log_bytes(&self) -> u64 {
+        self.lease.log_bytes.load(Ordering::Relaxed)
+    }
+
+    async fn room_bytes(&self) -> Option<u64> {
+        Some(self.log.usage().room_bytes)
+    }
+
+    /// The host checks the shared files.
+    async fn check(&self) -> Result<(), StorageError> {
+        if !self.has_files() {
+            return Ok(());
+        }
+        let own = self.clone();
+        let check = blocking(&*self.log.env.runtime, "check storage", move || own.check_files());
+        check.await.unwrap_or(Ok(()))
+    }
+
+    fn data_dir(&self) -> Option<(Arc<dyn FileSystem>, PathBuf)> {
+        Some((Arc::clone(&self.log.env.fs), self.dir()))
+    }
+
+    fn on_host(&self) -> Option<GroupStorage<'_>> {
+        Some(GroupStorage(self))
+    }
+
+    fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+        Ok(Box::new(super::images::Writer::new(self.clone(), meta)))
+    }
+
+    fn open_snapshot(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.open_image()
+    }
+}

@@ -1,0 +1,184 @@
+//! The snapshots of a group. A small image is a piece of the shared log. A larger one is a file in the
+//! folder of the group, in the format of a single node. In both cases, the log names the newest snapshot.
+
+use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use raft_core::SnapshotMeta;
+
+use super::ReplicaStorage;
+use super::index::Snapshot;
+use super::record::{Change, Sections};
+use super::space::Purpose;
+use crate::storage::data_dir::{SNAPSHOTS, create_dirs};
+use crate::storage::fs::empty_if_missing;
+use crate::storage::snapshots::{self, ImageWriter};
+use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
+use crate::sync::lock;
+
+/// The longest image in the log. It is also at most a sixteenth of a segment.
+const SMALL_BYTES_MAX: u64 = 64 * 1024;
+
+impl ReplicaStorage {
+    pub(super) fn snapshot(&self) -> Result<Option<Snapshot>, StorageError> {
+        self.with(|group, _| group.snapshot.as_deref().cloned())
+    }
+
+    pub(super) fn snapshots_dir(&self) -> PathBuf {
+        self.dir().join(SNAPSHOTS)
+    }
+
+    pub(super) fn open_image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        let _files = lock(&self.lease.files);
+        while let Some(Snapshot { meta, image, .. }) = self.snapshot()? {
+            let Some(extent) = image else {
+                let path = self.snapshots_dir().join(snapshots::name(meta.last));
+                return Ok(Some(Box::new(snapshots::read(&*self.log.env.fs, path, meta.last)?)));
+            };
+            // Otherwise the image has moved to another segment.
+            if let Some(image) = self.log.segments.piece(&extent)? {
+                return Ok(Some(Box::new(Small { meta, image: Cursor::new(image) })));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Removes the files of all snapshots but the newest, and unfinished files if `is_idle`.
+    pub(super) fn remove_old_images(&self, is_idle: bool) -> Result<(), StorageError> {
+        let fs = &self.log.env.fs;
+        let dir = self.snapshots_dir();
+        let in_file = self.snapshot()?.filter(|it| it.image.is_none());
+        let newest = in_file.map(|it| snapshots::name(it.meta.last));
+        let names = empty_if_missing(fs.list(&dir)).map_err(StorageError::io("list", &dir))?;
+        let is_old = |name: &&String| match snapshots::is_temporary(name) {
+            true => is_idle,
+            false => snapshots::id(name).is_some() && newest.as_ref() != Some(name),
+        };
+        for path in names.iter().filter(is_old).map(|name| dir.join(name)) {
+            fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Writer {
+    storage: ReplicaStorage,
+    meta: SnapshotMeta,
+    small: Vec<u8>,
+    large: Option<ImageWriter>,
+    /// The file of `large`, until it has its final name.
+    temporary: Option<PathBuf>,
+}
+
+impl Writer {
+    pub(super) fn new(storage: ReplicaStorage, meta: SnapshotMeta) -> Writer {
+        Writer { storage, meta, small: Vec::new(), large: None, temporary: None }
+    }
+
+    fn continue_in_file(&mut self) -> io::Result<()> {
+        let env = &self.storage.log.env;
+        let dir = self.storage.snapshots_dir();
+        create_dirs(&*env.fs, &dir).map_err(|error| match error.is_full() {
+            true => io::Error::new(io::ErrorKind::StorageFull, error),
+            false => io::Error::other(error),
+        })?;
+        let path = dir.join(format!("{}.tmp", env.runtime.random()));
+        let is_received = self.storage.with(|_, log| !log.state.terms.contains(self.meta.last));
+        let large = ImageWriter::new(env.fs.create(&path)?, is_received.unwrap_or(false));
+        self.large = Some(large);
+        self.temporary = Some(path);
+        self.storage.lease.flags.has_files.store(true, Ordering::Relaxed);
+        let small = std::mem::take(&mut self.small);
+        io::Write::write_all(self, &small)
+    }
+}
+
+impl io::Write for Writer {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let bytes_max = SMALL_BYTES_MAX.min(self.storage.log.env.options.segment_bytes / 16);
+        if self.large.is_none() && (self.small.len() + data.len()) as u64 > bytes_max {
+            self.continue_in_file()?;
+        }
+        match &mut self.large {
+            Some(large) => large.write(data),
+            None => self.small.write(data),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl SnapshotWriter for Writer {
+    fn finish(mut self: Box<Self>) -> Result<(), StorageError> {
+        let storage = self.storage.clone();
+        let meta = self.meta.clone();
+        if let Some((large, path)) = self.large.take().zip(self.temporary.as_ref()) {
+            large.finish(path, &meta)?;
+        }
+        let ReplicaStorage { log, lease } = &storage;
+        let _files = lock(&storage.lease.files);
+        let sections = match &self.temporary {
+            None => Sections::default().with_image(lease.group, meta, &self.small),
+            Some(from) => {
+                let fs = &log.env.fs;
+                let dir = storage.snapshots_dir();
+                let renamed = fs.rename(from, &dir.join(snapshots::name(meta.last)));
+                renamed.map_err(StorageError::io("rename", from))?;
+                self.temporary = None;
+                fs.sync_dir(&dir).map_err(StorageError::io("sync", &dir))?;
+                Sections::default().with(lease.group, Change::Snapshot(meta))
+            }
+        };
+        // A snapshot counts as upkeep if the compaction frees more than its image takes.
+        let gains = self.small.len() as u64 <= lease.log_bytes.load(Ordering::Relaxed);
+        let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
+        // After any other error, only a restart shows whether the log names the new file.
+        let written = log.write_now(sections.with_purpose(purpose), lease);
+        let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
+        if is_known && lease.flags.has_files.load(Ordering::Relaxed) {
+            storage.remove_old_images(false)?;
+        }
+        written
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if let Some(path) = &self.temporary
+            && let Err(error) = self.storage.log.env.fs.remove(path)
+        {
+            // The next start of the replica tries again.
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished snapshot");
+        }
+    }
+}
+
+struct Small {
+    meta: SnapshotMeta,
+    image: Cursor<Vec<u8>>,
+}
+
+impl Read for Small {
+    fn read(&mut self, data: &mut [u8]) -> io::Result<usize> {
+        self.image.read(data)
+    }
+}
+
+impl Seek for Small {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.image.seek(position)
+    }
+}
+
+impl SnapshotReader for Small {
+    fn meta(&self) -> &SnapshotMeta {
+        &self.meta
+    }
+
+    fn len_bytes(&self) -> u64 {
+        self.image.get_ref().len() as u64
+    }
+}

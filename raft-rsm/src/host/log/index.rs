@@ -1,0 +1,325 @@
+//! The state of each group, and the places of its data. A running host and a starting host both build it
+//! with [`Index::apply`].
+//!
+//! A base, a snapshot and a piece of entries each move to a new segment by themselves. So a starting host
+//! may see the entries of a group before the base that says which of them count.
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+
+use raft_core::{EntryId, HardState, LogIndex, SnapshotMeta};
+use smallvec::SmallVec;
+
+use super::Lease;
+use super::record::{Change, Piece, Section, StoredLog, Written, listed_bytes};
+use crate::identity::{GroupMap, Identity};
+use crate::storage::log_state::{LogState, StoredState};
+
+/// An estimate of the space that a piece takes in the two lists of a record.
+const LISTED_PIECE_BYTES: u64 = 48;
+
+#[derive(Default)]
+pub(super) struct Index {
+    pub(super) groups: GroupMap<Box<Group>>,
+    /// About the size of a new log with the same contents.
+    pub(super) live_bytes: u64,
+    /// The number of groups that have a replica.
+    pub(super) replicas: u64,
+    /// How much longer the bases are than their records. A move writes the current terms and members.
+    pub(super) grown_bytes: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Group {
+    pub(super) base: Option<Base>,
+    /// The pieces with entries, by their first index. The first piece may begin with compacted entries.
+    pub(super) extents: BTreeMap<LogIndex, Extent>,
+    /// The length of these pieces.
+    entry_bytes: u64,
+    pub(super) snapshot: Option<Box<Snapshot>>,
+    pub(super) lease: Weak<Lease>,
+}
+
+pub(super) struct Base {
+    /// The host's own record of the group.
+    pub(super) label: Box<[u8]>,
+    pub(super) log: Option<Log>,
+    pub(super) segment: u64,
+    /// Its size in that segment.
+    written_bytes: u64,
+    /// The size that a move would give it.
+    bytes: u64,
+}
+
+#[derive(Clone)]
+pub(super) struct Log {
+    pub(super) identity: Identity,
+    /// The identities that the data had before it was restored.
+    pub(super) former: Vec<Identity>,
+    pub(super) state: LogState,
+    /// The last entry that the log had before it was damaged, until the log is repaired.
+    pub(super) lost: Option<EntryId>,
+}
+
+#[derive(Clone)]
+pub(super) struct Snapshot {
+    pub(super) meta: SnapshotMeta,
+    /// `None` if the image is in a file.
+    pub(super) image: Option<Extent>,
+    pub(super) segment: u64,
+    bytes: u64,
+}
+
+/// A piece in a segment. If the log was truncated, the piece has more entries than it says.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) struct Extent {
+    pub(super) segment: u64,
+    pub(super) offset: u32,
+    pub(super) piece: Piece,
+}
+
+/// The pieces of one section.
+type Extents = SmallVec<[Extent; 1]>;
+
+impl Extent {
+    /// Returns the index after its last entry.
+    pub(super) fn end(&self, first: LogIndex) -> LogIndex {
+        LogIndex(first.0.saturating_add(self.piece.entries.into()))
+    }
+}
+
+impl Index {
+    /// Applies the sections of a record in `segment`, whose data begins at `offset`.
+    ///
+    /// # Errors
+    /// Why a section is not possible. The index must not be used afterwards.
+    pub(super) fn apply(
+        &mut self,
+        sections: impl IntoIterator<Item = Section>,
+        segment: u64,
+        mut offset: u64,
+    ) -> Result<(), String> {
+        for Section { group: id, change, pieces } in sections {
+            let place = |piece: Piece| {
+                let extent = Extent { segment, offset: offset.try_into().unwrap_or(0), piece };
+                offset += u64::from(piece.bytes);
+                extent
+            };
+            let extents: Extents = pieces.into_iter().map(place).collect();
+            let group = self.groups.entry(id).or_default();
+            self.live_bytes -= group.live_bytes();
+            self.replicas -= u64::from(group.log().is_some());
+            self.grown_bytes -= group.grown_bytes();
+            let applied = group.apply(change, segment, extents);
+            self.grown_bytes += group.grown_bytes();
+            self.replicas += u64::from(group.log().is_some());
+            self.live_bytes += group.live_bytes();
+            applied.map_err(|problem| format!("group {id}: {problem}"))?;
+        }
+        Ok(())
+    }
+
+    /// Forgets the data that no base refers to. An interrupted restore leaves such data.
+    pub(super) fn remove_unfinished(&mut self) {
+        self.groups.retain(|_, group| group.base.is_some());
+        self.live_bytes = self.groups.values().map(|group| group.live_bytes()).sum();
+    }
+}
+
+impl Group {
+    pub(super) fn log(&self) -> Option<&Log> {
+        self.base.as_ref()?.log.as_ref()
+    }
+
+    fn grown_bytes(&self) -> u64 {
+        self.base.as_ref().map_or(0, |base| base.bytes.saturating_sub(base.written_bytes))
+    }
+
+    fn live_bytes(&self) -> u64 {
+        let base = self.base.as_ref().map_or(0, |base| base.bytes);
+        let snapshot = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.bytes);
+        base + snapshot + self.entry_bytes + LISTED_PIECE_BYTES * self.extents.len() as u64
+    }
+
+    /// The result of [`crate::Storage::log_bytes`].
+    pub(super) fn log_bytes(&self) -> u64 {
+        let (Some(log), Some((first, extent))) = (self.log(), self.extents.first_key_value())
+        else {
+            return 0;
+        };
+        let Piece { entries, bytes, .. } = extent.piece;
+        let compacted = log.state.start.last.index.next().0.saturating_sub(first.0);
+        let share = u64::from(bytes) * compacted.min(entries.into()) / u64::from(entries.max(1));
+        self.entry_bytes - share
+    }
+
+    fn apply(&mut self, change: Change, segment: u64, extents: Extents) -> Result<(), String> {
+        let is_deleted = self.base.as_ref().is_some_and(|base| base.log.is_none());
+        match change {
+            Change::Clear => self.clear(),
+            Change::Base { label, log } => {
+                let bytes = 2 * listed_bytes(&(&label, &log)) + LISTED_PIECE_BYTES;
+                let log = log.map(|log| Log::of(*log).ok_or("its terms are those of no log"));
+                let log = log.transpose()?;
+                match &log {
+                    Some(Log { state, .. }) => {
+                        self.compact(state.start.last.index);
+                        self.remove(state.terms.last().index.next(), LogIndex(u64::MAX));
+                    }
+                    None => self.clear(),
+                }
+                self.base =
+                    Some(Base { label: label.into(), log, segment, written_bytes: bytes, bytes });
+            }
+            // A task may outlive its replica.
+            Change::Write(_) | Change::Entries(_) | Change::Snapshot(_) if is_deleted => {}
+            Change::Write(written) => self.write(&written, extents)?,
+            Change::Entries(first) => self.insert(first, extents),
+            Change::Snapshot(meta) => {
+                if self.snapshot.as_ref().is_none_or(|old| old.meta.last.index <= meta.last.index) {
+                    let image = extents.first().copied();
+                    let image_bytes = image.map_or(0, |image| u64::from(image.piece.bytes));
+                    let bytes = 2 * listed_bytes(&meta) + LISTED_PIECE_BYTES + image_bytes;
+                    self.snapshot = Some(Box::new(Snapshot { meta, image, segment, bytes }));
+                }
+            }
+            Change::NoSnapshot => self.snapshot = None,
+        }
+        Ok(())
+    }
+
+    fn clear(&mut self) {
+        *self = Group { lease: std::mem::take(&mut self.lease), ..Group::default() };
+    }
+
+    fn write(&mut self, written: &Written, extents: Extents) -> Result<(), String> {
+        if let Some(Base { label, log: Some(log), bytes, .. }) = &mut self.base {
+            let shape =
+                |it: &LogState| (it.start.last, it.terms.last().term, it.configurations.len());
+            let before = shape(&log.state);
+            written.apply_to(&mut log.state)?;
+            log.lost.take_if(|lost| *lost <= log.state.terms.last());
+            if shape(&log.state) != before {
+                *bytes = 2 * listed_bytes(&base(label, Some(log))) + LISTED_PIECE_BYTES;
+            }
+        }
+        if written.reset.is_some() {
+            (self.extents, self.entry_bytes) = Default::default();
+        }
+        if let Some(snapshot) = &written.compact {
+            self.compact(snapshot.last.index);
+        }
+        if !written.terms.is_empty() {
+            self.remove(written.first, LogIndex(u64::MAX));
+            self.insert(written.first, extents);
+        }
+        Ok(())
+    }
+
+    /// Removes the pieces that have no entry after `last`.
+    fn compact(&mut self, last: LogIndex) {
+        while let Some(first) = self.extents.first_entry()
+            && first.get().end(*first.key()) <= last.next()
+        {
+            self.entry_bytes -= u64::from(first.remove().piece.bytes);
+        }
+    }
+
+    /// Removes the pieces that begin in `first..end`, and cuts the previous one off at `first`.
+    fn remove(&mut self, first: LogIndex, end: LogIndex) {
+        let is_after_all =
+            |(key, last): (&LogIndex, &Extent)| *key < first && last.end(*key) <= first;
+        if self.extents.last_key_value().is_none_or(is_after_all) {
+            return;
+        }
+        while let Some((&key, extent)) = self.extents.range_mut(..end).next_back() {
+            if key < first {
+                let kept = u32::try_from(first.0 - key.0).unwrap_or(u32::MAX);
+                extent.piece.entries = extent.piece.entries.min(kept);
+                return;
+            }
+            self.entry_bytes -= u64::from(extent.piece.bytes);
+            self.extents.remove(&key);
+        }
+    }
+
+    fn insert(&mut self, mut first: LogIndex, extents: Extents) {
+        for extent in extents {
+            let end = extent.end(first);
+            if first < end {
+                self.remove(first, end);
+                self.entry_bytes += u64::from(extent.piece.bytes);
+                self.extents.insert(first, extent);
+            }
+            first = end;
+        }
+    }
+
+    /// Returns the pieces from the one that has the entry `first`, as far as there is no gap.
+    pub(super) fn extents_from(&self, first: LogIndex) -> impl Iterator<Item = (LogIndex, Extent)> {
+        let start = self.extents.range(..=first).next_back().map_or(first, |(key, _)| *key);
+        let mut next = first;
+        self.extents.range(start..).map_while(move |(&key, &extent)| {
+            let follows = key <= next && next < extent.end(key);
+            next = extent.end(key);
+            follows.then_some((key, extent))
+        })
+    }
+}
+
+impl Log {
+    fn of(StoredLog { identity, former, state, lost }: StoredLog) -> Option<Log> {
+        Some(Log { identity, former, state: state.into_state()?, lost })
+    }
+}
+
+pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
+    let stored = |Log { identity, former, state, lost }: &Log| {
+        let former = former.clone();
+        let state = StoredState::of(state);
+        Box::new(StoredLog { identity: *identity, former, state, lost: *lost })
+    };
+    Change::Base { label: label.to_vec(), log: log.map(stored) }
+}
+
+impl Written {
+    /// Returns whether the write only adds entries of the last term, or moves the commit index within the log.
+    /// [`Written::apply_to`] then succeeds, and leaves the term and the vote alone.
+    pub(super) fn only_extends(&self, state: &LogState) -> bool {
+        let last = state.terms.last();
+        let added = match self.terms[..] {
+            [] => 0,
+            [(term, count)]
+                if EntryId::new(term, self.first) == EntryId::new(last.term, last.index.next()) =>
+            {
+                count
+            }
+            _ => return false,
+        };
+        let old = state.hard_state;
+        let keeps_vote = |new: HardState| (new.term, new.vote) == (old.term, old.vote);
+        let end = last.index.0.saturating_add(added.into());
+        self.reset.is_none()
+            && self.compact.is_none()
+            && last.index > LogIndex::ZERO
+            && self.hard_state.is_none_or(|new| keeps_vote(new) && new.commit.0 <= end)
+    }
+
+    /// Like [`LogState::apply`].
+    pub(super) fn apply_to(&self, state: &mut LogState) -> Result<(), String> {
+        self.reset.iter().for_each(|snapshot| state.reset(snapshot));
+        self.compact.iter().try_for_each(|snapshot| state.compact(snapshot))?;
+        let mut index = self.first;
+        if let Some((term, _)) = self.terms.first() {
+            state.truncate(EntryId::new(*term, index))?;
+        }
+        for (term, count) in &self.terms {
+            state.append(EntryId::new(*term, index))?;
+            // The first entry has shown that the term is possible.
+            let _ = state.terms.extend(*term, count.saturating_sub(1).into());
+            index = state.terms.last().index.next();
+        }
+        state.configurations.extend(self.configurations.iter().cloned());
+        self.hard_state.map_or(Ok(()), |hard_state| state.set_hard_state(hard_state))
+    }
+}

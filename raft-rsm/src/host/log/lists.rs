@@ -1,0 +1,200 @@
+//! A third copy of the header and the list of each record, in another file.
+//!
+//! Most records are shorter than a sector, so a lost sector takes both ends of several records. Their lists
+//! say which groups have lost terms, votes and entries. Without the lists, no replica of the host could
+//! trust its data.
+//!
+//! A record gets its copy only after its sync. Otherwise a copy could describe a write that was torn, or
+//! that was replaced after a full disk. The copies are synced only twice a second, because a start renews
+//! them from the segments. So the latest records lack this protection if the power fails too.
+//!
+//! Release 0.1.2 ignores these files, and the start after an upgrade writes them.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::record::Frame;
+use super::segments::{Contents, Segments};
+use super::unchanged;
+use crate::storage::StorageError;
+use crate::storage::data_dir::create_dirs;
+use crate::storage::fs::{File, FileSystem, empty_if_missing};
+
+/// The folder beside that of the log. Each file has the name of its segment.
+const LISTS: &str = "lists";
+
+fn folder(segments: &Segments) -> PathBuf {
+    segments.dir.with_file_name(LISTS)
+}
+
+fn path(segments: &Segments, segment: u64) -> PathBuf {
+    folder(segments).join(segments.name(segment))
+}
+
+/// Returns the copies for a segment. A missing file counts as empty.
+pub(super) fn read(segments: &Segments, segment: u64) -> Result<Contents, StorageError> {
+    let path = path(segments, segment);
+    match segments.fs.open(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Contents::default()),
+        opened => Contents::read(&*opened.map_err(StorageError::io("open", &path))?, &path),
+    }
+}
+
+/// Returns the intact copies in the result of [`read`], by their sequences.
+pub(super) fn parse(mut bytes: &[u8], salt: u64) -> BTreeMap<u64, Frame<'_>> {
+    let mut frames = BTreeMap::new();
+    while !bytes.is_empty() {
+        let frame = Frame::of_copy(bytes, salt);
+        bytes = &bytes[frame.map_or(1, |frame| frame.len_bytes())..];
+        frames.extend(frame.map(|frame| (frame.header.sequence, frame)));
+    }
+    frames
+}
+
+/// Replaces the copies for a segment.
+pub(super) fn renew(segments: &Segments, segment: u64, copies: &[u8]) -> Result<(), StorageError> {
+    let fs = &*segments.fs;
+    let path = path(segments, segment);
+    create_dirs(fs, &folder(segments))?;
+    let written = write_whole(fs, &path, copies).and_then(|()| fs.sync_dir(&folder(segments)));
+    written.map_err(StorageError::io("write", &path))
+}
+
+fn open_or_create(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
+    match fs.open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => fs.create(path),
+        opened => opened,
+    }
+}
+
+/// Like [`renew`], for a file that the disk cannot read. A write into a lost block would fail too.
+pub(super) fn replace(
+    segments: &Segments,
+    segment: u64,
+    copies: &[u8],
+) -> Result<(), StorageError> {
+    let fs = &*segments.fs;
+    let new = folder(segments).join("new.tmp");
+    let replace = || {
+        write_whole(fs, &new, copies)?;
+        fs.rename(&new, &path(segments, segment))?;
+        fs.sync_dir(&folder(segments))
+    };
+    replace().map_err(StorageError::io("write", &new))
+}
+
+fn write_whole(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = open_or_create(fs, path)?;
+    file.write_at(bytes, 0)?;
+    file.set_len(bytes.len() as u64)?;
+    file.sync()
+}
+
+/// Appends the copies while the host runs. All methods block.
+#[derive(Default)]
+pub(super) struct Lists {
+    /// The file for the latest segment, with that segment.
+    open: Option<(u64, Arc<dyn File>)>,
+    /// The length of the file for each segment that has one.
+    lengths: BTreeMap<u64, u64>,
+    has_unsynced_copies: bool,
+    has_unsynced_name: bool,
+}
+
+impl Lists {
+    /// Also removes the files whose segments are gone.
+    pub(super) fn open(segments: &Segments) -> Result<Lists, StorageError> {
+        let fs = &*segments.fs;
+        let dir = folder(segments);
+        let mut lists = Lists::default();
+        for name in empty_if_missing(fs.list(&dir)).map_err(StorageError::io("list", &dir))? {
+            let Some((segment, _)) = super::segments::parse(&name) else { continue };
+            let path = dir.join(&name);
+            if segments.name(segment) == name {
+                let bytes = fs.len_bytes(&path).map_err(StorageError::io("read", &path))?;
+                lists.lengths.insert(segment, bytes);
+            } else {
+                fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+            }
+        }
+        Ok(lists)
+    }
+
+    /// Appends the copy of a synced record. The call can be repeated on a full disk.
+    pub(super) fn append(
+        &mut self,
+        segments: &Segments,
+        segment: u64,
+        copy: &[u8],
+    ) -> Result<(), StorageError> {
+        let file = self.file_for(segments, segment)?;
+        let length = self.lengths.entry(segment).or_default();
+        let failed = |error| StorageError::io("write", &path(segments, segment))(error);
+        file.write_at(copy, *length).map_err(failed)?;
+        *length += copy.len() as u64;
+        self.has_unsynced_copies = true;
+        Ok(())
+    }
+
+    fn file_for(
+        &mut self,
+        segments: &Segments,
+        segment: u64,
+    ) -> Result<Arc<dyn File>, StorageError> {
+        if let Some((_, file)) = self.open.as_ref().filter(|(open, _)| *open == segment) {
+            return Ok(Arc::clone(file));
+        }
+        self.sync(segments)?;
+        create_dirs(&*segments.fs, &folder(segments))?;
+        let path = path(segments, segment);
+        let file = open_or_create(&*segments.fs, &path);
+        let file = file.map_err(StorageError::io("create", &path))?;
+        self.open = Some((segment, Arc::clone(&file)));
+        self.has_unsynced_name = true;
+        Ok(file)
+    }
+
+    /// Some file systems report a full disk only now. The next start then writes the copies again.
+    pub(super) fn sync(&mut self, segments: &Segments) -> Result<(), StorageError> {
+        self.try_sync(segments).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
+    }
+
+    fn try_sync(&mut self, segments: &Segments) -> Result<(), StorageError> {
+        let Some((segment, file)) = &self.open else { return Ok(()) };
+        if std::mem::take(&mut self.has_unsynced_copies) {
+            file.sync().map_err(StorageError::io("sync", &path(segments, *segment)))?;
+        }
+        if std::mem::take(&mut self.has_unsynced_name) {
+            let dir = folder(segments);
+            segments.fs.sync_dir(&dir).map_err(StorageError::io("sync", &dir))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if an operator has removed or shortened the file for a segment.
+    pub(super) fn check(&self, segments: &Segments, segment: u64) -> Result<(), StorageError> {
+        let Some(length) = self.lengths.get(&segment).filter(|length| **length > 0) else {
+            return Ok(());
+        };
+        let path = path(segments, segment);
+        unchanged(&path, segments.fs.len_bytes(&path).map(|it| it >= *length))
+    }
+
+    /// Removes a segment that the log no longer needs, and then its copies.
+    pub(super) fn remove_with_segment(
+        &mut self,
+        segments: &Segments,
+        segment: u64,
+    ) -> Result<(), StorageError> {
+        self.open.take_if(|(open, _)| *open == segment);
+        self.lengths.remove(&segment);
+        let path = path(segments, segment);
+        segments.remove(segment)?;
+        empty_if_missing(segments.fs.remove(&path)).map_err(StorageError::io("remove", &path))?;
+        // Some file systems free the space only when the removal is durable.
+        let dir = folder(segments);
+        empty_if_missing(segments.fs.sync_dir(&dir)).map_err(StorageError::io("sync", &dir))
+    }
+}

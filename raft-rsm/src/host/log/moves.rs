@@ -1,0 +1,104 @@
+//! Frees the oldest segment, by copying its live data into the next records. So no group pins a segment.
+
+use std::collections::VecDeque;
+
+use raft_core::LogIndex;
+
+use super::index::{Extent, Index, base};
+use super::record::{Change, Section, Sections, listed_bytes};
+use super::segments::Segments;
+use crate::identity::GroupId;
+use crate::storage::StorageError;
+
+/// The data that was live in a segment when the log began to free it.
+pub(super) struct Moves {
+    pub(super) segment: u64,
+    items: VecDeque<(GroupId, Item)>,
+}
+
+#[derive(Copy, Clone)]
+enum Item {
+    Base,
+    Snapshot,
+    Entries(LogIndex),
+}
+
+/// The moves of one record.
+#[derive(Default)]
+pub(super) struct Step {
+    pub(super) sections: Sections,
+    pub(super) bytes: u64,
+    /// Whether the segment is no longer needed after this step.
+    pub(super) is_last: bool,
+    extents: Vec<Extent>,
+    items: usize,
+}
+
+impl Moves {
+    pub(super) fn out_of(segment: u64, index: &Index) -> Moves {
+        let mut items = VecDeque::new();
+        for (id, group) in &index.groups {
+            let base = group.base.as_ref().map(|it| (it.segment, Item::Base));
+            let snapshot = group.snapshot.as_ref().map(|it| (it.segment, Item::Snapshot));
+            let entries =
+                group.extents.iter().map(|(first, it)| (it.segment, Item::Entries(*first)));
+            let all = base.into_iter().chain(snapshot).chain(entries);
+            items.extend(all.filter(|(at, _)| *at == segment).map(|(_, item)| (*id, item)));
+        }
+        Moves { segment, items }
+    }
+
+    /// Plans the next moves, of about `bytes_max`. It skips the data that was replaced in the meantime.
+    pub(super) fn plan(&self, index: &Index, bytes_max: u64) -> Step {
+        let mut step = Step::default();
+        // The group and the index at which the last section ends, if it has entries.
+        let mut next = None;
+        for (id, item) in &self.items {
+            if step.bytes >= bytes_max {
+                return step;
+            }
+            step.items += 1;
+            let Some(group) = index.groups.get(id) else { continue };
+            let moved = match item {
+                Item::Base => (group.base.as_ref())
+                    .map(|it| (it.segment, base(&it.label, it.log.as_ref()), None)),
+                Item::Snapshot => (group.snapshot.as_ref())
+                    .map(|it| (it.segment, Change::Snapshot(it.meta.clone()), it.image)),
+                Item::Entries(first) => (group.extents.get(first))
+                    .map(|it| (it.segment, Change::Entries(*first), Some(*it))),
+            };
+            let Some((_, change, extent)) = moved.filter(|(at, ..)| *at == self.segment) else {
+                continue;
+            };
+            let first = if let Item::Entries(first) = item { Some(*first) } else { None };
+            if next.is_none() || next != first.map(|first| (*id, first)) {
+                step.bytes += 2 * listed_bytes(&(id, &change));
+                step.sections.list.push(Section { group: *id, change, pieces: Default::default() });
+            }
+            next = first.zip(extent).map(|(first, extent)| (*id, extent.end(first)));
+            if let Some((extent, section)) = extent.zip(step.sections.list.last_mut()) {
+                step.bytes += 2 * listed_bytes(&extent.piece) + u64::from(extent.piece.bytes);
+                section.pieces.push(extent.piece);
+                step.extents.push(extent);
+            }
+        }
+        Step { is_last: true, ..step }
+    }
+
+    /// Records that `step` is durable.
+    pub(super) fn advance(&mut self, step: &Step) {
+        self.items.drain(..step.items);
+    }
+}
+
+impl Step {
+    /// Reads the data. A damaged piece keeps its checksum, so its replica still finds the damage.
+    pub(super) fn read(mut self, segments: &Segments) -> Result<Step, StorageError> {
+        for extent in &self.extents {
+            if !segments.salvage(extent, &mut self.sections.data)? {
+                return Err(StorageError::Stopped);
+            }
+        }
+        Ok(self)
+    }
+}

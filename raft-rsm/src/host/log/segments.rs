@@ -1,0 +1,220 @@
+//! The files of the shared log.
+//!
+//! A segment has no header, which damage could destroy. Its name has the sequence of its first record,
+//! by which the code refers to it, and a random salt for the checksums of its headers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use raft_core::Incarnation;
+
+use super::index::Extent;
+use crate::storage::StorageError;
+use crate::storage::fs::{File, FileSystem, read_up_to};
+use crate::storage::reserve::BLOCK_BYTES;
+use crate::sync::lock;
+
+/// The most files that stay open for reads.
+const OPEN_MAX: usize = 32;
+
+pub(super) struct Segments {
+    pub(super) fs: Arc<dyn FileSystem>,
+    pub(super) dir: PathBuf,
+    incarnation: Incarnation,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The salt in the name of each segment.
+    salts: BTreeMap<u64, u64>,
+    open: BTreeMap<u64, Arc<dyn File>>,
+}
+
+fn name(segment: u64, salt: u64) -> String {
+    format!("{segment:020}-{salt:016x}.log")
+}
+
+/// Returns the segment and the salt in the name of a file.
+pub(super) fn parse(text: &str) -> Option<(u64, u64)> {
+    let (segment, salt) = text.strip_suffix(".log")?.split_once('-')?;
+    let segment = segment.parse().ok()?;
+    let salt = u64::from_str_radix(salt, 16).ok()?;
+    (name(segment, salt) == text && (1..u64::MAX / 2).contains(&segment)).then_some((segment, salt))
+}
+
+impl Segments {
+    pub(super) fn list(
+        fs: Arc<dyn FileSystem>,
+        dir: PathBuf,
+        incarnation: Incarnation,
+    ) -> Result<Segments, StorageError> {
+        let mut salts = BTreeMap::new();
+        let names = fs.list(&dir).map_err(StorageError::io("list", &dir))?;
+        for (segment, salt) in names.iter().filter_map(|name| parse(name)) {
+            if salts.insert(segment, salt).is_some() {
+                let problem = "two files of the log begin with the same record";
+                return Err(StorageError::damaged(&dir.join(name(segment, salt)), 0, problem));
+            }
+        }
+        let state = Mutex::new(State { salts, open: BTreeMap::new() });
+        Ok(Segments { fs, dir, incarnation, state })
+    }
+
+    pub(super) fn all(&self) -> Vec<u64> {
+        lock(&self.state).salts.keys().copied().collect()
+    }
+
+    pub(super) fn name(&self, segment: u64) -> String {
+        name(segment, lock(&self.state).salts.get(&segment).map_or(0, |salt| *salt))
+    }
+
+    pub(super) fn path(&self, segment: u64) -> PathBuf {
+        self.dir.join(self.name(segment))
+    }
+
+    /// Returns the salt of the checksums. With the incarnation in it, the files of other hosts do not pass.
+    pub(super) fn salt(&self, segment: u64) -> u64 {
+        lock(&self.state).salts.get(&segment).map_or(0, |salt| salt ^ self.incarnation.0)
+    }
+
+    /// Creates an empty segment durably. The call can be repeated after an error.
+    pub(super) fn create(&self, segment: u64, salt: u64) -> Result<Arc<dyn File>, StorageError> {
+        let salt = *lock(&self.state).salts.entry(segment).or_insert(salt);
+        let path = self.dir.join(name(segment, salt));
+        let file = crate::storage::wal::create_empty(&*self.fs, &path);
+        let file = file.map_err(StorageError::io("create", &path))?;
+        self.sync_names().map(|()| file)
+    }
+
+    pub(super) fn remove(&self, segment: u64) -> Result<(), StorageError> {
+        let path = self.path(segment);
+        let mut state = lock(&self.state);
+        let closed = (state.salts.remove(&segment), state.open.remove(&segment));
+        drop((state, closed));
+        self.fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+        self.sync_names()
+    }
+
+    pub(super) fn sync_names(&self) -> Result<(), StorageError> {
+        self.fs.sync_dir(&self.dir).map_err(StorageError::io("sync", &self.dir))
+    }
+
+    /// Returns `None` if the segment was removed.
+    pub(super) fn open(&self, segment: u64) -> Result<Option<Arc<dyn File>>, StorageError> {
+        let mut state = lock(&self.state);
+        let Some(&salt) = state.salts.get(&segment) else { return Ok(None) };
+        if !state.open.contains_key(&segment) {
+            let path = self.dir.join(name(segment, salt));
+            let file = self.fs.open(&path).map_err(StorageError::io("open", &path))?;
+            if state.open.len() >= OPEN_MAX {
+                state.open.pop_first();
+            }
+            state.open.insert(segment, file);
+        }
+        Ok(state.open.get(&segment).cloned())
+    }
+
+    /// Appends a piece to `out`, unverified. Returns `false` if its segment was removed.
+    pub(super) fn read(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<bool, StorageError> {
+        let Some(file) = self.open(extent.segment)? else { return Ok(false) };
+        let start = out.len();
+        out.resize(start + extent.piece.bytes as usize, 0);
+        let read = read_up_to(&*file, &mut out[start..], extent.offset.into());
+        read.map(|_| true)
+            .map_err(|error| StorageError::io("read", &self.path(extent.segment))(error))
+    }
+
+    /// Like [`Segments::read`], but a piece that the disk fails to read twice keeps zeroes in its lost part.
+    pub(super) fn salvage(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<bool, StorageError> {
+        let start = out.len();
+        for _ in 0..2 {
+            out.truncate(start);
+            match self.read(extent, out) {
+                Err(error) if is_lost(&error) => {}
+                read => return read,
+            }
+        }
+        tracing::error!(path = %self.path(extent.segment).display(), "the disk cannot read a part of the log; replace it");
+        Ok(true)
+    }
+
+    /// Returns a verified piece, or `None` if its segment was removed.
+    pub(super) fn piece(&self, extent: &Extent) -> Result<Option<Vec<u8>>, StorageError> {
+        let mut data = Vec::new();
+        match self.read(extent, &mut data) {
+            Err(error) if is_lost(&error) => Err(self.damaged(extent, "the disk cannot read it")),
+            Ok(true) if !extent.piece.matches(&data) => {
+                Err(self.damaged(extent, "its checksum is wrong"))
+            }
+            read => Ok(read?.then_some(data)),
+        }
+    }
+
+    pub(super) fn damaged(&self, extent: &Extent, problem: &str) -> StorageError {
+        StorageError::damaged(&self.path(extent.segment), extent.offset.into(), problem)
+    }
+}
+
+/// A whole file of the log.
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) bytes: Vec<u8>,
+    /// The ranges that the disk cannot read. `bytes` has zeroes there.
+    unreadable: Vec<Range<usize>>,
+}
+
+impl Contents {
+    pub(super) fn read(file: &dyn File, path: &Path) -> Result<Contents, StorageError> {
+        let len = file.len_bytes().map_err(StorageError::io("read", path))?;
+        let too_long = |_| StorageError::damaged(path, 0, "it is longer than any file of a log");
+        let bytes = vec![0; u32::try_from(len).map_err(too_long)? as usize];
+        let mut contents = Contents { bytes, unreadable: Vec::new() };
+        let read = match read_up_to(file, &mut contents.bytes, 0) {
+            Err(error) if is_unreadable(&error) => contents.read_each_block(file),
+            read => read.map(drop),
+        };
+        read.map(|()| contents).map_err(StorageError::io("read", path))
+    }
+
+    fn read_each_block(&mut self, file: &dyn File) -> io::Result<()> {
+        let block_bytes = usize::try_from(BLOCK_BYTES).unwrap_or(usize::MAX);
+        for (block, start) in self.bytes.chunks_mut(block_bytes).zip((0..).step_by(block_bytes)) {
+            match read_up_to(file, block, start as u64) {
+                Err(error) if is_unreadable(&error) => {
+                    block.fill(0);
+                    self.unreadable.push(start..start + block.len());
+                }
+                read => _ = read?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.unreadable.is_empty()
+    }
+
+    /// Fails if the disk could not read some byte from `offset` on.
+    pub(super) fn check_from(&self, offset: usize, path: &Path) -> Result<(), StorageError> {
+        match self.unreadable.iter().find(|range| range.end > offset) {
+            Some(range) => Err(StorageError::damaged(
+                path,
+                range.start as u64,
+                "the disk cannot read it, which may pass; check the disk, and start again",
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_lost(error: &StorageError) -> bool {
+    matches!(error, StorageError::Io { action: "read", source, .. } if is_unreadable(source))
+}
+
+/// Returns whether the error is `EIO`, with which a disk reports a lost sector.
+fn is_unreadable(error: &io::Error) -> bool {
+    cfg!(unix) && error.raw_os_error() == Some(5)
+}

@@ -1,0 +1,78 @@
+//! Reads the log of a host that does not run, and changes nothing. All functions block.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::NodeId;
+
+use super::{ReplicaStorage, SHARED, SharedLog, read_log};
+use crate::ClusterId;
+use crate::identity::{GroupId, GroupLabel};
+use crate::runtime::ThreadRuntime;
+use crate::storage::backup::{Target, private_like};
+use crate::storage::data_dir::{IDENTITY, LOCK, read_identity};
+use crate::storage::export::export;
+use crate::storage::fs::{FileSystem, Lock, ReadOnly};
+use crate::storage::group::SharedStorage;
+use crate::storage::{Env, FileStorageOptions, Inspection, StorageError};
+
+const RUNS: &str = "a host of many groups runs on it; stop the host, or ask it over the network";
+
+pub(crate) struct StoppedLog {
+    pub(crate) log: Arc<SharedLog>,
+    /// Keeps the host from starting. A copy of the directory may lack the file for this lock.
+    _lock: Option<Box<dyn Lock>>,
+}
+
+impl StoppedLog {
+    /// Returns `None` if `dir` is not the directory of a host.
+    pub(crate) fn open(dir: &Path) -> Result<Option<StoppedLog>, StorageError> {
+        let shared = dir.join(SHARED);
+        if !shared.is_dir() || dir.join(IDENTITY).exists() {
+            return Ok(None);
+        }
+        let lock = match ReadOnly.lock(&shared.join(LOCK)) {
+            Ok(None) => return Err(StorageError::refused(dir, RUNS)),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            locked => locked.map_err(StorageError::io("lock", &shared))?,
+        };
+        let identity = read_identity(&ReadOnly, &shared.join(IDENTITY))?.identity;
+        // Only the path in these options has a meaning.
+        let options = FileStorageOptions::new(shared, ClusterId(0), NodeId(0));
+        let env = Env::new(options, Arc::new(ReadOnly), Arc::new(ThreadRuntime::new()));
+        let (segments, replay) = read_log(&env, identity, |_, _| Ok(()))?;
+        let log = SharedLog::without_writer(env, identity, segments, replay.index);
+        Ok(Some(StoppedLog { log: Arc::new(log), _lock: lock }))
+    }
+
+    pub(crate) fn storage(&self, group: GroupId) -> Result<ReplicaStorage, StorageError> {
+        self.log.lease(group, None)
+    }
+
+    /// Writes a backup of a replica to `to`. It passes through the private directory `staging`.
+    pub(crate) fn back_up(
+        &self,
+        label: GroupLabel,
+        to: &Path,
+        staging: &Path,
+    ) -> Result<Inspection, StorageError> {
+        let storage = self.storage(label.id)?;
+        let host_dir = self.log.groups_dir().parent().map(Path::to_owned).unwrap_or_default();
+        if std::path::absolute(to).is_ok_and(|to| is_within(&to, &host_dir)) {
+            let problem = "it lies inside the directory of the host; choose a place outside";
+            return Err(StorageError::refused(to, problem));
+        }
+        let target = Target::new(private_like(&self.log.env.options.dir, to)?, to)?;
+        let fs: Arc<dyn FileSystem> = Arc::new(crate::storage::fs::StdFileSystem);
+        let env = Env { fs, ..self.log.env.clone() };
+        let source = export(&storage, Some(&storage.state_folder()), &env, staging)?;
+        target.with_label(Some(label)).copy(&source, None)
+    }
+}
+
+fn is_within(path: &Path, dir: &Path) -> bool {
+    let Ok(dir) = dir.join(".").canonicalize() else { return false };
+    let existing = path.ancestors().find_map(|above| above.canonicalize().ok());
+    existing.is_some_and(|above| above.starts_with(dir))
+}

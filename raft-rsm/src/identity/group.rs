@@ -1,0 +1,71 @@
+//! The names of groups. Frames and backups carry them if a process runs many groups; a single node has none.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::hash::{BuildHasherDefault, Hasher};
+
+use raft_core::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::ClusterId;
+
+/// Identifies one Raft group among those on a set of hosts. The user chooses it. `u64::MAX` is reserved.
+// Users must be able to write `GroupId(7)`, so the type is exhaustive like the other ids.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct GroupId(pub u64);
+
+/// Its hash has no random key, so that a simulated run can be repeated.
+pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<GroupHasher>>;
+
+/// Hashes an id by one multiplication, because each write looks up its group many times.
+#[derive(Default)]
+pub(crate) struct GroupHasher(u64);
+
+impl Hasher for GroupHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "the casts take the two halves")]
+    fn write_u64(&mut self, id: u64) {
+        const GOLDEN_RATIO: u128 = 0x9e37_79b9_7f4a_7c15;
+        let product = u128::from(self.0 ^ id) * GOLDEN_RATIO;
+        // With both halves, each bit of the id affects the low bits, which choose the bucket.
+        self.0 = (product >> 64) as u64 ^ product as u64;
+    }
+
+    #[inline]
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+/// The group from which a backup was taken: see [`crate::storage::Inspection::group`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupLabel {
+    /// The cluster of its hosts.
+    pub cluster: ClusterId,
+    /// The group.
+    pub id: GroupId,
+    /// The [`crate::StateMachine::service_name`] of its machine.
+    pub machine: String,
+}
+
+impl GroupId {
+    /// Reserved for the messages between the hosts themselves.
+    pub(crate) const HOST: GroupId = GroupId(u64::MAX);
+
+    /// Returns the default priority of this group's replica on `host`. It is a rendezvous hash, so each
+    /// voter has the highest priority in an equal share of the groups.
+    pub(crate) fn priority_on(self, host: NodeId) -> u32 {
+        u32::try_from(crate::runtime::random::hash([self.0, host.0]) >> 32).unwrap_or_default()
+    }
+}
+
+impl fmt::Display for GroupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

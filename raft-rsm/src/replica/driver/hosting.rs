@@ -1,0 +1,99 @@
+//! The only interface between the driver and a host, which is a process that runs many groups.
+//!
+//! A single node has no [`Hosting`], so a reader of one group can skip each call of this trait. A host uses
+//! the calls to let idle groups sleep, and to keep all its replicas within common budgets.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use raft_core::NodeId;
+
+use super::duties::Duties;
+use super::state::State;
+use crate::Options;
+use crate::replica::intake::{Batch, Intake};
+use crate::sync::{Pace, Permits};
+use crate::transport::Packet;
+
+/// The limits for sending snapshots that all replicas of a host share.
+pub(crate) struct SnapshotLimits {
+    pub(crate) pace: Arc<Pace>,
+    /// Each transfer holds one permit.
+    pub(crate) senders: Arc<Permits>,
+}
+
+/// What [`Hosting::end_round`] must know about the round.
+#[derive(Copy, Clone)]
+pub(crate) struct RoundSummary {
+    /// Whether the duties have run.
+    pub(crate) is_review: bool,
+    /// Whether any caller still waits for an answer.
+    pub(crate) has_callers: bool,
+    /// Whether the driver delays a message that carries only the commit index.
+    pub(crate) has_commit_notices: bool,
+}
+
+/// The methods are in the order of a replica's life: its start, a round, the time between rounds, and its end.
+pub(crate) trait Hosting: Send + Sync {
+    /// Completes when the driver may begin: when it is this replica's turn, or `intake` has an input.
+    fn await_start(&self, intake: Arc<Intake>) -> BoxFuture<'static, ()>;
+
+    /// The `options` of the first replica set the pace for all.
+    fn snapshot_limits(&self, options: &Options) -> SnapshotLimits;
+
+    /// Is called once, before the first round.
+    fn attach(&mut self, state: &mut State);
+
+    /// Returns the span that adds the group and the node to the log lines of the driver.
+    fn span(&self, node: NodeId) -> tracing::Span;
+
+    /// Takes the inputs from the host. Is ready if they need a round.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+
+    /// Is called before the core gets the time. May remove inputs from `batch`, and adds the lost peers to it.
+    fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch);
+
+    /// Offers a packet that has arrived during the check of the start, which the driver would drop.
+    fn hold(&mut self, packet: Packet);
+
+    /// Returns the packet that [`Hosting::hold`] has kept, once the check has ended.
+    fn take_held(&mut self) -> Option<Packet>;
+
+    /// Reports a response of `follower` to this leader.
+    fn answered(&mut self, follower: NodeId, now: Duration);
+
+    /// Is called after the core has got the packets of the round.
+    fn take_signals(&mut self, state: &mut State, duties: &mut Duties);
+
+    /// Returns whether the host is in contact with `peer`.
+    fn has_session_with(&self, peer: NodeId) -> bool;
+
+    /// Returns when the present contact with `peer` has begun.
+    fn in_contact_since(&self, peer: NodeId) -> Option<Duration>;
+
+    /// Returns whether the driver must drop its messages to `peer` for now.
+    fn ignores(&self, peer: NodeId) -> bool;
+
+    /// Is called after the effects. Decides whether the replica sleeps.
+    fn end_round(&mut self, state: &mut State, duties: &Duties, summary: RoundSummary);
+
+    /// Returns whether the replica has asked for a permit. Such a request needs a call of [`Hosting::poll`].
+    fn awaits_permit(&self) -> bool;
+
+    /// Returns whether the replicas together do not fit into the processor's cache.
+    fn has_many_replicas(&self) -> bool;
+
+    /// Returns the next deadline of the core, the duties and the host. A sleeping replica may have none.
+    fn next_deadline(&self, state: &State, duties: &Duties) -> Duration;
+
+    /// Returns whether the replica has done some work, and expects no further round for it.
+    fn may_shrink(&self, state: &State) -> bool;
+
+    /// Frees the entries of a sleeping replica.
+    fn shrink(&mut self, state: &mut State);
+
+    /// Gives back all permits and shares. It may be called twice.
+    fn stop(&mut self);
+}

@@ -1,0 +1,50 @@
+//! The kinds of blocking work that a replica starts, apart from the I/O of its log.
+//!
+//! A runtime of the user sees only their names. A runtime with a limited number of threads chooses a pool by the
+//! kind, so that a slow snapshot, for example, cannot take the threads that commands need.
+
+use futures::channel::oneshot;
+
+use super::{Runtime, WorkLost, with_result};
+
+/// Users cannot name this type.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Job {
+    Apply,
+    Query,
+    BuildSnapshot,
+    OpenSnapshot,
+    ReadSnapshot,
+    Backup,
+    OpenStorage,
+    OpenDatabase,
+    DropMachine,
+}
+
+impl Job {
+    /// Returns the name for [`Runtime::spawn_blocking`].
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Job::Apply => "apply",
+            Job::Query => "query",
+            Job::BuildSnapshot => "snapshot",
+            Job::OpenSnapshot => "open snapshot",
+            Job::ReadSnapshot => "read snapshot",
+            Job::Backup => "backup",
+            Job::OpenStorage => "open storage",
+            Job::OpenDatabase => "open database",
+            Job::DropMachine => "drop machine",
+        }
+    }
+
+    /// Like [`super::blocking`], for work of this kind.
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        runtime: &dyn Runtime,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, WorkLost> {
+        let (sender, receiver) = oneshot::channel();
+        runtime.spawn_job(self, with_result(work, sender));
+        receiver.await.map_err(|_| WorkLost)
+    }
+}

@@ -1,0 +1,28 @@
+//! Starts a node: opens its storage and its port, finds its cluster, and launches the replica.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `serve.rs` | `serve` and `ServeOptions` |
+//! | `launch.rs` | the steps of that start |
+//! | `connect.rs` | `connect` and `ConnectOptions`, which create clients |
+//! | `begin.rs` | `Begin` opens or creates the data directory, as the caller says |
+//! | `auto.rs` | an automatic start finds out by itself whether to restart, to found or to join |
+//! | `own_storage.rs` | the same starts with a storage of the user |
+//! | `sockets.rs` | checks and opens the connections of a node or a host |
+//! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
+//! | `restart.rs` | opens an existing data directory, and starts `storage/repair.rs` if it is damaged |
+//! | `copy.rs` | refuses to start from a copy of a running node's directory |
+//! | `backup.rs` | checks that a node could start on the database in a backup |
+
+pub(crate) mod auto;
+mod backup;
+pub(crate) mod begin;
+pub(crate) mod connect;
+pub(crate) mod copy;
+mod imported;
+pub(crate) mod join;
+mod launch;
+pub(crate) mod own_storage;
+pub(crate) mod restart;
+pub(crate) mod serve;
+pub(crate) mod sockets;

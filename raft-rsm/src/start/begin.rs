@@ -1,0 +1,282 @@
+//! Opens or creates the data directory of a node whose caller knows whether it has run before.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::{Configuration, LogIndex, NodeId};
+
+use crate::replica::raft::database::last_in;
+use crate::runtime::Job;
+use crate::start::copy::refuse_copy;
+use crate::start::join::{cluster_of_majority, known_already, wait_for_cluster};
+use crate::start::restart;
+use crate::storage::fs::FileSystem;
+use crate::storage::{
+    Env, FileStorage, FileStorageOptions, IDENTITY, INCOMPLETE, StateFolder, StorageError,
+};
+use crate::transport::{BindError, Connector};
+use crate::{Cluster, ClusterId, Incarnation, JoinError, Runtime, StartError, StateMachine};
+
+/// How long a node of a new cluster waits for the other nodes to say whether they know it from an
+/// earlier start. The time is short, because most of the other nodes do not run yet and cannot
+/// answer.
+const RAN_BEFORE_WAIT: Duration = Duration::from_secs(1);
+
+/// Whether a node has run before. Its directory does not show this: after the loss of a disk, it
+/// is as empty as at the first start. But the node may have voted before the loss, and a second vote
+/// in the same term could elect two leaders (Raft dissertation, §11.7.2).
+///
+/// [`crate::ServeOptions::auto`] needs no `Begin`, because it asks the other nodes.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Begin {
+    /// Bootstrap: the first start of a node in a new cluster. The data directory must be empty or
+    /// absent.
+    ///
+    /// The node asks the other nodes whether they know it from an earlier start. If none of them
+    /// answers, the node trusts the caller that this is its first start.
+    #[doc(alias = "bootstrap")]
+    Anew,
+    /// A restart. The data directory must hold the data of the node, which includes the id of its
+    /// cluster.
+    #[doc(alias = "restart")]
+    Again,
+    /// The first start of a node in a cluster that runs, or the start of a node that has lost its
+    /// disk. The data directory must be empty or absent. The node gets a new incarnation.
+    ///
+    /// The node waits until a leader contacts it, and neither votes nor starts elections until
+    /// then. A change of membership that names the new incarnation adds the node: see
+    /// [`crate::MembershipChange::AddVoter`].
+    Join,
+}
+
+impl Begin {
+    /// Opens or creates the data directory of the node `options.node`.
+    ///
+    /// A new cluster starts with the members in `cluster`. A joining node needs the id of the
+    /// cluster. If `options.cluster` is `None`, the joining node asks the nodes in `cluster` for
+    /// the id through `connector`, for up to ten seconds.
+    ///
+    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node asks the
+    /// nodes of `connector`, for up to ten seconds, whether a voter has its entries. If so, it
+    /// removes the damaged data, and gets the entries from the leader once it runs
+    /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start
+    /// fails with [`StorageError::Damaged`], and the directory is unchanged. The start also fails if
+    /// a majority of the nodes in `cluster` answers for another cluster than that of the directory,
+    /// and if the directory is a copy of a node that runs ([`ServeError::Copied`]). For this last
+    /// check, the node must not listen yet.
+    ///
+    /// If the files of a [`crate::Database`] are gone, the node rebuilds it in the same way. Only
+    /// [`crate::ServeOptions`] also notices a damaged database, because it has the state machine.
+    ///
+    /// # Errors
+    /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
+    /// call with the same arguments accepts this directory and starts over. Files that existed
+    /// before the first call are never changed.
+    pub async fn storage(
+        self,
+        cluster: &Cluster,
+        options: FileStorageOptions,
+        connector: &dyn Connector,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, ServeError> {
+        self.storage_for(&mut None::<()>, cluster, options, connector, fs, runtime).await
+    }
+
+    /// Like [`Begin::storage`], but a restart also looks at the [`crate::Database`] of `machine`, and
+    /// repairs its loss. The machine is gone afterwards only if it has panicked.
+    #[doc(hidden)]
+    pub async fn storage_for<M: StateMachine>(
+        self,
+        machine: &mut Option<M>,
+        cluster: &Cluster,
+        options: FileStorageOptions,
+        connector: &dyn Connector,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, ServeError> {
+        let mut env = Env::new(options, fs, runtime);
+        if self != Begin::Again {
+            FileStorage::check_new(&env).await?;
+            let (id, members) = self.first_start(cluster, &env, connector).await?;
+            env.options.cluster = Some(id);
+            return Ok(FileStorage::create_as(&env, None, members).await?);
+        }
+        if env.options.cluster.is_none()
+            && let Some(id) = FileStorage::cluster_of(&env).await
+        {
+            env.options.cluster = cluster_of_others(env.options.node, id, cluster, connector).await;
+        }
+        let storage = reopen(machine, env, connector).await?;
+        refuse_copy(storage.identity(), &storage, cluster, connector).await?;
+        Ok(storage)
+    }
+
+    /// Returns the cluster of a node without data, and the configuration with which its log begins.
+    pub(super) async fn first_start(
+        self,
+        cluster: &Cluster,
+        env: &Env,
+        connector: &dyn Connector,
+    ) -> Result<(ClusterId, Configuration), ServeError> {
+        let FileStorageOptions { node: own, cluster: given, .. } = env.options;
+        if self == Begin::Anew {
+            let id = given.unwrap_or(cluster.default_id());
+            return match known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await {
+                Some((by, incarnation)) => Err(ServeError::RanBefore { id: own, incarnation, by }),
+                None => Ok((id, cluster.configuration())),
+            };
+        }
+        let id = match given {
+            Some(id) => id,
+            None => wait_for_cluster(connector, cluster, own, &*env.runtime).await?,
+        };
+        Ok((id, Configuration::default()))
+    }
+
+    /// If a first start has found the data of an earlier run, changes the error to say so.
+    pub(super) fn explain(self, mut error: ServeError) -> ServeError {
+        if let ServeError::Storage(StorageError::Refused { path, problem }) = &mut error
+            && self != Begin::Again
+            && path.join(IDENTITY).exists()
+            && !path.join(INCOMPLETE).exists()
+        {
+            "it is a data directory already, because the node has run before; restart the node with \
+             this data (`Begin::Again`), or empty the directory if its data is damaged"
+                .clone_into(problem);
+        }
+        error
+    }
+}
+
+/// Returns the cluster of most listed nodes, if the data of the node `own` may belong to another one.
+///
+/// `stored` is the cluster of this data. If the list gives another id, either the members have changed since
+/// the first start, or this is the wrong directory.
+pub(super) async fn cluster_of_others(
+    own: NodeId,
+    stored: ClusterId,
+    cluster: &Cluster,
+    connector: &dyn Connector,
+) -> Option<ClusterId> {
+    if stored == cluster.default_id() {
+        return None;
+    }
+    cluster_of_majority(connector, cluster, own, RAN_BEFORE_WAIT).await
+}
+
+/// Opens the data directory of a replica that ran before, and begins to repair its log or its database.
+async fn reopen<M: StateMachine>(
+    machine: &mut Option<M>,
+    mut env: Env,
+    connector: &dyn Connector,
+) -> Result<FileStorage, StorageError> {
+    env.database = if machine.is_some() {
+        let last = |machine: &mut M, env: &Env| {
+            StateFolder::while_locked(env, |folder| last_in(machine, folder))
+        };
+        with_database(machine, &env, last).await?
+    } else {
+        let is_lost = |env: &Env| StateFolder::while_locked(env, StateFolder::has_lost_database);
+        let is_lost = env.run(Job::OpenStorage, is_lost).await.map_err(StorageError::at_start)?;
+        is_lost.then_some(LogIndex::ZERO)
+    };
+    restart::open(&env, connector).await
+}
+
+/// Runs `work` on a thread that may block, if `machine` has a [`crate::Database`]. The machine is gone
+/// afterwards only if it has panicked.
+pub(super) async fn with_database<M: StateMachine, T: Send + 'static>(
+    machine: &mut Option<M>,
+    env: &Env,
+    work: impl FnOnce(&mut M, &Env) -> Result<T, StorageError> + Send + 'static,
+) -> Result<Option<T>, StorageError> {
+    let Some(mut taken) = machine.take_if(|it| it.database().is_some()) else { return Ok(None) };
+    let work = move |env: &Env| Ok((work(&mut taken, env), taken));
+    let (result, taken) = env.run(Job::OpenDatabase, work).await?;
+    *machine = Some(taken);
+    result.map(Some).map_err(StorageError::at_start)
+}
+
+/// The reason why a replica could not start. After this error, no part of the replica is running.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ServeError {
+    /// The list of members has no address for this node, so the node cannot listen.
+    #[error("node {id} has no address to listen on: it is not in the cluster {cluster}")]
+    NotAMember {
+        /// The node.
+        id: NodeId,
+        /// The list of members.
+        cluster: Cluster,
+    },
+    /// The node was started with [`Begin::Anew`], but another node knows it from an earlier start.
+    /// Either the node has lost its disk, or the path of its data directory is wrong. Start a node
+    /// that has lost its disk with [`Begin::Join`]. The failed start has not created a data
+    /// directory.
+    #[error(
+        "node {id} has run before: node {by} knows it as incarnation {incarnation}, whose data is not in this directory; if its disk was lost, it must join the cluster again (`Begin::Join`)"
+    )]
+    RanBefore {
+        /// The node.
+        id: NodeId,
+        /// The incarnation that the other node knows.
+        incarnation: Incarnation,
+        /// The other node.
+        by: NodeId,
+    },
+    /// The data directory is a copy, and its original runs. The copy would join the cluster of the
+    /// original in its place.
+    #[error(
+        "the data directory of node {id} is a copy: its incarnation {incarnation} already runs at {address}; to move the node, stop it there first; for a separate cluster with this data, restore a backup"
+    )]
+    Copied {
+        /// The node.
+        id: NodeId,
+        /// The incarnation of both directories.
+        incarnation: Incarnation,
+        /// The address at which the original has answered.
+        address: String,
+    },
+    /// The process may open too few files to run a node. The failed start has changed nothing.
+    #[error(
+        "the process may open only {limit} files, and a node needs at least {needed}; raise the limit on open files (`ulimit -n`)"
+    )]
+    #[non_exhaustive]
+    OpenFiles {
+        /// The limit of the process.
+        limit: usize,
+        /// The lowest limit with which a node starts.
+        needed: usize,
+    },
+    /// The other nodes would refuse the certificate of this node, whichever authorities they trust.
+    /// The failed start has changed nothing.
+    #[error("{problem}")]
+    #[non_exhaustive]
+    Certificate {
+        /// The file, the reason and the remedy.
+        problem: String,
+    },
+    /// The id of the cluster to join is not known.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The node cannot listen on its address.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// The replica cannot start with its options, or from the contents of its data directory.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The options ask for a feature that cannot work with the node's connections. The failed start has
+    /// changed nothing.
+    #[error("cannot use `{feature}`: {problem}")]
+    #[non_exhaustive]
+    Unsupported {
+        /// The name of the feature, usually that of its method in the options.
+        feature: &'static str,
+        /// The reason and the remedy.
+        problem: String,
+    },
+}

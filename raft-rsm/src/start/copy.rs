@@ -1,0 +1,56 @@
+//! Refuses to start a copy of a data directory while the original runs.
+//!
+//! The copy would look like a node that has moved: it would dial the addresses in its configuration,
+//! and the nodes there would take it for the original.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::{Configuration, Restored};
+
+use crate::codec::protocol;
+use crate::transport::Connector;
+use crate::{Cluster, Identity, ServeError, Storage};
+
+/// The longest wait for the original. Usually no process listens at the address, which shows at once.
+pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(1);
+
+/// Asks the address that the configuration in `storage` records for the node. The node must not
+/// listen yet.
+pub(super) async fn refuse_copy(
+    own: Identity,
+    storage: &dyn Storage,
+    cluster: &Cluster,
+    connector: &dyn Connector,
+) -> Result<(), ServeError> {
+    let Identity { node: id, incarnation, .. } = own;
+    // `load_partial` starts a task, so it is used only if `load` fails, as it does during a repair.
+    let restored = match storage.load().await {
+        Ok(restored) => restored,
+        Err(_) => storage.load_partial().await?.0,
+    };
+    let Some(address) = latest(&restored).member(id).map(|member| member.address.clone()) else {
+        return Ok(());
+    };
+    if connector.identify(&address, ANSWER_WAIT).await != Ok(own) {
+        return Ok(());
+    }
+    let notice: protocol::CopyNotice =
+        (incarnation, cluster.address(id).unwrap_or_default().to_owned());
+    if let Ok(body) = postcard::to_allocvec(&notice) {
+        connector.learn(&[(id, address.clone())]);
+        let request = Bytes::from([&protocol::encode_status_request()[..], &body].concat());
+        // Tells the original about the copy. The start fails even if this request is lost.
+        let _ = connector.call(id, request, ANSWER_WAIT).await;
+    }
+    Err(ServeError::Copied { id, incarnation, address })
+}
+
+fn latest(restored: &Restored) -> &Configuration {
+    let Restored { snapshot, terms, configurations, start, .. } = restored;
+    match (snapshot, configurations.last()) {
+        (Some(snapshot), _) if snapshot.last > terms.last() => &snapshot.configuration,
+        (_, Some((_, configuration))) => configuration,
+        (_, None) => &start.configuration,
+    }
+}
