@@ -70,7 +70,7 @@ fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&st
     }
     for id in &status.forgetful {
         warn(&format!(
-            "has noticed since its start that node {id} ran on an old copy of its disk. See docs/storage.md."
+            "has noticed since its start that node {id} ran on an old copy of its disk. See docs/starting.md."
         ));
     }
     for id in &status.version_waits_for {
