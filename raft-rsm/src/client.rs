@@ -35,12 +35,13 @@ use serde::de::DeserializeOwned;
 
 pub use self::backup::BackupError;
 pub(crate) use self::call::ask_once;
-use self::call::{CANNOT_READ, IS_BUSY, decode, encode, encode_for, refused, without_effect};
+use self::call::{decode, encode, encode_for, refused, without_effect};
 use self::leader_cache::RequiredNode;
 pub(crate) use self::route::jitter;
 use self::router::{AfterMaybe, Plan, Router};
 pub use self::session::Session;
 use crate::codec::protocol::{self, Kind};
+use crate::codec::refusal::Symptom;
 use crate::consistency::Consistency;
 use crate::deduplication::check_name;
 use crate::error::{MembershipError, SnapshotError, TransferError};
@@ -48,7 +49,6 @@ use crate::membership::MembershipChange;
 use crate::status::Status;
 use crate::sync::lock;
 use crate::transport::Connector;
-use crate::transport::net::security::is_tls_refusal;
 use crate::transport::request::identify;
 use crate::{Runtime, StateMachine};
 
@@ -130,7 +130,7 @@ pub enum ClientError {
     /// refused the connections ([`ClientError::is_tls_refusal`]).
     #[error(
         "{}{reason}",
-        if is_tls_refusal(reason) { "" } else { "no node could carry out the operation in time: " }
+        if Symptom::TlsRefusal.is_in(reason) { "" } else { "no node could carry out the operation in time: " }
     )]
     Unavailable {
         /// Why the last try failed.
@@ -156,7 +156,7 @@ pub enum ClientError {
     /// cannot read it, or the node runs another service ([`StateMachine::service_name`]).
     #[error(
         "the request is invalid{}: {reason}",
-        if reason.contains(CANNOT_READ) { OTHER_SERVICE } else { "" }
+        if Symptom::CannotRead.is_in(reason) { OTHER_SERVICE } else { "" }
     )]
     Refused {
         /// Why the request is invalid.
@@ -224,14 +224,14 @@ impl ClientError {
     /// both close the connection before the first answer.
     #[must_use]
     pub fn is_tls_refusal(&self) -> bool {
-        matches!(self, ClientError::Unavailable { reason } if is_tls_refusal(reason))
+        matches!(self, ClientError::Unavailable { reason } if Symptom::TlsRefusal.is_in(reason))
     }
 
     /// Returns whether the operation has failed because a node has reached its limit of connections or
     /// of requests. Such a node runs.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        matches!(self, ClientError::Unavailable { reason } if reason.contains(IS_BUSY))
+        matches!(self, ClientError::Unavailable { reason } if Symptom::Busy.is_in(reason))
     }
 }
 

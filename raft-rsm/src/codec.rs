@@ -12,6 +12,8 @@
 //! | [`budget`] | limits the nesting and the memory of a decoded value |
 //! | [`fingerprint`] | a checksum of a command that ignores the order within its maps |
 //! | [`protocol`] | requests of clients, and the answers of nodes |
+//! | [`refusal`] | the texts of errors that decide behaviour, and their classification |
+//! | [`state`] | the image of a state that implements the traits of `serde` |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
 pub(crate) mod budget;
@@ -24,6 +26,7 @@ pub(crate) mod packet;
 pub(crate) mod packet_codec;
 pub(crate) mod payload;
 pub(crate) mod protocol;
+pub(crate) mod refusal;
 #[cfg(test)]
 pub(crate) mod released;
 pub(crate) mod state;

@@ -101,10 +101,14 @@ pub enum ProposeError {
     },
 }
 
-/// The text of [`ProposeError::DiskFull`]. Clients recognize the error by this text, so it must not
-/// change.
+/// The text of [`ProposeError::DiskFull`]. Nodes send the error as this text, and `codec/refusal.rs`
+/// recognizes it, so it must never change.
 pub(crate) const DISK_FULL: &str =
     "the disk is full on the leader or on too many other nodes; free some space there";
+
+/// The text of [`SnapshotError::DiskFull`]. Like [`DISK_FULL`], it must never change.
+pub(crate) const SNAPSHOT_DISK_FULL: &str =
+    "the disk has no room for the snapshot; free some space";
 
 /// The reason why it is not known whether an operation takes effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -387,7 +391,7 @@ pub enum SnapshotError {
     #[error("the node has stopped")]
     Stopped,
     /// The snapshot does not fit on the disk.
-    #[error("the disk has no room for the snapshot; free some space")]
+    #[error("{SNAPSHOT_DISK_FULL}")]
     DiskFull,
 }
 

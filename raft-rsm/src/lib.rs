@@ -153,6 +153,8 @@ pub use addresses::{Addresses, ParseAddressesError};
 pub use client::{Answered, BackupError, Client, ClientError, ClientOptions, Session};
 #[doc(hidden)]
 pub use codec::budget::{Budget, Exceeded};
+#[doc(hidden)]
+pub use codec::refusal::{Advice, Symptom};
 pub use codec::state::{restore_into, snapshot_of};
 pub use codec::wire;
 pub use consistency::Consistency;

@@ -37,7 +37,6 @@ pub use self::listen::listen;
 pub use self::net::counters::TransportCounters;
 #[doc(hidden)]
 pub use self::net::runs::Runs;
-use self::net::security::is_tls_refusal;
 pub use self::net::socket::Streams;
 pub use self::options::{BindError, TcpLimits, TcpOptions};
 pub use self::tcp::{TcpConnector, TcpTransport};
@@ -46,6 +45,7 @@ pub use self::tcp::{TokioConnector, TokioTransport};
 #[cfg(feature = "tls")]
 pub use self::tls::{Certificate, Tls, TlsError};
 pub use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::codec::refusal::{NOT_IMPLEMENTED, Symptom};
 use crate::identity::GroupId;
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
@@ -447,31 +447,19 @@ pub struct IdentifyError {
     pub reason: String,
 }
 
-/// The reason in the error of the default [`Connector::identify`].
-const NOT_IMPLEMENTED: &str = "this connector dials no addresses";
-
 impl IdentifyError {
-    /// The type is exhaustive and has no kind, so only its text can tell this.
+    /// Returns whether this is the error of the default [`Connector::identify`].
     pub(crate) fn is_not_implemented(&self) -> bool {
-        self.reason == NOT_IMPLEMENTED
+        Symptom::DialsNoAddresses.is_in(&self.reason)
     }
 }
-
-/// The reason of a [`CallError::NotSent`] begins with this text if the node has too many connections.
-pub(crate) const BUSY: &str = "it is busy: ";
-/// The reason is this text if the client has reached its own limit of requests to the node.
-pub(crate) const TOO_MANY_CALLS: &str = "too many requests are in flight";
-/// The reason begins with this text if no connection can carry the request.
-pub(crate) const TOO_LONG: &str = "the request is too long";
-/// The reason begins with this text if the node requires TLS, or if one side refuses a certificate.
-pub(crate) const DENIED: &str = "no secure connection: ";
 
 /// Why a call has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
     /// The request was not sent. It has no effect, now or later.
-    #[error("{} {to}: {reason}", if is_tls_refusal(reason) { "node" } else { "cannot reach node" })]
+    #[error("{} {to}: {reason}", if Symptom::TlsRefusal.is_in(reason) { "node" } else { "cannot reach node" })]
     NotSent {
         /// The node that was called.
         to: NodeId,

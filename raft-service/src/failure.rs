@@ -3,15 +3,12 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use raft_rsm::ClientError;
 use raft_rsm::host::GroupError;
+use raft_rsm::{Advice, ClientError, Symptom};
 use serde_json::{Value, json};
 
 use crate::node::starting::StartArgs;
 use crate::stdio::{finish, one_line, tell_error};
-
-/// These words are in each error of the library that has found a host in place of a single node.
-pub(crate) const OF_HOST: &str = "host of many groups";
 
 /// Why a command failed, in one line that says what failed, where, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,22 +77,25 @@ impl Failure {
     }
 }
 
-/// Adds advice about the command line to a message of the library, which knows no options.
+/// The advice about the command line that follows a message with the given symptom.
+const HINTS: [(Symptom, &str); 5] = [
+    (Symptom::RequiresTls, "; set --tls or RAFT_TLS to the folder of a certificate"),
+    (Symptom::OtherProtocol, "; is this the HTTP port? Use the port of Raft"),
+    (Symptom::ManyGroups, "; hosts have the commands `hosts`, `group` and `drain` of raftctl"),
+    (Symptom::SingleNode, "; for single nodes, use `raftctl status`"),
+    (Symptom::DataOfSingleNode, "; see `raftctl group restore --help`"),
+];
+
+/// Adds advice about the command line to a message of the library, which does not know this program's options.
 pub(crate) fn with_hint(message: &str) -> String {
-    let hints = [
-        ("this node requires TLS", "; set --tls or RAFT_TLS to the folder of a certificate"),
-        ("does not start with a frame header", "; is this the HTTP port? Use the port of Raft"),
-        (OF_HOST, "; hosts have the commands `hosts`, `group` and `drain` of raftctl"),
-        ("is a single node", "; for single nodes, use `raftctl status`"),
-        ("belongs to a single node", "; see `raftctl group restore --help`"),
-    ];
-    let hints = hints.into_iter().filter(|(sign, _)| message.contains(sign));
-    let reworded = (message.replace(
-        ", and the request names none of them or is too new; use `ConnectOptions::connect_hosts`",
-        "",
-    ))
-    .replace("`HostOptions::groups_max`", "--groups-max");
-    hints.fold(reworded, |message, (_, hint)| message + hint)
+    let shortened = Advice::ConnectToGroups.replace_in(message, "");
+    let mut text = Advice::GroupsMax.replace_in(&shortened, "--groups-max");
+    for (symptom, hint) in HINTS {
+        if symptom.is_in(message) {
+            text.push_str(hint);
+        }
+    }
+    text
 }
 
 /// A request that the cluster has refused becomes [`Failure::refused`], and any other error

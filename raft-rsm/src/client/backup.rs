@@ -18,9 +18,10 @@ use super::router::Router;
 use super::{Client, ClientError};
 use crate::StateMachine;
 use crate::codec::protocol::{BackupRequest, Begun, Chunk, Kind, Manifest};
+use crate::codec::refusal::Symptom;
 use crate::identity::GroupLabel;
 use crate::runtime::blocking;
-use crate::storage::backup::{IN_DATABASE, Target};
+use crate::storage::backup::Target;
 use crate::storage::fs::FileSystem;
 use crate::storage::{Inspection, StorageError};
 use crate::sync::OnDrop;
@@ -146,7 +147,7 @@ impl Download {
 
     async fn begin(&self) -> Result<Begun, ClientError> {
         match self.ask(BackupRequest::Begin, BEGIN_WITHIN).await {
-            Err(ClientError::NotAdmitted { reason }) if reason.contains(IN_DATABASE) => {
+            Err(ClientError::NotAdmitted { reason }) if Symptom::InDatabase.is_in(&reason) => {
                 let request = encode(Kind::Snapshot, &())?;
                 self.router
                     .ask_node::<raft_core::EntryId>(self.node, request, BEGIN_WITHIN)

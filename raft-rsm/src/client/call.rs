@@ -9,17 +9,12 @@ use serde::de::DeserializeOwned;
 
 use super::{ClientError, OTHER_SERVICE};
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
-use crate::error::{DISK_FULL, ProposeError, SnapshotError};
+use crate::codec::refusal::{CANNOT_READ, IS_BUSY, NotAdmitted, NotSent};
+use crate::error::{ProposeError, SnapshotError};
 use crate::transport::request::call_any_release;
-use crate::transport::{BUSY, CallError, Connector, DENIED, TOO_LONG, TOO_MANY_CALLS};
+use crate::transport::{CallError, Connector};
 use crate::versions::FIRST;
 use crate::{Quoted, StateMachine};
-
-/// The reason of a [`ClientError::Refused`] contains this text if the node cannot decode a command or query.
-pub(super) const CANNOT_READ: &str = "cannot read this request";
-
-/// The reason of a [`ClientError::Unavailable`] contains this text if the node has reached a limit.
-pub(super) const IS_BUSY: &str = "is busy";
 
 /// The result of one call to one node.
 pub(super) enum Outcome {
@@ -116,7 +111,7 @@ pub(super) fn outcome_of(
 fn classify(node: NodeId, result: Result<Bytes, CallError>) -> Outcome {
     let answer = match result {
         Ok(answer) => answer,
-        Err(CallError::NotSent { reason, .. }) if reason.starts_with(TOO_LONG) => {
+        Err(CallError::NotSent { reason, .. }) if NotSent::of(&reason) == NotSent::TooLong => {
             return Outcome::Fatal(refused(reason));
         }
         Err(CallError::NotSent { to, reason }) => {
@@ -135,17 +130,20 @@ fn classify(node: NodeId, result: Result<Bytes, CallError>) -> Outcome {
 }
 
 /// Classifies the reason of a [`CallError::NotSent`], and turns it into a sentence that names the
-/// node. The public error has only a text, so the start of the text tells the cases apart.
+/// node.
 pub(super) fn not_sent(node: NodeId, reason: &str) -> (Obstacle, String) {
-    if let Some(why) = reason.strip_prefix(BUSY) {
-        (Obstacle::TooManyConnections, format!("node {node} {IS_BUSY}: {why}"))
-    } else if reason == TOO_MANY_CALLS {
-        (Obstacle::TooManyCalls, format!("node {node} {IS_BUSY}: {reason}"))
-    } else if reason.starts_with(DENIED) {
-        (Obstacle::Denied, format!("node {node}: {reason}"))
-    } else {
-        let error = CallError::NotSent { to: node, reason: reason.to_owned() };
-        (Obstacle::Unreachable, error.to_string())
+    match NotSent::of(reason) {
+        NotSent::TooManyConnections { detail } => {
+            (Obstacle::TooManyConnections, format!("node {node} {IS_BUSY}: {detail}"))
+        }
+        NotSent::TooManyCalls => {
+            (Obstacle::TooManyCalls, format!("node {node} {IS_BUSY}: {reason}"))
+        }
+        NotSent::Denied => (Obstacle::Denied, format!("node {node}: {reason}")),
+        NotSent::TooLong | NotSent::Other => {
+            let error = CallError::NotSent { to: node, reason: reason.to_owned() };
+            (Obstacle::Unreachable, error.to_string())
+        }
     }
 }
 
@@ -177,15 +175,13 @@ fn failed(node: NodeId, failure: Failure) -> Outcome {
             reason: format!("node {node} could not answer in time"),
             is_answer: true,
         },
-        Failure::NotAdmitted { problem } if problem == DISK_FULL => {
-            Outcome::Retry(Obstacle::NoRoom, problem)
-        }
-        Failure::NotAdmitted { problem } if problem == SnapshotError::DiskFull.to_string() => {
-            Outcome::Fatal(ClientError::Snapshot(SnapshotError::DiskFull))
-        }
-        Failure::NotAdmitted { problem } => {
-            Outcome::Fatal(ClientError::NotAdmitted { reason: problem })
-        }
+        Failure::NotAdmitted { problem } => match NotAdmitted::of(&problem) {
+            NotAdmitted::DiskFull => Outcome::Retry(Obstacle::NoRoom, problem),
+            NotAdmitted::SnapshotDiskFull => {
+                Outcome::Fatal(ClientError::Snapshot(SnapshotError::DiskFull))
+            }
+            NotAdmitted::Other => Outcome::Fatal(ClientError::NotAdmitted { reason: problem }),
+        },
         Failure::Unreadable { problem } => Outcome::Fatal(ClientError::Refused { reason: problem }),
         Failure::Membership(error) => Outcome::Fatal(ClientError::Membership(error)),
         Failure::Transfer(error) => Outcome::Fatal(ClientError::Transfer(error)),

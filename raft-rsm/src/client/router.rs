@@ -16,10 +16,10 @@ use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following, jitter};
 use super::service::ServiceCalls;
 use super::{Answered, ClientError, ClientOptions};
+use crate::codec::refusal::Symptom;
 use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::Connector;
-use crate::transport::net::security::is_tls_refusal;
 use crate::transport::request::status_of;
 use crate::{ClusterId, Runtime, Status};
 
@@ -371,7 +371,7 @@ impl Router {
     }
 
     pub(super) fn note_if_tls_refusal(&self, by: Option<NodeId>, reason: &str) {
-        if is_tls_refusal(reason) {
+        if Symptom::TlsRefusal.is_in(reason) {
             lock(&self.cache).tls_refusal = Some((by, reason.to_owned()));
         }
     }

@@ -574,7 +574,7 @@ impl Connector for Crowded {
     async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
         lock(&self.called).push(to);
         if !*lock(&self.has_room) {
-            let reason = crate::transport::TOO_MANY_CALLS.to_owned();
+            let reason = crate::codec::refusal::TOO_MANY_CALLS.to_owned();
             return Err(CallError::NotSent { to, reason });
         }
         Ok(protocol::encode_response::<()>(Err(Failure::TooLarge { len: 2, max: 1 })))

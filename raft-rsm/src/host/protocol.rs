@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::codec::budget::Budget;
+use crate::codec::refusal::IS_SINGLE_NODE;
 
 /// Takes the place of the protocol version in the messages of single nodes.
 const MARK: u8 = b'H';
@@ -96,7 +97,7 @@ pub(super) type Outcome = Result<Answer, GroupError>;
 
 pub(super) fn no_host(host: NodeId) -> GroupError {
     GroupError::Refused(format!(
-        "node {host} is a single node, or a host of another release; check its address"
+        "node {host} {IS_SINGLE_NODE}, or a host of another release; check its address"
     ))
 }
 

@@ -14,6 +14,7 @@ use crate::codec::protocol::{
     BackupRequest, Failure, Kind, decode_versioned, encode_response, is_for_machine, read_request,
     split_service,
 };
+use crate::codec::refusal::NO_GROUP;
 use crate::replica::backups::BackupContext;
 use crate::runtime::within;
 use crate::sync::lock;
@@ -28,9 +29,6 @@ const STATUS_REQUESTS_MAX: usize = 1024;
 
 /// A change that waits checks this often whether the disk hangs.
 const CHECK_DISK_EACH: Duration = Duration::from_secs(1);
-
-const NO_GROUP: &str = "this is a host of many groups, and the request names none of them or is too \
-                        new; use `ConnectOptions::connect_hosts`";
 
 pub(super) struct Server {
     groups: Arc<Groups>,

@@ -18,8 +18,9 @@ use raft_core::{NodeId, Term};
 use crate::Runtime;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{self, Failure, Forwarded, Origin};
+use crate::codec::refusal::{NotAdmitted, NotSent};
 use crate::deduplication::nanos;
-use crate::error::{DISK_FULL, ProposeError, Uncertain};
+use crate::error::{ProposeError, Uncertain};
 use crate::options::Options;
 use crate::replica::handle::Handle;
 use crate::replica::intake::Load;
@@ -28,7 +29,7 @@ use crate::replica::responder::{Proposer, Responder};
 use crate::runtime::within;
 use crate::status::Status;
 use crate::sync::{OnDrop, Watcher, lock};
-use crate::transport::{CallError, Connector, DENIED, TOO_LONG};
+use crate::transport::{CallError, Connector};
 
 /// How often a node that shuts down looks whether its proposals have ended.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
@@ -285,12 +286,17 @@ impl<T> Forward<'_, T> {
             Either::Left((Err(error), _)) => {
                 tracing::debug!(%error, "cannot forward a proposal");
                 return Err(match error {
-                    // Only an operator can mend the certificates. A client may reach the leader.
-                    CallError::NotSent { reason, .. } if reason.starts_with(DENIED) => not_leader(),
-                    CallError::NotSent { reason, .. } if reason.starts_with(TOO_LONG) => {
-                        Miss::Failed(ProposeError::NotAdmitted { problem: reason })
-                    }
-                    CallError::NotSent { .. } => Miss::Retry,
+                    CallError::NotSent { reason, .. } => match NotSent::of(&reason) {
+                        // A retry would fail too, until an operator replaces the certificates. But the
+                        // caller may be able to reach the leader itself.
+                        NotSent::Denied => not_leader(),
+                        NotSent::TooLong => {
+                            Miss::Failed(ProposeError::NotAdmitted { problem: reason })
+                        }
+                        NotSent::TooManyConnections { .. }
+                        | NotSent::TooManyCalls
+                        | NotSent::Other => Miss::Retry,
+                    },
                     CallError::MaybeSent { .. } => maybe(Uncertain::NoAnswer),
                 });
             }
@@ -355,7 +361,9 @@ fn error_of(failure: Failure) -> ProposeError {
         Failure::Superseded => ProposeError::Superseded,
         Failure::Stopped => ProposeError::Stopped,
         Failure::Maybe(why) => ProposeError::Maybe(why),
-        Failure::NotAdmitted { problem } if problem == DISK_FULL => ProposeError::DiskFull,
+        Failure::NotAdmitted { problem } if NotAdmitted::of(&problem) == NotAdmitted::DiskFull => {
+            ProposeError::DiskFull
+        }
         Failure::NotAdmitted { problem } | Failure::Unreadable { problem } => {
             ProposeError::NotAdmitted { problem }
         }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use raft_core::NodeId;
 
+use crate::codec::refusal::Symptom;
 use crate::transport::Connector;
-use crate::transport::net::security::is_tls_refusal;
 use crate::transport::request::{identify, status_of};
 use crate::{Cluster, ClusterId, Incarnation, Runtime};
 
@@ -37,7 +37,7 @@ pub enum JoinError {
     /// No other node answered, or TLS has refused the connections.
     #[error(
         "{}the cluster to join is not known: {reasons}",
-        if is_tls_refusal(reasons) { "" } else { "none of the nodes answers, so " }
+        if Symptom::TlsRefusal.is_in(reasons) { "" } else { "none of the nodes answers, so " }
     )]
     NoAnswer {
         /// One error for each node that was asked.

@@ -28,15 +28,12 @@ use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
+use crate::codec::refusal::IN_DATABASE;
 use crate::identity::GroupLabel;
 
 /// A function that opens the files of a backup. It blocks.
 pub(crate) type OpenSource = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
 use crate::sync::OnDrop;
-
-/// Why a directory has no state to copy. Clients recognize this case by the text, so it must not change.
-pub(crate) const IN_DATABASE: &str = "its state is in the state machine's own database; ask the node \
-                                      for a snapshot, and then begin the backup within a minute";
 
 impl Inspection {
     /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns the

@@ -29,6 +29,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 use super::advice::JOIN_AGAIN;
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
 use super::{Env, FileStorageOptions, StorageError, incomplete, own};
+use crate::codec::refusal::HAS_SHARED_LOG;
 use crate::identity::{ClusterId, Identity, Incarnation};
 
 pub(crate) const LOG: &str = "log";
@@ -43,8 +44,6 @@ pub(super) const DAMAGED: &str = "damaged";
 pub(crate) const IDENTITY: &str = "identity";
 /// The folder of a log that many groups share. A single node refuses a directory that has it.
 pub(crate) const SHARED: &str = "shared";
-const HAS_SHARED_LOG: &str = "it has the folder 'shared' of a host of many groups, and is no data directory of a \
-                       single node; check the path, or back up a group of the host";
 const OF_OWN_STORAGE: &str = "the node keeps its log in a storage of its own; start it with \
                               `ServeOptions::own_storage`, and back it up over the network";
 const NO_IDENTITY: &str =

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use raft_core::{Entries, Entry, HardState, LogIndex, Write, WriteId};
 
-use super::backup::{IN_DATABASE, Source};
+use super::backup::Source;
 use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, create_dirs};
 use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::log_state::LogState;
@@ -15,6 +15,7 @@ use super::snapshots::{self, ImageWriter};
 use super::wal::Wal;
 use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError};
 use crate::codec::image::STUB_BYTES;
+use crate::codec::refusal::IN_DATABASE;
 
 /// Entries are copied in steps of about this size.
 pub(crate) const STEP_BYTES: usize = 4 * 1024 * 1024;

@@ -11,6 +11,7 @@ use super::log_state::LogState;
 use super::snapshots::{self, Verified};
 use super::wal::Replay;
 use super::{Env, StorageError};
+use crate::codec::refusal::OF_HOST;
 use crate::runtime::Runtime;
 
 pub(super) struct Scan {
@@ -51,7 +52,7 @@ impl Scan {
             && fs.list(&dir.join(LOG)).is_ok_and(is_shared)
         {
             let problem =
-                "it is the log of a host of many groups; start the host, and back up a group";
+                format!("it is the log of a {OF_HOST}; start the host, and back up a group");
             return Err(StorageError::refused(dir, problem));
         }
         let snapshots = dir.join(SNAPSHOTS);

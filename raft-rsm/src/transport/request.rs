@@ -1,4 +1,4 @@
-//! One request to one node of any release. Both clients and replicas send such requests.
+//! Single requests to a node that may run an older release. Both clients and replicas send such requests.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use raft_core::NodeId;
 
 use super::{CallError, Connector, IdentifyError};
 use crate::codec::protocol;
+use crate::codec::refusal::NO_DATA;
 use crate::status::Status;
 use crate::{ClusterId, Identity};
 
@@ -21,7 +22,8 @@ pub(crate) async fn call_any_release<F: Future<Output = Result<Bytes, CallError>
         && let Some(plain) = protocol::without_versions(request)
     {
         let again = call(plain).await?;
-        // The first refusal names the node's version, if the node knows it.
+        // If the node cannot read this request either, the caller gets the first refusal, because that one
+        // names the node's version if the node knows it.
         if !protocol::is_unreadable(&again) {
             return Ok(again);
         }
@@ -41,8 +43,9 @@ pub(crate) async fn status_of(
     protocol::read(version, body).ok()
 }
 
-/// Calls [`Connector::identify`], but fails for a node that has no data yet. The library's transports refuse
-/// such a connection, whereas a transport of the user returns the placeholder of its cluster.
+/// Calls [`Connector::identify`], but fails for a node that has no data yet. The library's transports already
+/// refuse a connection to such a node. A user's transport instead returns an identity with the placeholder
+/// `ClusterId::NO_DATA`.
 pub(crate) async fn identify(
     connector: &dyn Connector,
     address: &str,
@@ -50,7 +53,7 @@ pub(crate) async fn identify(
 ) -> Result<Identity, IdentifyError> {
     let identity = connector.identify(address, deadline).await?;
     if identity.cluster == ClusterId::NO_DATA {
-        let reason = format!("node {} has no data yet", identity.node);
+        let reason = format!("node {} {NO_DATA}", identity.node);
         return Err(IdentifyError { address: address.to_owned(), reason });
     }
     Ok(identity)

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 use futures::StreamExt;
-use raft_rsm::{Begin, Cluster, ClusterId, NodeId, Raft, ServeOptions, StateMachine};
+use raft_rsm::{Advice, Begin, Cluster, ClusterId, NodeId, Raft, ServeOptions, StateMachine};
 
 /// The options that decide how a node finds its cluster.
 #[derive(Args, Copy, Clone, Debug, Default)]
@@ -48,11 +48,11 @@ impl StartArgs {
     /// Rewrites an error message of the library, so that it names options of the program instead of
     /// variants of `Begin`.
     pub(crate) fn reword(self, error: &str) -> String {
-        let (init, rejoin) = if self.auto { ("--auto", "--auto") } else { ("--init", "--rejoin") };
-        error
-            .replace("`Begin::Anew`", init)
-            .replace("`Begin::Join`", rejoin)
-            .replace("`Begin::Again`", "leave out --init, --join and --rejoin")
+        let init = if self.auto { "--auto" } else { "--init" };
+        let rejoin = if self.auto { "--auto" } else { "--rejoin" };
+        let text = Advice::BeginAnew.replace_in(error, init);
+        let text = Advice::BeginJoin.replace_in(&text, rejoin);
+        Advice::BeginAgain.replace_in(&text, "leave out --init, --join and --rejoin")
     }
 }
 

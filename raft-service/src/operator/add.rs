@@ -8,7 +8,7 @@ use futures::future::{join, join_all};
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::transport::IdentifyError;
 use raft_rsm::{
-    Addresses, Cluster, ClusterId, Identity, JoinError, MembershipChange, cluster_to_join,
+    Addresses, Cluster, ClusterId, Identity, JoinError, MembershipChange, Symptom, cluster_to_join,
 };
 
 use super::Client;
@@ -311,7 +311,7 @@ async fn identify_node(
         Ok(identity) => identity,
         // A node without data refuses the handshake. Only the text of the refusal distinguishes
         // this case from other errors.
-        Err(error) if error.reason.contains(&format!("connection: node {id} has no data yet")) => {
+        Err(error) if Symptom::NoDataAt(id).is_in(&error.reason) => {
             return Ok(None);
         }
         Err(error) => return Err(no_answer(id, &error)),

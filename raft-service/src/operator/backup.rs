@@ -7,7 +7,9 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raft_rsm::raft_core::{Member, Role};
 use raft_rsm::storage::{Inspection, StorageError};
-use raft_rsm::{Addresses, BackupError, ClientError, NodeId, PlainFiles, Status, with_causes};
+use raft_rsm::{
+    Addresses, BackupError, ClientError, NodeId, PlainFiles, Status, Symptom, with_causes,
+};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -113,12 +115,12 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
     let back_up =
         tools.map_or_else(|| Box::new(Inspection::back_up) as VerifiedCopy, |it| it.back_up);
     // Ask the nodes before the copy begins. Otherwise writes during the copy would cause a warning.
-    let (copy, (statuses, refusal)) = match (&args.data, &args.cluster) {
+    let (copy, Answers { statuses, tls_refusal }) = match (&args.data, &args.cluster) {
         (Some(data), _) => from_directory(args, data, dir, back_up).await?,
         (None, Some(list)) => over_network(args, list, dir).await?,
         (None, None) => return Err(Failure::environment("--data or --cluster is missing")),
     };
-    let mut warnings = warnings(&copy, &statuses, refusal);
+    let mut warnings = warnings(&copy, &statuses, tls_refusal);
     if !is_verified && !copy.database.is_empty() {
         warnings.push(NOT_VERIFIED.to_owned());
     }
@@ -201,8 +203,14 @@ pub(super) async fn conclude(
     print_line(&summary.to_string())
 }
 
-/// The statuses of the nodes of the cluster, and a refusal by TLS if there is any.
-type Answers = (Vec<Status>, Option<String>);
+/// The answers of the cluster, which show whether a backup is current.
+#[derive(Default)]
+struct Answers {
+    /// The status of each node that has answered.
+    statuses: Vec<Status>,
+    /// The reason of a refusal by TLS, if the connection to any node has failed in this way.
+    tls_refusal: Option<String>,
+}
 
 async fn over_network(
     args: &BackupArgs,
@@ -217,8 +225,9 @@ async fn over_network(
     };
     let node = args.id.map_or(freshest.id, NodeId);
     let copy = download(&client, node, dir).await?;
-    let refusal = tls_refusals(&answers).pop();
-    Ok((copy, (answers.into_values().flatten().collect(), refusal)))
+    let tls_refusal = tls_refusals(&answers).pop();
+    let statuses = answers.into_values().flatten().collect();
+    Ok((copy, Answers { statuses, tls_refusal }))
 }
 
 /// Copies the data of `node` into `dir`, with a progress bar.
@@ -267,9 +276,12 @@ async fn from_directory(
     let answers = ask_the_cluster(&client, &source).await;
     let raft_rsm::Identity { node, incarnation, .. } = source.identity;
     let mut copy = back_up(data, dir);
-    if matches!(&copy, Err(StorageError::Refused { problem, .. }) if problem.contains("for a snapshot"))
-        && answers.0.iter().any(|status| status.incarnation == incarnation)
-    {
+    let needs_snapshot = matches!(
+        &copy,
+        Err(StorageError::Refused { problem, .. }) if Symptom::InDatabase.is_in(problem)
+    );
+    let is_running = answers.statuses.iter().any(|status| status.incarnation == incarnation);
+    if needs_snapshot && is_running {
         tell(&format!("node {node} takes a snapshot of its database"));
         client.snapshot(node, SNAPSHOT_WAIT).await.map_err(Failure::caused)?;
         copy = back_up(data, dir);
@@ -282,7 +294,10 @@ async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
     let members = source.configuration().map(|it| it.members()).unwrap_or_default();
     let answers = match ask_all(client).await {
         Ok(answers) => answers,
-        Err(error) => return (Vec::new(), error.is_tls_refusal().then(|| reason(&error))),
+        Err(error) => {
+            let tls_refusal = error.is_tls_refusal().then(|| reason(&error));
+            return Answers { statuses: Vec::new(), tls_refusal };
+        }
     };
     // Another cluster may listen at these addresses. Incarnations are random, so such a cluster
     // shares none with the data directory.
@@ -294,8 +309,9 @@ async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
         };
         status.incarnation == source.identity.incarnation || members.iter().any(is_shared)
     };
-    let refusal = tls_refusals(&answers).pop();
-    (answers.into_values().flatten().filter(is_related).collect(), refusal)
+    let tls_refusal = tls_refusals(&answers).pop();
+    let statuses = answers.into_values().flatten().filter(is_related).collect();
+    Answers { statuses, tls_refusal }
 }
 
 /// Returns the reasons for which the backup may be outdated.

@@ -2,13 +2,13 @@
 
 use clap::Args;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{ClientError, ClusterId, Status, TableStatus};
+use raft_rsm::{ClientError, ClusterId, Status, Symptom, TableStatus};
 use serde_json::{Value, json};
 
 use super::view::{
     Reachable, Survey, SurveyArgs, Warning, catch_up, freshest, is_refused, log_end_cell, reason,
 };
-use crate::failure::{Failure, OF_HOST, with_hint};
+use crate::failure::{Failure, with_hint};
 use crate::output::{self, print_line};
 use crate::report::{refused, role, status_json, warnings};
 use crate::stdio::tell;
@@ -44,11 +44,12 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     survey.ask_each_cluster().await;
     let rows = rows(&survey);
     let disagreements = survey.warnings();
-    let is_host = |row: &Row<'_>| row.status.as_ref().is_err_and(|it| reason(it).contains(OF_HOST));
+    let is_host =
+        |row: &Row<'_>| row.status.as_ref().is_err_and(|it| Symptom::ManyGroups.is_in(&reason(it)));
     if let Some(Row { address, .. }) = rows.iter().find(|row| is_host(row))
         && rows.iter().all(|row| row.status.is_err())
     {
-        return Err(Failure::environment(format!("{address} is a {OF_HOST}")));
+        return Err(Failure::environment(format!("{address} is a {}", Symptom::MANY_GROUPS_TEXT)));
     }
     if json {
         let objects = rows.iter().map(|row| row_json(row, &disagreements));

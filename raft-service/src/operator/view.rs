@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future;
 use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, Member, NodeId, Role};
 use raft_rsm::transport::IdentifyError;
-use raft_rsm::{ClientError, Cluster, Status};
+use raft_rsm::{ClientError, Cluster, Status, Symptom};
 use serde_json::{Value, json};
 
 pub(super) use self::survey::{Survey, SurveyArgs, Warning};
@@ -270,14 +270,13 @@ pub(super) fn is_refused(status: &Result<Status, ClientError>) -> bool {
     status.as_ref().is_err_and(ClientError::is_tls_refusal)
 }
 
-/// Returns whether a node has refused a connection because it has no data yet. Only the text of the
-/// refusal shows this.
+/// Returns whether a node has refused a connection because it has no data yet.
 pub(super) fn has_no_data(reason: &str) -> bool {
-    reason.contains("has no data yet")
+    Symptom::NoData.is_in(reason)
 }
 
 pub(super) fn is_tls_refusal(error: &IdentifyError) -> bool {
-    ClientError::Unavailable { reason: error.reason.clone() }.is_tls_refusal()
+    Symptom::TlsRefusal.is_in(&error.reason)
 }
 
 /// Returns a line for each node to which TLS refuses the connection.

@@ -9,8 +9,9 @@ use raft_core::{Configuration, Member, Node, Options, Restored};
 
 use super::*;
 use crate::codec::protocol::{self, Failure, Kind};
+use crate::codec::refusal::BUSY;
 use crate::deduplication::SessionId;
-use crate::transport::{BUSY, CallError, Connector, IdentifyError};
+use crate::transport::{CallError, Connector, IdentifyError};
 use crate::{Client, ClientOptions, Identity, Incarnation, Runtime, block_on};
 
 const OURS: ClusterId = ClusterId(0xa);

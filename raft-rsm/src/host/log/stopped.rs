@@ -8,6 +8,7 @@ use raft_core::NodeId;
 
 use super::{ReplicaStorage, SHARED, SharedLog, read_log};
 use crate::ClusterId;
+use crate::codec::refusal::OF_HOST;
 use crate::identity::{GroupId, GroupLabel};
 use crate::runtime::ThreadRuntime;
 use crate::storage::backup::{Target, private_like};
@@ -16,8 +17,6 @@ use crate::storage::export::export;
 use crate::storage::fs::{FileSystem, Lock, ReadOnly};
 use crate::storage::group::SharedStorage;
 use crate::storage::{Env, FileStorageOptions, Inspection, StorageError};
-
-const RUNS: &str = "a host of many groups runs on it; stop the host, or ask it over the network";
 
 pub(crate) struct StoppedLog {
     pub(crate) log: Arc<SharedLog>,
@@ -33,7 +32,11 @@ impl StoppedLog {
             return Ok(None);
         }
         let lock = match ReadOnly.lock(&shared.join(LOCK)) {
-            Ok(None) => return Err(StorageError::refused(dir, RUNS)),
+            Ok(None) => {
+                let problem =
+                    format!("a {OF_HOST} runs on it; stop the host, or ask it over the network");
+                return Err(StorageError::refused(dir, problem));
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             locked => locked.map_err(StorageError::io("lock", &shared))?,
         };

@@ -3,8 +3,8 @@
 use raft_core::{Configuration, Member, NodeId, Role};
 
 use super::round::{Answer, Round};
+use crate::codec::refusal::Symptom;
 use crate::identity::hash;
-use crate::transport::net::security::is_tls_refusal;
 use crate::{Cluster, ClusterId, Incarnation, Status};
 
 /// The node that decides.
@@ -187,7 +187,9 @@ impl Own<'_> {
     fn describe(&self, round: &Round, is_wanted: impl Fn(&Answer) -> bool) -> String {
         let others = round.iter().filter(|(id, (_, answer))| **id != self.id && is_wanted(answer));
         let texts = others.map(|(id, (address, answer))| match answer {
-            Answer::Silent(reason) if is_tls_refusal(reason) => format!("node {id}: {reason}"),
+            Answer::Silent(reason) if Symptom::TlsRefusal.is_in(reason) => {
+                format!("node {id}: {reason}")
+            }
             Answer::Silent(reason) => format!("node {id} does not answer: {reason}"),
             Answer::Running(cluster, _) => {
                 format!("node {id} at {address} is in cluster {cluster}")

@@ -16,13 +16,15 @@ use super::calls::{BeginError, Call, Calls, Outcome};
 use super::context::Context;
 use super::dial::{DialError, Dialled, dial};
 use super::handshake::{Hello, Refusal};
+use crate::codec::refusal::{BUSY, DENIED};
 use crate::runtime::within;
 use crate::sync::lock;
-use crate::transport::{BUSY, CallError, DENIED};
+use crate::transport::CallError;
 use crate::{Addresses, Cluster, ClusterId, Identity};
 
-/// A client dials a load balancer at most this many times for each known node, to reach one of them.
-/// If the same other node answers this many times from the start, the address is no load balancer.
+/// Limits the search for one node behind a load balancer: the client dials the balancer at most this many
+/// times for each node that it knows. If this many dials all reach the same wrong node, the address is no
+/// load balancer, and the search ends early.
 const DIALS_PER_NODE: usize = 4;
 
 const NO_ADDRESS: &str = "the node has no address";
@@ -45,7 +47,8 @@ struct State {
     pauses: BTreeMap<NodeId, Pause>,
 }
 
-/// A node that has refused the latest connection, because it has too many or because of TLS.
+/// A time in which the client does not dial a node. It begins when the node refuses a connection, because the
+/// node has too many connections or because of TLS.
 struct Pause {
     reason: String,
     /// Calls fail without a new connection until this time, on the runtime's clock.
@@ -59,8 +62,13 @@ impl Caller {
         cluster: Option<ClusterId>,
         context: Arc<Context>,
     ) -> Arc<Caller> {
-        let (found, connections, pauses) = Default::default();
-        let state = State { cluster, book: AddressBook::new(nodes), found, connections, pauses };
+        let state = State {
+            cluster,
+            book: AddressBook::new(nodes),
+            found: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            pauses: BTreeMap::new(),
+        };
         Arc::new(Caller { context, given_cluster: cluster, state: Mutex::new(state) })
     }
 
@@ -108,7 +116,8 @@ impl Caller {
         }
     }
 
-    /// If the addresses of a node change, its next call opens a new connection.
+    /// Applies `change` to the address book. If the addresses of a node have changed, the next call to that
+    /// node opens a new connection.
     fn change_addresses(&self, change: impl FnOnce(&mut AddressBook)) {
         let State { book, connections, .. } = &mut *lock(&self.state);
         let before = book.clone();
@@ -122,22 +131,24 @@ impl Caller {
         connections.values().for_each(|calls| calls.close("the connector was dropped"));
     }
 
-    /// Asks the node at an address for its identity. At a plain address, only a node of the given cluster
-    /// counts.
+    /// Asks the node at an address for its identity. If the address was given without a node id, and a
+    /// cluster was given at creation, a node of another cluster is an error.
     pub(crate) async fn identify(
         self: &Arc<Self>,
         address: &str,
         deadline: Duration,
     ) -> Result<Identity, String> {
         let expected = lock(&self.state).book.first_at(address);
-        expected.map_or(Ok(()), |node| self.check_pause(&lock(&self.state), node))?;
+        if let Some(node) = expected {
+            self.check_pause(&lock(&self.state), node)?;
+        }
         self.check_network()?;
         let cluster = self.given_cluster.filter(|_| lock(&self.state).book.is_plain(address));
         let (found, identity) = oneshot::channel();
         let caller = Arc::clone(self);
         let address = address.to_owned();
-        // Only the runtime of the network can dial. Each send fails if the future of `identify` was
-        // dropped.
+        // The dial needs a task, because sockets work only on the network's runtime. The task ignores the
+        // result of `found.send`, which fails only if this call has stopped waiting.
         self.context.spawn("net-identify", async move {
             match dial(&caller.context, &address, &Hello::of_client(cluster, None)).await {
                 Ok(dialled) => {
@@ -160,8 +171,9 @@ impl Caller {
         }
     }
 
-    /// Keeps a connection of [`Caller::identify`] for later calls, if a call to its node would open
-    /// the same connection. So a client's comparison of clusters does not delay its first request.
+    /// Keeps a connection of [`Caller::identify`] for later calls, if a call to its node would open the same
+    /// connection. A new client identifies its nodes to check that they belong to one cluster. Its first
+    /// request then needs no second dial.
     fn keep(&self, identity: Identity, address: &str) -> Option<Arc<Calls>> {
         let Identity { cluster, node, .. } = identity;
         let mut state = lock(&self.state);
@@ -263,7 +275,8 @@ impl Caller {
 
     /// Dials an address that may lead to another node each time, until the node `to` answers.
     async fn dial_until_found(&self, to: NodeId, address: &str) -> Option<Dialled> {
-        // The text of a refusal names the node that has answered.
+        // The text of each refusal names the node that has answered. So the size of this set is the number of
+        // different nodes that the dials have reached.
         let mut refusals = BTreeSet::new();
         for dials in 1..=DIALS_PER_NODE * self.nodes().len() {
             match self.dial(to, address).await {
@@ -297,7 +310,7 @@ impl Caller {
         Ok(dialled)
     }
 
-    /// Fails if no task could start.
+    /// Fails if the network's runtime cannot be created. The task that dials would then never start.
     fn check_network(&self) -> Result<(), String> {
         let runtime = self.context.network.runtime();
         runtime.map(drop).map_err(|error| format!("this process cannot open a socket: {error}"))
@@ -310,8 +323,8 @@ impl Caller {
         pause.map_or(Ok(()), |pause| Err(pause.reason.clone()))
     }
 
-    /// Returns the reason that a failed dial gives to its calls. If the node is busy or has denied the
-    /// connection, marks the reason as such, and pauses the dials of the node.
+    /// Returns the error text for the calls that waited for a failed dial. If the node is busy or has denied
+    /// the connection, the text gets a prefix that says so, and a [`Pause`] begins for the node.
     fn refused(&self, node: Option<NodeId>, refusal: Option<Refusal>, reason: String) -> String {
         let reason = match refusal {
             Some(Refusal::Busy) => format!("{BUSY}{reason}"),

@@ -1,5 +1,11 @@
 //! The client's side of a connection: writes requests and reads answers. It records which requests
 //! were sent, so that a failed call can report whether its request may take effect.
+//!
+//! A call may end as [`Outcome::NotSent`] only if its request can never reach the node. Suppose that a call
+//! timed out as not sent, and the writer then found its request in the queue and sent it. The client would
+//! report that a command has definitely not taken effect, although the cluster applies it. So the writer
+//! marks a request as sent before it encodes it, and skips the request of a call that has timed out. The mark
+//! and the timeout take the same lock.
 
 mod waiting;
 
@@ -21,13 +27,14 @@ use super::queue::BatchQueue;
 use super::reader::FrameReader;
 use super::writer::{FrameWriter, KeepAlive};
 use crate::Runtime;
+use crate::codec::refusal::{TOO_LONG, TOO_MANY_CALLS};
 use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
-use crate::transport::{TOO_LONG, TOO_MANY_CALLS, TcpLimits};
+use crate::transport::TcpLimits;
 
-/// The duration of the alarm: one timer that the calls on a connection share, to save processor time.
-/// A call starts its own timer only if it is still open at the alarm, or if its timeout is shorter than
-/// this duration.
+/// A timer for each call would cost much processor time, and most calls end quickly. So the calls on a
+/// connection share one timer of this duration, the *alarm*. A call starts its own timer only if it is still
+/// open when the alarm goes off, or if its timeout is shorter than this duration.
 const ALARM_AFTER: Duration = Duration::from_millis(200);
 
 /// The calls on one connection. The dial of the connection may still be in progress.
@@ -35,7 +42,7 @@ pub(crate) struct Calls {
     /// Requests that the writer has not taken yet.
     queue: BatchQueue<(u64, Bytes)>,
     table: Arc<Table>,
-    /// The latest alarm. It wakes `table`.
+    /// The timer of the latest alarm: see [`ALARM_AFTER`]. Its waker is `table`, so it needs no task.
     alarm: Mutex<Option<BoxFuture<'static, ()>>>,
     waiting: Waiting,
     requests_max: usize,
@@ -54,7 +61,8 @@ struct State {
     last_id: u64,
     /// The number of calls that were answered since the writer last took requests.
     answered: usize,
-    /// The number of all answers on this connection.
+    /// The number of answers since the connection was opened. A call that times out uses it to tell a node
+    /// that hangs from one that still answers other calls.
     answers: u64,
     /// Whether a call began since the last [`Calls::close_if_unused`].
     used: bool,
@@ -145,9 +153,11 @@ impl Calls {
         let mut writer = FrameWriter::new(connection, &self.queue, KeepAlive::WhenIdle, context);
         while writer.wait().await {
             let taken = writer.encode(|request, batch| self.encode(request, batch));
-            // Callers that have just got an answer often send again at once. So the writer lets
-            // them run, and adds their requests to this batch.
-            if taken > 0 && std::mem::take(&mut self.state().answered) > taken {
+            // Callers that have just got an answer often send again at once. If more calls were answered than
+            // requests were taken, some of these callers have not run yet. So the writer lets them run, and
+            // adds their requests to this batch.
+            let answered = if taken > 0 { std::mem::take(&mut self.state().answered) } else { 0 };
+            if answered > taken {
                 writer.take_more().await;
                 writer.encode(|request, batch| self.encode(request, batch));
             }
@@ -174,7 +184,8 @@ impl Calls {
     async fn read_answers(&self, mut reader: FrameReader) -> String {
         let mut got_goodbye = false;
         loop {
-            if (got_goodbye || reader.connection.is_outdated()) && self.retire() {
+            let needs_new_connection = got_goodbye || reader.connection.is_outdated();
+            if needs_new_connection && self.retire() {
                 return "the connection was replaced".to_owned();
             }
             let mut body = match reader.next().await {
@@ -240,7 +251,8 @@ impl Calls {
         }
         let woken = self.waiting.add();
         drop(state);
-        // A woken caller may give up. If there is room for a second caller, this wakes that one too.
+        // A woken caller may give up without sending a request, and the callers behind it would then go on
+        // waiting. So each caller that stops waiting wakes the next one, if there is room for both.
         let wake_next = OnDrop(move || self.offer_room(1));
         Some(Box::pin(async move {
             let has_room = woken.await.is_ok();
@@ -249,7 +261,8 @@ impl Calls {
         }))
     }
 
-    /// Wakes a waiting caller if there is room for it, apart from the `reserved` places.
+    /// Wakes the oldest waiting caller if the limit allows its request, in addition to `reserved` requests of
+    /// callers that are already awake.
     fn offer_room(&self, reserved: usize) {
         if self.waiting.may_have_callers() {
             let open = self.state().open;
@@ -290,7 +303,9 @@ impl Calls {
         state.answers += 1;
         let caller = state.end(id, |_| outcome);
         drop(state);
-        caller.into_iter().for_each(Waker::wake);
+        if let Some(caller) = caller {
+            caller.wake();
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -342,7 +357,8 @@ impl State {
         Some(entry)
     }
 
-    /// Ends an open call, and returns the waker of its caller. `outcome` gets [`Entry::sent`].
+    /// Ends an open call, and returns the waker of its caller. The argument of `outcome` tells whether the
+    /// request was sent.
     fn end(&mut self, id: u64, outcome: impl FnOnce(bool) -> Outcome) -> Option<Waker> {
         let entry = self.open_entry(id)?;
         entry.outcome = Some(outcome(entry.sent));
@@ -387,7 +403,8 @@ impl Call {
         outcome.unwrap_or_else(|| self.expire())
     }
 
-    /// Takes the outcome, or registers the waker. Returns `None` if the call is open and late.
+    /// Takes the outcome, or registers the waker. Is ready with `None` if the call is still open after an
+    /// alarm, and so needs its own timer.
     fn poll(&mut self, cx: &task::Context<'_>) -> Poll<Option<Outcome>> {
         let mut state = self.calls.state();
         if let Some(entry) = state.open_entry(self.id) {
@@ -424,7 +441,11 @@ impl Drop for Call {
         if !self.has_ended {
             let mut state = self.calls.state();
             match state.open_entry(self.id).filter(|entry| !entry.sent) {
-                Some(entry) => (entry.is_abandoned, entry.caller) = (true, None),
+                // The writer sends a request only if it has an entry, and removes this one afterwards.
+                Some(entry) => {
+                    entry.is_abandoned = true;
+                    entry.caller = None;
+                }
                 None => drop(state.remove(self.id)),
             }
         }

@@ -16,6 +16,7 @@ use super::batch::WriteBatch;
 use super::frame::FrameDecoder;
 use super::security::{Cause, Cipher, Denial, MaybeTls};
 use super::socket::{Socket, is_timeout};
+use crate::codec::refusal::REQUIRES_TLS;
 use crate::sync::lock;
 use crate::{Principal, Quoted};
 
@@ -27,11 +28,13 @@ pub(crate) struct Connection {
     socket: Socket,
     pub(crate) peer_address: Option<SocketAddr>,
     tls: MaybeTls,
-    /// Contains `None` for plain TCP. The accepting side sets it when the first byte arrives.
+    /// The TLS state, or `None` for plain TCP. On the accepting side, the cell is empty until the first byte
+    /// shows which of the two the dialling side uses.
     cipher: OnceLock<Option<Mutex<Box<dyn Cipher>>>>,
     has_answered: AtomicBool,
-    /// Set once the other side is authenticated. Before that, a single task reads and writes.
-    /// Afterwards, the reading task must not write.
+    /// Set once the other side is authenticated. Until then, a single task reads and writes, so `read` itself
+    /// sends the answers of the TLS handshake. Afterwards `read` must not write, because another task may be
+    /// in the middle of a write.
     is_authenticated: AtomicBool,
     is_outdated: AtomicBool,
     /// Whether [`Connection::note_progress`] was called during the current write.
@@ -77,8 +80,9 @@ impl Connection {
         self.is_outdated.load(Ordering::Relaxed)
     }
 
-    /// Checks that the other side is `node`, as far as its certificate and the application tell. Its
-    /// first frame must have arrived.
+    /// Checks that the other side is `node`, according to its certificate and to the principal with which the
+    /// application has accepted the stream. Call this only after the first frame has arrived, because only
+    /// then is the TLS handshake complete.
     pub(crate) fn authenticate_node(&self, node: NodeId) -> Result<(), Denial> {
         if let Some(named) = self.socket.stream.principal().filter(|it| it.node != Some(node)) {
             let name = Quoted(&named.name);
@@ -88,8 +92,8 @@ impl Connection {
         self.authenticate(|cipher| cipher.authenticate_node(node)).map(drop)
     }
 
-    /// Returns the client on the other side, or `None` if neither a certificate nor the application
-    /// names it. Its first frame must have arrived.
+    /// Returns the client on the other side, or `None` if neither a certificate nor the application names it.
+    /// Call this only after the first frame has arrived.
     pub(crate) fn authenticate_client(&self) -> Result<Option<Principal>, Denial> {
         let certified = self.authenticate(|cipher| cipher.authenticate_client())?;
         Ok(match (self.socket.stream.principal().cloned(), certified) {
@@ -103,7 +107,7 @@ impl Connection {
         check: impl FnOnce(&mut dyn Cipher) -> Result<T, Denial>,
     ) -> Result<Option<T>, Denial> {
         if !self.is_tls() && self.tls.as_ref().is_some_and(|tls| !tls.accepts_plain()) {
-            let reason = "this node requires TLS; connect with a certificate";
+            let reason = format!("{REQUIRES_TLS}; connect with a certificate");
             return Err(Denial::new(Cause::Plain, reason));
         }
         let checked = self.cipher().map(|cipher| check(&mut **lock(cipher))).transpose()?;
@@ -157,7 +161,8 @@ impl Connection {
         if self.is_authenticated.load(Ordering::Relaxed) {
             return decrypted.map(|()| got);
         }
-        // After an error, the answer is an alert, which tells the other side the reason.
+        // Sends the next message of the TLS handshake. If the decryption has failed, this message is a TLS
+        // alert, which tells the other side the reason.
         let mut answer = lock(cipher).encrypt(&mut WriteBatch::default())?;
         self.has_answered.fetch_or(answer.has_remaining(), Ordering::Relaxed);
         decrypted.and(self.socket.write(&mut answer, timeout).await).map(|()| got)

@@ -14,8 +14,9 @@ use super::frame::FrameKind;
 use super::handshake::{ANSWER_BYTES, Dialler, Hello, HelloAnswer, NoHandshake, Refusal};
 use super::reader::{FrameReader, ReadError};
 use super::runs::RunId;
-use super::security::{Cause, MaybeTls, NO_TLS, one_line};
+use super::security::{Cause, MaybeTls, one_line};
 use super::socket::Socket;
+use crate::codec::refusal::{NO_TLS, REFUSED};
 use crate::runtime::within;
 use crate::{Identity, with_causes};
 
@@ -85,6 +86,8 @@ impl DialError {
     }
 }
 
+/// Connects to `address`, and performs the handshake. If the node there has no TLS and this side allows plain
+/// connections, dials again without TLS.
 pub(crate) async fn dial(
     context: &Arc<Context>,
     address: &str,
@@ -110,7 +113,7 @@ async fn dial_with(
     let Some(streams) = context.network.streams() else {
         return dial_host(tls, context, address, hello).await;
     };
-    // The application's protocol has a handshake of its own.
+    // The application may need a handshake of its own to open a stream, so it gets time for that too.
     let timeout = context.limits.connect_timeout.saturating_add(context.limits.handshake_timeout);
     let socket = context.connect(timeout, streams.dial(address)).await;
     let socket = socket.map_err(|error| DialError::unreachable(address, &error))?;
@@ -145,7 +148,8 @@ async fn dial_host(
         let error = match within(runtime, NEXT_ADDRESS_AFTER, attempts.next()).await {
             None => continue,
             Some(None) => break,
-            // The error of a node that has answered says more than that of a silent address.
+            // Keeps the earlier error. It may come from a node that has answered, and then says more than
+            // this failure to connect.
             Some(Some(Err(_))) if failed.is_some() => continue,
             Some(Some(Err(error))) => unreachable(error),
             Some(Some(Ok(socket))) => match greet(socket, tls, context, address, hello).await {
@@ -173,7 +177,8 @@ async fn greet(
         let is_closed =
             matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::TimedOut);
         if is_closed && connection.is_tls() && !connection.has_answered() {
-            // The application accepts streams even while its node does not run, so this is no refusal.
+            // The application accepts streams even while its node does not run. So a closed stream does not
+            // prove that the node lacks TLS.
             let why = match context.network.streams() {
                 Some(_) => "closed the stream; no node runs there yet, or the node has no TLS",
                 None => NO_TLS,
@@ -199,7 +204,7 @@ async fn greet(
         return Err(DialError(Failure::Other, format!("{address}: {NoHandshake}")));
     };
     if let Err(refused) = verdict {
-        let text = format!("{address} refused the connection: {refused}");
+        let text = format!("{address} {REFUSED}{refused}");
         return Err(DialError(Failure::Refused(refused.refusal), text));
     }
     connection.authenticate_node(identity.node).map_err(ReadError::Denied).map_err(failed)?;

@@ -4,10 +4,13 @@
 //! other bytes (4), group (8) and body. Integers are little-endian. The group is 0 in all
 //! frames but [`FrameKind::GroupPacket`].
 //!
-//! The CRC is known only at the end of the body. After a damaged length, the receiver would wait for megabytes
-//! that never come, and take the frames that follow for their first bytes. So the length has its own check.
+//! The receiver can check the CRC only when the whole body has arrived. Suppose that a damaged length
+//! announces megabytes. The receiver would then take the following frames for a part of this body, and
+//! deliver none of them for a long time. So the length has its own check.
 
 use bytes::{Buf, Bytes, BytesMut};
+
+use crate::codec::refusal::NO_FRAME;
 
 /// The length of a frame without its body, in bytes.
 pub(crate) const HEADER_BYTES: usize = 20;
@@ -60,7 +63,7 @@ pub(crate) struct Frame {
 /// decoded.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
-    #[error("the data does not start with a frame header")]
+    #[error("the data {NO_FRAME}")]
     Magic,
     #[error("the frame has the unknown kind {0}")]
     Kind(u8),
@@ -120,14 +123,16 @@ pub(crate) fn released_header(kind: FrameKind, group: u64, body: &[u8]) -> [u8; 
     header
 }
 
-/// Each changed bit changes the result. It is never 0, which releases up to 0.1.2 send instead.
+/// Returns the check byte of a body length. Any single flipped bit in the length changes the result. The
+/// result is never 0, because 0 means "no check": releases up to 0.1.2 send it in this field.
 fn length_check(body_bytes: u32) -> u8 {
     const PRIME: u32 = 251;
     u8::try_from(body_bytes % PRIME + 1).unwrap_or(u8::MAX)
 }
 
 fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
-    // One piece of 16 bytes needs no lookup table, unlike two pieces of 8 bytes.
+    // Joins the header's bytes before and after the CRC field. The hasher processes 16 bytes at once without
+    // a lookup table, but would need the table for two slices of 8 bytes.
     let mut fields = [0; 16];
     fields[..8].copy_from_slice(&header[0..8]);
     fields[8..].copy_from_slice(&header[12..20]);
@@ -142,6 +147,7 @@ pub(crate) struct FrameDecoder {
     buffer: BytesMut,
     /// The decoder refuses a longer body before it allocates memory for it.
     pub(crate) body_bytes_max: usize,
+    /// The number of bytes to read at once. It follows the traffic: see [`FrameDecoder::filled`].
     read_bytes: usize,
 }
 
@@ -205,7 +211,8 @@ impl FrameDecoder {
             0 => HEADER_BYTES,
             group => return Err(FrameError::Group(group)),
         };
-        // The entries of an idle group would keep a buffer with the packets of many groups in memory.
+        // The packet of a group is always copied. Otherwise its entries would be slices of the read buffer.
+        // An idle group keeps its entries for long, and would so keep the whole buffer in memory.
         let body = if whole < COPY_BYTES_MAX || kind == FrameKind::GroupPacket {
             let body = Bytes::copy_from_slice(&self.buffer[body_at..whole]);
             self.buffer.advance(whole);

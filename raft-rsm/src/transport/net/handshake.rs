@@ -7,6 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::NodeId;
 
 use super::security::one_line;
+use crate::codec::refusal::OF_HOST;
 use crate::identity::check_any_address;
 use crate::{ClusterId, Identity, Incarnation};
 
@@ -159,15 +160,16 @@ impl Hello {
         Ok(Hello { version, cluster, to, dialler })
     }
 
-    /// Checks the hello against the identity of the accepting node, `me`. Limits and other
+    /// Checks the hello against the identity of the accepting node, `me`. A peer must use `peer_version`, and
+    /// must name the cluster and the node that it wants. A client may leave both open. Limits and other
     /// connections are checked later.
     pub(crate) fn judge(&self, me: &Identity, peer_version: u16) -> Result<(), Refused> {
         let is_peer = self.dialler != Dialler::Client;
-        if self.version != if is_peer { peer_version } else { PROTOCOL_VERSION } {
+        let expected_version = if is_peer { peer_version } else { PROTOCOL_VERSION };
+        if self.version != expected_version {
             let reason = match self.version {
                 PROTOCOL_VERSION | HOST_PROTOCOL_VERSION => {
-                    "a host of many groups and a single node cannot be peers; check the addresses"
-                        .to_owned()
+                    format!("a {OF_HOST} and a single node cannot be peers; check the addresses")
                 }
                 other => format!(
                     "protocol version {other} is not supported, this node uses {peer_version}"

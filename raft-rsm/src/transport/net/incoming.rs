@@ -16,6 +16,7 @@ use super::handshake::{
 use super::packets::receive_packets;
 use super::reader::{FrameReader, ReadError};
 use super::runs::{Connected, Process, RunId};
+use crate::codec::refusal::NO_DATA;
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Principal};
 
@@ -77,9 +78,9 @@ async fn serve(endpoint: Arc<Endpoint>, mut reader: FrameReader, handshake_slot:
     // `drop(admission)` makes room for another peer, because that peer may need room for its own link.
     endpoint.peer_left(node, admission.serial);
     drop(admission);
-    // The node must know that packets of this peer may be lost. No report is needed if the peer list
-    // names another incarnation, which did not use this connection, or if the peer has only moved to
-    // a connection with new certificates.
+    // The node must learn that packets of this peer may be lost. There are two exceptions. If the peer list
+    // names another incarnation, this connection has carried no packets of the valid one. And if the peer has
+    // only moved to a connection with new certificates, no packet is lost.
     let is_renewed = reader.connection.is_tls() && lock(&endpoint.accepted).has_peer(peer);
     if endpoint.allows(peer) && !is_renewed {
         endpoint.disconnected(node);
@@ -93,7 +94,7 @@ fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &Re
         ReadError::Io(error) => {
             tracing::debug!(%me, ?from, %error, "the connection of {whose} has ended");
         }
-        // The cipher has reported the invalid certificate.
+        // The TLS code has already logged the invalid certificate.
         ReadError::Denied(_) => {}
         ReadError::BadFrame(_) => {
             endpoint.context.counters.bad_frames.add(1);
@@ -195,7 +196,7 @@ fn authorize(
     if hello.cluster != Some(cluster)
         && let Some(text) = endpoint.delivery().and_then(|delivery| delivery.service.waits_for())
     {
-        let reason = format!("node {node} has no data yet, and waits for {text}");
+        let reason = format!("node {node} {NO_DATA}, and waits for {text}");
         return Err(Refusal::Other.because(reason));
     }
     Ok(client)
@@ -210,8 +211,9 @@ async fn admit_run(
 ) -> Result<Option<Connected>, Refused> {
     let Dialler::Peer { node, incarnation, address } = dialler.clone() else { return Ok(None) };
     let Endpoint { runs, context, .. } = endpoint;
-    // A peer sends its run id together with its hello, but an old program sends none. So this node
-    // waits for the id only if another connection of this peer has sent one.
+    // A peer sends its run id in the same write as its hello, but an older release sends none. A wait for the
+    // id would delay each connection of such a peer. So this node waits only if another connection of the
+    // same peer has sent a run id.
     let is_contested = runs.holder(node, incarnation).flatten().is_some();
     let wait = if is_contested { context.limits.connect_timeout } else { Duration::ZERO };
     let run = reader.next_within(wait).await.ok().and_then(|frame| RunId::of_frame(&frame));
@@ -221,8 +223,8 @@ async fn admit_run(
     let from = || Some(reader.connection.peer_address?.ip().to_string());
     let address = address.or_else(from).unwrap_or_default();
     match runs.connect(Process { node, incarnation, run, address }, &*context.runtime).await {
-        // If no run id has arrived, it may only be late. So this connection must not make the node
-        // refuse other processes as clones.
+        // A connection without a run id is not counted. Its id may only be late, and the node would then
+        // refuse the next connection of the same process as that of a clone.
         Ok(connected) => Ok(run.map(|_| connected)),
         Err(reason) => Err(Refusal::DuplicateNode.because(reason)),
     }

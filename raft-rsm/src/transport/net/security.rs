@@ -10,21 +10,10 @@ use bytes::BytesMut;
 use raft_core::NodeId;
 
 use super::batch::WriteBatch;
-use crate::transport::DENIED;
 use crate::{Principal, TlsStatus};
 
 /// The maximum length of the reason in a [`Denial`], in characters before escaping.
 const REASON_CHARS_MAX: usize = 512;
-
-/// Follows the address of a node that has closed a connection instead of answering the first TLS message.
-pub(crate) const NO_TLS: &str =
-    "closed the connection at the start of TLS; the node has no TLS, or is overloaded";
-
-/// Returns whether the text of an error says that a connection has failed because of TLS. The public
-/// errors have only a text.
-pub(crate) fn is_tls_refusal(text: &str) -> bool {
-    text.contains(DENIED) || text.contains(NO_TLS)
-}
 
 /// `None` means plain TCP.
 pub(crate) type MaybeTls = Option<Arc<dyn Security>>;

@@ -1,0 +1,245 @@
+//! The texts of refusals that decide what a program does next.
+//!
+//! **Invariant: types decide behaviour, and only this file reads the text of an error.** It holds the
+//! constants from which such texts are made, and the functions that classify them. All other code works
+//! with the enums below.
+//!
+//! Suppose that a client compared the text of a refusal with a literal of its own, and that the node's
+//! message for a full disk were reworded. Everything would still compile. But the client would now give up
+//! at a full disk, instead of waiting for room.
+//!
+//! Some refusals exist only as a text, for two reasons:
+//!
+//! - A node sends them as a text, because clients of earlier releases cannot decode a new variant of
+//!   [`Failure`](super::protocol::Failure). These texts are part of the protocol, and must never change.
+//! - Public errors such as [`CallError`](crate::transport::CallError) have only a text field for their
+//!   cause. Users construct them in their own connectors, so a new field would break their programs.
+//!
+//! The two texts for a full disk are defined in `error.rs`, because the errors that print them lie in a
+//! lower layer than this file.
+
+use raft_core::NodeId;
+
+use crate::error::{DISK_FULL, SNAPSHOT_DISK_FULL};
+
+// A connector writes the following texts into the reason of a `CallError` or an `IdentifyError`.
+
+/// Begins the reason if the node has too many connections.
+pub(crate) const BUSY: &str = "it is busy: ";
+/// The whole reason if the client has reached its own limit of requests to the node.
+pub(crate) const TOO_MANY_CALLS: &str = "too many requests are in flight";
+/// Begins the reason if the request is too long for any connection.
+pub(crate) const TOO_LONG: &str = "the request is too long";
+/// Begins the reason if the node requires TLS, or if one side refuses a certificate.
+pub(crate) const DENIED: &str = "no secure connection: ";
+/// Follows the address of a node that has closed a connection instead of answering the first TLS message.
+pub(crate) const NO_TLS: &str =
+    "closed the connection at the start of TLS; the node has no TLS, or is overloaded";
+/// Stands between the address of a node and the text with which this node has refused a handshake.
+pub(crate) const REFUSED: &str = "refused the connection: ";
+/// Says that the received bytes belong to another protocol.
+pub(crate) const NO_FRAME: &str = "does not start with a frame header";
+/// The whole reason in the error of the default [`Connector::identify`](crate::transport::Connector::identify).
+pub(crate) const NOT_IMPLEMENTED: &str = "this connector dials no addresses";
+
+// A client writes the following texts into the reason of a `ClientError`.
+
+/// Follows the id of a node that cannot decode a command or a query.
+pub(crate) const CANNOT_READ: &str = "cannot read this request";
+/// Follows the id of a node that has reached a limit of connections or of requests.
+pub(crate) const IS_BUSY: &str = "is busy";
+
+// A node sends the following texts over the network, so they must never change.
+
+/// Follows the id of a node that starts automatically, and has not found its cluster yet.
+pub(crate) const NO_DATA: &str = "has no data yet";
+/// Begins the refusal of a connection without TLS.
+pub(crate) const REQUIRES_TLS: &str = "this node requires TLS";
+/// Why a data directory has no state that a backup could copy.
+pub(crate) const IN_DATABASE: &str = "its state is in the state machine's own database; ask the node \
+                                      for a snapshot, and then begin the backup within a minute";
+/// The answer of a host to a request that is meant for a single node.
+pub(crate) const NO_GROUP: &str = "this is a host of many groups, and the request names none of them or is too \
+                                   new; use `ConnectOptions::connect_hosts`";
+/// Is part of each error that has found a host, or the data of a host, in place of a single node.
+pub(crate) const OF_HOST: &str = "host of many groups";
+
+// The following texts say that a single node and a host were mixed up. They only select a hint.
+
+/// Why a single node refuses the data directory of a host.
+pub(crate) const HAS_SHARED_LOG: &str = "it has the folder 'shared' of a host of many groups, and is no data \
+                                         directory of a single node; check the path, or back up a group of the host";
+/// Follows the id of a node that was called as a host.
+pub(crate) const IS_SINGLE_NODE: &str = "is a single node";
+/// Says that a host was given the data directory of a single node.
+pub(crate) const OF_SINGLE_NODE: &str = "belongs to a single node";
+
+/// Why a connector has not sent a request.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NotSent<'r> {
+    /// The node has too many connections. `detail` is the rest of the reason.
+    TooManyConnections { detail: &'r str },
+    /// The client has reached its own limit of requests to the node.
+    TooManyCalls,
+    /// The request is too long for any connection.
+    TooLong,
+    /// The node requires TLS, or one side refuses a certificate.
+    Denied,
+    /// Any other reason. Usually the node cannot be reached.
+    Other,
+}
+
+impl<'r> NotSent<'r> {
+    /// Classifies the reason of a `CallError::NotSent` or of an `IdentifyError`.
+    pub(crate) fn of(reason: &'r str) -> NotSent<'r> {
+        if let Some(detail) = reason.strip_prefix(BUSY) {
+            NotSent::TooManyConnections { detail }
+        } else if reason == TOO_MANY_CALLS {
+            NotSent::TooManyCalls
+        } else if reason.starts_with(TOO_LONG) {
+            NotSent::TooLong
+        } else if reason.starts_with(DENIED) {
+            NotSent::Denied
+        } else {
+            NotSent::Other
+        }
+    }
+}
+
+/// The error that a node has sent as a `Failure::NotAdmitted`.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NotAdmitted {
+    /// [`crate::ProposeError::DiskFull`].
+    DiskFull,
+    /// [`crate::SnapshotError::DiskFull`].
+    SnapshotDiskFull,
+    /// Any other refusal, for example by the state machine.
+    Other,
+}
+
+impl NotAdmitted {
+    pub(crate) fn of(problem: &str) -> NotAdmitted {
+        match problem {
+            DISK_FULL => NotAdmitted::DiskFull,
+            SNAPSHOT_DISK_FULL => NotAdmitted::SnapshotDiskFull,
+            _ => NotAdmitted::Other,
+        }
+    }
+}
+
+/// A cause of failure that only the text of an error reveals.
+///
+/// Errors quote other errors, and a client joins the errors of several nodes. So a symptom may appear
+/// anywhere in a text, and one text may show several symptoms.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Symptom {
+    /// One side refuses the certificate of the other, or only one side uses TLS.
+    TlsRefusal,
+    /// The node has refused a connection without TLS.
+    RequiresTls,
+    /// The node has reached its limit of connections or of requests.
+    Busy,
+    /// The node cannot decode a command or a query.
+    CannotRead,
+    /// A node starts automatically, and has not found its cluster yet.
+    NoData,
+    /// The node with this id has refused a handshake because of [`Symptom::NoData`].
+    NoDataAt(NodeId),
+    /// The state is only in the state machine's own database. A backup needs a snapshot first.
+    InDatabase,
+    /// The other side speaks another protocol, for example HTTP.
+    OtherProtocol,
+    /// The connector cannot ask an address for the identity of its node.
+    DialsNoAddresses,
+    /// A host of many groups, or its data, was found in place of a single node.
+    ManyGroups,
+    /// A single node has answered in place of a host.
+    SingleNode,
+    /// A host was given the data directory of a single node.
+    DataOfSingleNode,
+}
+
+impl Symptom {
+    /// The words that a program puts into an error of its own, to give it [`Symptom::ManyGroups`].
+    pub const MANY_GROUPS_TEXT: &'static str = OF_HOST;
+
+    /// Returns whether the text of an error shows this symptom.
+    #[must_use]
+    pub fn is_in(self, text: &str) -> bool {
+        match self {
+            Symptom::TlsRefusal => text.contains(DENIED) || text.contains(NO_TLS),
+            Symptom::RequiresTls => text.contains(REQUIRES_TLS),
+            Symptom::Busy => text.contains(IS_BUSY),
+            Symptom::CannotRead => text.contains(CANNOT_READ),
+            Symptom::NoData => text.contains(NO_DATA),
+            Symptom::NoDataAt(node) => text.contains(&format!("{REFUSED}node {node} {NO_DATA}")),
+            Symptom::InDatabase => text.contains(IN_DATABASE),
+            Symptom::OtherProtocol => text.contains(NO_FRAME),
+            Symptom::DialsNoAddresses => text == NOT_IMPLEMENTED,
+            Symptom::ManyGroups => text.contains(OF_HOST),
+            Symptom::SingleNode => text.contains(IS_SINGLE_NODE),
+            Symptom::DataOfSingleNode => text.contains(OF_SINGLE_NODE),
+        }
+    }
+}
+
+/// A part of an error's text that tells a programmer which item of this crate to use. A program replaces
+/// it, because its operator knows only the command line. The replacement changes no behaviour.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Advice {
+    /// Found a new cluster.
+    BeginAnew,
+    /// Join a running cluster.
+    BeginJoin,
+    /// Restart with the existing data.
+    BeginAgain,
+    /// Raise a host's limit of groups.
+    GroupsMax,
+    /// Use the client for hosts. This advice includes the clause that leads up to it.
+    ConnectToGroups,
+}
+
+impl Advice {
+    /// Returns `text` with `replacement` in each place of this advice.
+    #[must_use]
+    pub fn replace_in(self, text: &str, replacement: &str) -> String {
+        let words = match self {
+            Advice::BeginAnew => "`Begin::Anew`",
+            Advice::BeginJoin => "`Begin::Join`",
+            Advice::BeginAgain => "`Begin::Again`",
+            Advice::GroupsMax => "`HostOptions::groups_max`",
+            Advice::ConnectToGroups => {
+                ", and the request names none of them or is too new; use `ConnectOptions::connect_hosts`"
+            }
+        };
+        text.replace(words, replacement)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::{ProposeError, SnapshotError};
+
+    #[test]
+    fn texts_that_released_nodes_send_are_recognized() {
+        let full =
+            "the disk is full on the leader or on too many other nodes; free some space there";
+        assert_eq!(NotAdmitted::of(full), NotAdmitted::DiskFull);
+        assert_eq!(ProposeError::DiskFull.to_string(), full);
+        let no_room = "the disk has no room for the snapshot; free some space";
+        assert_eq!(NotAdmitted::of(no_room), NotAdmitted::SnapshotDiskFull);
+        assert_eq!(SnapshotError::DiskFull.to_string(), no_room);
+        let empty = "a:1 refused the connection: node 2 has no data yet, and waits for node 3";
+        assert!(Symptom::NoDataAt(NodeId(2)).is_in(empty));
+        assert!(!Symptom::NoDataAt(NodeId(3)).is_in(empty));
+        assert!(Symptom::RequiresTls.is_in("this node requires TLS; connect with a certificate"));
+    }
+
+    #[test]
+    fn whole_texts_contain_the_words_that_identify_them() {
+        assert!(Symptom::ManyGroups.is_in(HAS_SHARED_LOG));
+        let shortened = Advice::ConnectToGroups.replace_in(NO_GROUP, "");
+        assert_eq!(shortened, format!("this is a {OF_HOST}"));
+    }
+}
