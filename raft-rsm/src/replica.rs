@@ -17,9 +17,11 @@
 //! | `snapshot_transfer.rs` | the tasks that send and receive a snapshot |
 //! | `leadership.rs` | runs work of the user while the node leads |
 //! | `backups.rs` | sends the files of the data directory to a client |
-//! | `bookmark.rs` | the format in which a database keeps the sessions and its place in the log |
+//! | `bookmark.rs` | the format in which a database keeps the sessions and its last applied entry |
 //! | `checksum.rs` | the running checksum by which replicas compare their states |
 //! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
+//! | `wait.rs` | the reasons why the node takes no part in its cluster yet |
+//! | `read_scope.rs` | tells a database that a query has no caller any more |
 //! | `tasks.rs` | counts the tasks of the replica, so that a shutdown can wait for them |
 
 pub(crate) mod applier;
@@ -42,4 +44,5 @@ mod server;
 pub(crate) mod sessions;
 mod snapshot_transfer;
 mod tasks;
+pub(crate) mod wait;
 pub(crate) mod worker;

@@ -65,7 +65,7 @@ use self::apply_schedule::ApplySchedule;
 use self::callers::Callers;
 use self::commit_notices::CommitNotices;
 use self::duties::Duties;
-pub(crate) use self::duties::{is_wait_of_driver, was_member};
+pub(crate) use self::duties::was_member;
 use self::fetches::Fetches;
 pub(crate) use self::hosting::{Hosting, RoundSummary, SnapshotLimits};
 pub(crate) use self::io::{Io, Parts};

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
-use raft_core::Role;
+use raft_core::{NodeId, Role};
 
 use crate::deduplication::TableLimits;
 use crate::error::StopReason;
@@ -17,6 +17,7 @@ use crate::options::Options;
 use crate::replica::forwarder::Forwarder;
 use crate::replica::intake::{Completion, Intake};
 use crate::replica::metrics::Recorded;
+use crate::replica::wait::{AtomicWaitKind, Wait, WaitKind};
 use crate::status::Status;
 use crate::sync::{Watch, Watcher, lock};
 use crate::{ClusterId, Runtime, Transport};
@@ -28,7 +29,7 @@ pub(crate) struct Handle {
     pub(crate) metrics: Arc<Mutex<Recorded>>,
     /// The status as the driver has published it.
     pub(crate) published: Arc<Watch<Status>>,
-    /// The number of the current leadership, as the driver has published it.
+    /// The fencing number of the current leadership, as the driver has published it.
     pub(crate) fencing_number: Arc<Watch<Option<u64>>>,
     pub(crate) stopped: Arc<Watch<Option<StopReason>>>,
     pub(crate) on_stop: Mutex<Option<OnStop>>,
@@ -37,6 +38,9 @@ pub(crate) struct Handle {
     pub(crate) request_timeout: Duration,
     /// Whether the driver has a [`Hosting`](super::driver::Hosting).
     is_hosted: bool,
+    /// The kind of the wait that [`Status::waits_for`] describes. It is read and written only under the lock
+    /// of `published`, so that the kind and the text always belong together.
+    wait_kind: AtomicWaitKind,
     pub(crate) forwarder: Forwarder,
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
     /// An automatic node gets its transport, its address and its cluster only when it has data.
@@ -62,6 +66,7 @@ impl Handle {
             name_limits: options.name_limits(),
             request_timeout: options.request_timeout,
             is_hosted,
+            wait_kind: AtomicWaitKind::default(),
             forwarder: Forwarder::new(options),
             runtime: OnceLock::new(),
             transport: OnceLock::new(),
@@ -78,7 +83,8 @@ impl Handle {
         self.transport.get()?.upgrade()
     }
 
-    /// Lets a replica on a host look for its leader before the replicas without callers do.
+    /// Tells a replica on a host that a caller waits for its leader. The host then lets this replica look for
+    /// a leader before the replicas that have no callers.
     pub(crate) fn mark_awaited(&self) {
         if self.is_hosted && self.transport().is_some() {
             self.intake.complete(Completion::Awaited);
@@ -95,7 +101,38 @@ impl Handle {
         Status { tls: tls.or(status.tls), ..status }
     }
 
-    /// Logs and counts that the user's code has failed at a request. Returns `problem`.
+    /// Returns what the node waits for, if it waits.
+    pub(super) fn wait_kind(&self) -> Option<WaitKind> {
+        self.published.read(|_| self.wait_kind.load())
+    }
+
+    /// Publishes a wait of the driver, or its end. This replaces any other wait.
+    pub(super) fn set_wait_of_driver(&self, wait: Option<Wait>) {
+        self.published.change(|status| {
+            self.wait_kind.store(wait.as_ref().map(|wait| wait.kind));
+            status.waits_for = wait.map(|wait| wait.text);
+            true
+        });
+    }
+
+    /// Publishes a wait of a task in `start/`, or its end, unless the driver has reported a wait or the node
+    /// has stopped. Returns the id of the node if the status has changed.
+    pub(super) fn set_wait_of_start(&self, wait: Option<&Wait>) -> Option<NodeId> {
+        let text = wait.map(|wait| &wait.text);
+        let mut changed_node = None;
+        self.published.change(|status| {
+            let driver_waits = self.wait_kind.load().is_some_and(WaitKind::is_of_driver);
+            if status.running && !driver_waits && status.waits_for.as_ref() != text {
+                self.wait_kind.store(wait.map(|wait| wait.kind));
+                status.waits_for = text.cloned();
+                changed_node = Some(status.id);
+            }
+            changed_node.is_some()
+        });
+        changed_node
+    }
+
+    /// Logs and counts a request for which the user's code has failed. Returns `problem`.
     #[cold]
     pub(crate) fn failed(&self, problem: String) -> String {
         let node = self.published.read(|status| status.id);

@@ -14,6 +14,7 @@ use super::own_storage::OwnStart;
 use super::sockets::{Prepared, retry_while_held};
 use crate::identity::node_span;
 use crate::replica::raft::Starting;
+use crate::replica::wait::{Wait, WaitKind};
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::own::{OWNER, OwnStorage};
 use crate::storage::{
@@ -30,9 +31,6 @@ const PATIENCE_MIN: Duration = Duration::from_secs(1);
 
 /// The shortest pause before a start tries again on a full disk.
 const OPEN_AGAIN: Duration = Duration::from_millis(500);
-
-/// Begins [`crate::Status::waits_for`] while the disk is too full for a start.
-const ROOM: &str = "room on the disk";
 
 pub(super) struct Start {
     /// `None` means an automatic start.
@@ -139,10 +137,9 @@ impl Start {
             ports: Arc::new(self.connections.clone()),
             runtime: Arc::clone(runtime),
         };
-        let waits_for = |text| raft.set_waits_for(Some(text));
         let machine = Mutex::new(Some(machine));
         let opened = async {
-            let storage = self.open_with_room(&machine, &automatic, &waits_for).await?;
+            let storage = self.open_with_room(&machine, &automatic, &raft).await?;
             Ok::<_, ServeError>((self.connections.bind(storage.identity()).await?, storage))
         };
         let Some(opened) = starting.refuse_during(opened).await else { return Ok(()) };
@@ -160,8 +157,8 @@ impl Start {
         let others = Some(self.connections.connector(Some(identity.cluster)));
         let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
         starting.launch(machine, storage, transport, Arc::clone(runtime), others).await?;
-        let has_waited_for_room =
-            raft.status().waits_for.is_some_and(|text| text.starts_with(ROOM));
+        // An automatic node keeps its wait for the cluster, until `keep_place` finds that it is a member.
+        let has_waited_for_room = raft.wait_kind() == Some(WaitKind::Room);
         if self.begin.is_some() || has_waited_for_room {
             raft.set_waits_for(None);
         }
@@ -177,21 +174,24 @@ impl Start {
         &self,
         machine: &Mutex<Option<M>>,
         automatic: &Automatic,
-        waits_for: &(dyn Fn(String) + Sync),
+        raft: &Raft<M>,
     ) -> Result<Opened, ServeError> {
+        let waits_for = |text: String| raft.set_waits_for(Some(Wait::for_cluster(text)));
         let runtime = &*self.connections.runtime;
         let mut begin = self.begin;
         let is_locked =
             |error: &_| matches!(error, ServeError::Storage(StorageError::InUse { .. }));
         loop {
             let began_at = runtime.now();
-            let open = || self.open(begin, machine, automatic, waits_for);
+            let open = || self.open(begin, machine, automatic, &waits_for);
             match retry_while_held(runtime, is_locked, open).await {
                 Err(ServeError::Storage(error)) if error.is_full() => {
-                    // The remedy after the semicolon is for a start that has failed.
+                    // After its first semicolon, the error has a remedy for a failed start. This start goes
+                    // on, so the text gets another remedy.
                     let text = with_causes(&error);
                     let problem = text.split("; ").next().unwrap_or(&text);
-                    waits_for(format!("{ROOM} ({problem}); free some space"));
+                    let text = format!("room on the disk ({problem}); free some space");
+                    raft.set_waits_for(Some(Wait { kind: WaitKind::Room, text }));
                 }
                 opened => return opened,
             }

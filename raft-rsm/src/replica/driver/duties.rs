@@ -59,7 +59,7 @@ use self::followers::Followers;
 use self::leadership::LeadershipTransfer;
 use self::membership::Membership;
 use self::peers::Peers;
-pub(crate) use self::peers::{is_wait_of_driver, was_member};
+pub(crate) use self::peers::was_member;
 use self::priorities::Priorities;
 use self::routes::Routes;
 use self::snapshots::Snapshots;

@@ -70,10 +70,7 @@ impl Driver {
                 Action::MeasureFreeSpace => io.measure_free_space(),
                 Action::LearnAddresses { addresses, dialers } => io.learn(addresses, dialers),
                 Action::AskStatus { peer, timeout } => io.ask_status(peer, timeout),
-                Action::SetWaitsFor(text) => io.handle().published.change(|status| {
-                    status.waits_for = text;
-                    true
-                }),
+                Action::SetWaitsFor(wait) => io.handle().set_wait_of_driver(wait),
                 Action::SendSnapshot { to, transfer, answers } => {
                     let home = self.duties.snapshots.home;
                     let freeze = |sender| self.applying.push(Work::Freeze(sender));

@@ -14,6 +14,7 @@ use crate::options::Options;
 use crate::replica::applier::Work;
 use crate::replica::sessions::TableUsage;
 use crate::replica::snapshot_transfer::sending::Answers;
+use crate::replica::wait::Wait;
 use crate::status::Refused;
 use crate::versions;
 
@@ -93,7 +94,7 @@ pub(super) enum Action {
         timeout: Duration,
     },
     /// Set [`crate::Status::waits_for`].
-    SetWaitsFor(Option<String>),
+    SetWaitsFor(Option<Wait>),
     /// Start a task that sends the newest snapshot. The result is a `Completion::SnapshotSent`.
     SendSnapshot {
         to: NodeId,

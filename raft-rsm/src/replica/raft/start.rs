@@ -14,12 +14,13 @@ use super::{Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::backups::Backups;
-use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, is_wait_of_driver, was_member};
+use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, was_member};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::{Batch, Completion};
 use crate::replica::machine::MachineGate;
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
+use crate::replica::wait::{Wait, WaitKind};
 use crate::replica::worker::{Worker, WorkerHandle};
 use crate::storage::StateFolder;
 use crate::storage::own::OwnStorage;
@@ -180,6 +181,8 @@ impl<M: StateMachine> Starting<M> {
         let mut first = first_status(&node, snapshot, storage.log_bytes(), &options);
         first.version_known = own_version;
         handle.published.change(|status| {
+            // The wait outlasts this step of the start. Its text must stay, because the handle keeps its
+            // kind.
             first.waits_for = status.waits_for.take();
             *status = first;
             false
@@ -259,22 +262,18 @@ impl OwnStorage {
 }
 
 impl<M: StateMachine> Raft<M> {
-    /// Sets [`crate::Status::waits_for`], and logs each new text.
-    pub(crate) fn set_waits_for(&self, text: Option<String>) {
-        let mut news = None;
-        self.handle.published.change(|status| {
-            let is_free = !status.waits_for.as_deref().is_some_and(is_wait_of_driver);
-            if status.running && is_free && status.waits_for != text {
-                news = Some(status.id);
-                status.waits_for.clone_from(&text);
-            }
-            news.is_some()
-        });
-        match (news, text) {
-            (Some(node), Some(text)) => tracing::warn!(%node, "waits for {text}"),
-            (Some(node), None) => tracing::info!(%node, "takes part in the cluster"),
-            (None, _) => {}
+    /// Sets [`crate::Status::waits_for`] for a task in `start/`, and logs each change. The call has no effect
+    /// while the driver reports a wait of its own.
+    pub(crate) fn set_waits_for(&self, wait: Option<Wait>) {
+        let Some(node) = self.handle.set_wait_of_start(wait.as_ref()) else { return };
+        match wait {
+            Some(Wait { text, .. }) => tracing::warn!(%node, "waits for {text}"),
+            None => tracing::info!(%node, "takes part in the cluster"),
         }
+    }
+
+    pub(crate) fn wait_kind(&self) -> Option<WaitKind> {
+        self.handle.wait_kind()
     }
 
     /// Completes when [`crate::Status::waits_for`] has a value, or when the replica has stopped.

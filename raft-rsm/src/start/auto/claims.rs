@@ -12,6 +12,7 @@ use tracing::Instrument;
 use super::Automatic;
 use super::decision::founding_id;
 use super::rejoin::{LOOK_AGAIN, all_members};
+use crate::replica::wait::Wait;
 use crate::{Cluster, Identity, Raft, StateMachine, Status};
 
 /// How long the node stays unready after the last dial of the other cluster. A peer dials more often.
@@ -22,13 +23,13 @@ const CLAIM_LASTS: Duration = Duration::from_secs(30);
 pub(super) struct Claim(Option<(String, Duration)>);
 
 impl Claim {
-    /// Returns what the node waits for.
+    /// Returns the wait that the status must show while another cluster has this node as a member.
     pub(super) fn check<M: StateMachine>(
         &mut self,
         raft: &Raft<M>,
         own: Identity,
         now: Duration,
-    ) -> Option<String> {
+    ) -> Option<Wait> {
         if let Some((cluster, peer)) = raft.take_foreign_peer()
             && is_sole_founder(&raft.status(), own)
         {
@@ -40,7 +41,7 @@ impl Claim {
             self.0 = Some((text, now.saturating_add(CLAIM_LASTS)));
         }
         self.0.take_if(|(_, until)| *until <= now);
-        self.0.as_ref().map(|(text, _)| text.clone())
+        self.0.as_ref().map(|(text, _)| Wait::for_cluster(text.clone()))
     }
 }
 

@@ -15,6 +15,7 @@ use super::decision::Own;
 use super::round::{Asker, request};
 use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
+use crate::replica::wait::Wait;
 use crate::transport::request::identify;
 use crate::{Identity, MembershipError, Raft, StateMachine, Status};
 
@@ -30,7 +31,7 @@ impl Automatic {
         // The configuration may still name an earlier incarnation of this node. The status must
         // then show at once that the node waits, even before the task below has run.
         if !has_place(&raft.status().configuration, &self.own(identity)) {
-            raft.set_waits_for(Some(ADMISSION.to_owned()));
+            raft.set_waits_for(Some(Wait::for_cluster(ADMISSION.to_owned())));
         }
         let runtime = self.runtime.clone();
         let task = async move {
@@ -70,7 +71,7 @@ impl Automatic {
                 // The status shows a wait only if the configuration still lacks this incarnation. A
                 // member that merely has no leader during an election does not count as waiting.
                 if !has_place(&raft.status().configuration, &own) {
-                    raft.set_waits_for(Some(text));
+                    raft.set_waits_for(Some(Wait::for_cluster(text)));
                 }
             }
             self.runtime.sleep(if is_committed { LOOK_AGAIN } else { ASK_AGAIN }).await;

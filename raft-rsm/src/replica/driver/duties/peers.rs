@@ -25,15 +25,12 @@ use self::history::{Admission, History, Relation};
 use self::sole_voter::{DIALED_WITHIN, SoleVoter, votes_alone};
 use self::start_check::StartCheck;
 use crate::replica::driver::state::{Action, State};
+use crate::replica::wait::{Wait, WaitKind};
 use crate::status::Status;
 use crate::transport::Packet;
 
 /// The longest wait for a status, unless the election timeout is longer.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-
-/// The beginnings of the driver's texts for [`Status::waits_for`].
-const FORKED: &str = "an operator: this node has led on an old copy of its data";
-const VERIFIES: &str = "other nodes to verify its start";
 
 /// This node's knowledge of the other nodes. Only a node with a connector can ask them.
 pub(crate) struct Peers {
@@ -43,7 +40,7 @@ pub(crate) struct Peers {
     has_forked: bool,
     check: StartCheck,
     calls: CallSchedule,
-    /// The reason to wait that the status shows.
+    /// The text of the wait that the driver has last reported. It keeps the driver from logging a wait twice.
     waits_for: Option<String>,
 }
 
@@ -52,12 +49,6 @@ pub(crate) fn was_member(id: NodeId, restored: &Restored) -> bool {
     let later = restored.configurations.iter().map(|(_, configuration)| configuration);
     let mut all = later.chain([&restored.start.configuration]);
     all.any(|configuration| history::names(configuration, (id, restored.incarnation)))
-}
-
-/// Whether this text for the status field `waits_for` comes from the driver. Only the driver may
-/// replace such a text.
-pub(crate) fn is_wait_of_driver(text: &str) -> bool {
-    text.starts_with(FORKED) || text.starts_with(VERIFIES)
 }
 
 impl Peers {
@@ -216,31 +207,33 @@ impl Peers {
     /// Logs and publishes why the node takes no part in Raft, if an operator must know this.
     fn report_wait(&mut self, state: &mut State) {
         let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
-        let text = if self.has_forked {
-            Some(format!(
-                "{FORKED}, from the time when it was the only voter; its writes since its start are \
-                 not in the cluster; empty its directory, and start it with a list of all members"
-            ))
+        let wait = if self.has_forked {
+            let text = "an operator: this node has led on an old copy of its data, from the time when it \
+                        was the only voter; its writes since its start are not in the cluster; empty its \
+                        directory, and start it with a list of all members";
+            Some(Wait { kind: WaitKind::Forked, text: text.to_owned() })
         } else if !nodes.is_empty() {
-            Some(format!(
-                "{VERIFIES}: {nodes:?}; start them, or start this node without verification if its \
-                 data is no old copy"
-            ))
+            let text = format!(
+                "other nodes to verify its start: {nodes:?}; start them, or start this node without \
+                 verification if its data is no old copy"
+            );
+            Some(Wait { kind: WaitKind::Verification, text })
         } else if self.check.is_waiting() {
             return;
         } else {
             None
         };
-        if text == self.waits_for {
+        let text = wait.as_ref().map(|wait| &wait.text);
+        if text == self.waits_for.as_ref() {
             return;
         }
         let node = state.node.id();
-        match &text {
+        match text {
             Some(text) => tracing::warn!(%node, "waits for {text}"),
             None => tracing::info!(%node, "all members have answered; the start is verified"),
         }
-        self.waits_for.clone_from(&text);
-        state.actions.push(Action::SetWaitsFor(text));
+        self.waits_for = text.cloned();
+        state.actions.push(Action::SetWaitsFor(wait));
     }
 }
 
@@ -308,7 +301,7 @@ mod tests {
     fn verifying_node_stays_out_and_says_why() {
         let (mut peers, mut state) = unanswered(true);
         assert!(!peers.admits(&packet_of_node_2(), &mut state));
-        let [Action::SetWaitsFor(Some(text))] = &state.actions[..] else { panic!("no reason") };
-        assert!(is_wait_of_driver(text) && text.contains("[2, 3]"), "{text}");
+        let [Action::SetWaitsFor(Some(wait))] = &state.actions[..] else { panic!("no reason") };
+        assert!(wait.kind.is_of_driver() && wait.text.contains("[2, 3]"), "{wait:?}");
     }
 }

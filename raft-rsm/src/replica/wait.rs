@@ -1,0 +1,64 @@
+//! The reasons why a node takes no part in its cluster yet.
+//!
+//! [`crate::Status::waits_for`] shows the reason as a text for people. The library decides only by the
+//! [`WaitKind`], which the handle stores beside the status.
+//!
+//! Two parties report waits: the driver, and the tasks in `start/`. Invariant: those tasks never replace or
+//! clear a wait of the driver. Suppose that the driver has found that the node has led on an old copy of its
+//! data. The task in `start/auto/rejoin.rs` still sees the node as a member, and clears its own wait once a
+//! second. Without the rule, the node would look ready although it ignores all packets.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// Something that a node waits for.
+#[derive(Debug)]
+pub(crate) struct Wait {
+    pub(crate) kind: WaitKind,
+    /// The value of [`crate::Status::waits_for`]. It completes the sentence "The node waits for".
+    pub(crate) text: String,
+}
+
+/// The numbers begin at 1, because [`AtomicWaitKind`] stores 0 for a node that does not wait.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum WaitKind {
+    /// The node has not found its cluster, or is not yet an undisputed member of it.
+    Cluster = 1,
+    /// The disk is too full to open or create the data directory.
+    Room,
+    /// The node has [`crate::Options::verify_start`], and other nodes have not answered.
+    Verification,
+    /// The node has led on an old copy of its data, so only an operator can end the wait.
+    Forked,
+}
+
+impl Wait {
+    pub(crate) fn for_cluster(text: String) -> Wait {
+        Wait { kind: WaitKind::Cluster, text }
+    }
+}
+
+impl WaitKind {
+    /// Whether the driver reports this wait. Only the driver may then replace it.
+    pub(crate) fn is_of_driver(self) -> bool {
+        match self {
+            WaitKind::Verification | WaitKind::Forked => true,
+            WaitKind::Cluster | WaitKind::Room => false,
+        }
+    }
+}
+
+/// An `Option<WaitKind>` in one byte. Its user holds the lock of the status, which orders all accesses.
+#[derive(Default)]
+pub(super) struct AtomicWaitKind(AtomicU8);
+
+impl AtomicWaitKind {
+    pub(super) fn load(&self) -> Option<WaitKind> {
+        let number = self.0.load(Ordering::Relaxed);
+        let kinds = [WaitKind::Cluster, WaitKind::Room, WaitKind::Verification, WaitKind::Forked];
+        kinds.into_iter().find(|kind| *kind as u8 == number)
+    }
+
+    pub(super) fn store(&self, kind: Option<WaitKind>) {
+        self.0.store(kind.map_or(0, |kind| kind as u8), Ordering::Relaxed);
+    }
+}
