@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// The descriptors that clients leave to the program: its standard streams, its runtime, name
-/// look-ups, and connections that are about to be refused.
+/// The number of descriptors that are reserved for the program itself: its standard streams, its runtime,
+/// name look-ups, and connections that are about to be refused.
 const PROGRAM_FILES: usize = 32;
-/// The descriptors that clients leave to each node, for its storage and its peers.
+/// The number of descriptors that are reserved for each node, for its storage and its peers.
 const NODE_FILES: usize = 48;
 /// The number of connections that each port may always have.
 pub(super) const CONNECTIONS_MIN: usize = 8;
@@ -63,7 +63,7 @@ impl ConnectionBudget {
         ConnectionBudget { open: Arc::default(), is_node: false }
     }
 
-    /// Like [`ConnectionBudget::new`], and keeps descriptors for a node.
+    /// Like [`ConnectionBudget::new`], and also reserves [`NODE_FILES`] descriptors for a node.
     pub(super) fn of_node() -> ConnectionBudget {
         let mut budget = ConnectionBudget::new();
         NODES.fetch_add(1, Relaxed);
@@ -141,9 +141,10 @@ impl Shares {
     }
 
     fn of(limit: usize, nodes: usize, ports: usize) -> Shares {
-        // Most nodes and ports use only a part of their descriptors. Without the two caps at a half,
-        // a process with many nodes would refuse clients while most descriptors are free. If the
-        // nodes do need more, `are_files_scarce` stops the clients.
+        // The reservations for the nodes and for the other ports are each capped at a half, because most
+        // nodes and ports use only a part of their descriptors. Without the caps, a process with many nodes
+        // would refuse clients while most descriptors are free. If the nodes do need more, `are_files_scarce`
+        // stops the clients.
         let for_nodes = (nodes * NODE_FILES).min(NODE_FILES.max(limit / 2));
         let for_clients = limit.saturating_sub(PROGRAM_FILES + for_nodes);
         let own = (for_clients / 4 / ports).max(CONNECTIONS_MIN);
@@ -165,8 +166,9 @@ pub(crate) fn open_files_max() -> usize {
     usize::MAX
 }
 
-/// The system gives a new descriptor the lowest free number. So the number of a duplicate shows how
-/// many descriptors are in use at least, including those that no budget counts.
+/// Returns a lower bound for the number of descriptors in use, including those that no budget counts. The
+/// system gives a new descriptor the lowest free number, so the function duplicates one and returns its
+/// number.
 fn lowest_free_descriptor() -> usize {
     #[cfg(unix)]
     match rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), 0) {

@@ -174,7 +174,9 @@ impl MemoryNetwork {
     pub fn disconnect(&self, one: NodeId, other: NodeId) {
         for (id, peer) in [(one, other), (other, one)] {
             let node = lock(&self.shared.state).nodes.get(&id).cloned();
-            node.inspect(|node| node.disconnected(peer));
+            if let Some(node) = node {
+                node.disconnected(peer);
+            }
         }
     }
 

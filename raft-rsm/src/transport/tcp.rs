@@ -1,8 +1,9 @@
 //! The public transports and connectors over TCP.
 //!
-//! The types for threads and for tokio differ only in their runtime and their [`Network`], so one
-//! macro defines both pairs. A transport forwards to an [`Endpoint`], a connector to a [`Caller`].
-//! Within the crate, the pair for threads also serves the other networks.
+//! The types for threads and for tokio differ only in their runtime and their [`Network`], so one macro
+//! defines both pairs. A transport forwards to an [`Endpoint`], a connector to a [`Caller`]. Within the
+//! crate, `TcpTransport` and `TcpConnector` also run on any other [`Network`], such as the streams of an
+//! application.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -212,6 +212,7 @@ impl Tls {
     }
 }
 
+/// Reads the files regularly and adopts their changes, until the last [`Tls`] is dropped.
 fn watch(shared: &Weak<Shared>) {
     let mut previous = None;
     let mut retry_at = None;
@@ -233,7 +234,7 @@ fn watch(shared: &Weak<Shared>) {
 }
 
 impl Shared {
-    /// Puts those of the changed files to use that pass their trial.
+    /// Starts to use each changed file that passes its trial, which is a handshake in memory: see `trial.rs`.
     fn adopt(&self, used: &mut Files, read: &Files) -> Result<(), TlsError> {
         let old = Arc::clone(&lock(&self.current));
         let owner = self.owner.get();

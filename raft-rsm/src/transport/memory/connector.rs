@@ -19,6 +19,7 @@ pub struct MemoryConnector {
     shared: Arc<Shared>,
     /// The node that owns this connector. Partitions apply to its calls, but not to those of clients.
     from: Option<NodeId>,
+    /// The only nodes that the requests can reach. `None` means all nodes.
     reach: Mutex<Option<Vec<NodeId>>>,
 }
 

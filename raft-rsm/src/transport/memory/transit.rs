@@ -23,6 +23,7 @@ pub(super) struct Transit {
 
 #[derive(Default)]
 struct State {
+    /// The key is the time of arrival and a sequence number, which keeps messages of the same time in order.
     messages: BTreeMap<(Duration, u64), Message>,
     last_sequence: u64,
     waker: Option<Waker>,
@@ -47,7 +48,9 @@ impl Transit {
         let is_first = state.messages.first_key_value().is_some_and(|(first, _)| *first == key);
         let waker = if is_first { state.waker.take() } else { None };
         drop(state);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
         true
     }
 
@@ -59,7 +62,9 @@ impl Transit {
         let waker = state.waker.take();
         drop(state);
         drop(messages);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     /// Delivers each message when it is due, until [`Transit::close`].

@@ -1,4 +1,9 @@
 //! The table of accepted connections, and its limits. [`admit`] decides which connections may stay.
+//!
+//! Clients and unfinished handshakes must never lock out a peer. Suppose that the node refused each
+//! connection beyond its limit. A crowd of idle clients could then keep the leader from connecting. The node
+//! learns only from the handshake whether a connection comes from a peer. So it begins the handshake of every
+//! new connection, and makes room by closing a stalled handshake or an idle client.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,16 +28,18 @@ use crate::{Incarnation, Principal};
 /// How many of the oldest handshakes the node compares when it must close one.
 const HANDSHAKES_COMPARED: usize = 64;
 
-/// If open files are scarce, handshakes displace idle clients only up to this part of the budget.
+/// If the budget of open files is exceeded, a new handshake may displace an idle client. It does so only
+/// while the handshakes use less than the budget divided by this number.
 const HANDSHAKES_PART: usize = 8;
 
-/// The pause of a [`PacedListener`].
+/// How long a [`PacedListener`] waits before each accept while descriptors are scarce.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 
 /// The open connections that this node has accepted. Each one has a serial number, in the order in
 /// which the node has accepted or admitted them.
 pub(crate) struct Accepted {
-    /// Counts the handshakes and the clients. Peers use the descriptors that it keeps for the node.
+    /// Counts the handshakes and the clients. It does not count the peers, because they use the descriptors
+    /// that the budget reserves for the node itself.
     pub(crate) budget: ConnectionBudget,
     pub(crate) handshakes: BTreeMap<u64, (Arc<Connection>, Counted)>,
     clients: BTreeMap<u64, (Arc<Requests>, Counted)>,
@@ -54,6 +61,7 @@ pub(crate) struct PeerId {
 struct PeerConnection {
     peer: PeerId,
     serial: u64,
+    /// When the connection was admitted, on the runtime's clock.
     since: Duration,
     connection: Arc<Connection>,
     /// The older connection, which this one replaces after a change of certificates. The older one
@@ -96,6 +104,7 @@ impl Accepted {
         }
     }
 
+    /// Closes the connections of the peers for which `which` returns true.
     pub(crate) fn close_peers(&self, which: impl Fn(PeerId) -> bool) {
         self.peers.values().filter(|open| which(open.peer)).for_each(PeerConnection::close);
     }
@@ -134,7 +143,8 @@ impl Accepted {
         let others = self.handshakes.iter().filter(|(_, (other, _))| !Arc::ptr_eq(other, spared));
         for (serial, (connection, _)) in others.take(HANDSHAKES_COMPARED) {
             let group = (connection.peer_address.map(|from| from.ip()), connection.has_answered());
-            groups.entry(group).or_insert((0, Reverse(*serial))).0 += 1;
+            let (size, _oldest) = groups.entry(group).or_insert((0, Reverse(*serial)));
+            *size += 1;
         }
         if let Some((_, Reverse(oldest))) = groups.into_values().max()
             && let Some((stalled, _)) = self.handshakes.remove(&oldest)
@@ -148,12 +158,14 @@ impl Accepted {
     fn close_idle_client(&mut self) -> bool {
         let idle =
             self.clients.iter().filter_map(|(id, (client, _))| Some((client.idle_since()?, *id)));
-        let longest = idle.min().and_then(|(_, id)| self.clients.remove(&id));
-        longest.inspect(|(client, _)| client.close()).is_some()
+        let Some((_, longest_idle)) = idle.min() else { return false };
+        let Some((client, _counted)) = self.clients.remove(&longest_idle) else { return false };
+        client.close();
+        true
     }
 
-    /// At a limit, closes another connection for a client whose handshake ends. Fails if all
-    /// connections are in use.
+    /// Makes room for `client`, which is completing its handshake. At a limit, closes a stalled handshake or
+    /// an idle client. Fails if all connections are in use.
     fn make_room_for_client(
         &mut self,
         client: &Arc<Connection>,
@@ -222,13 +234,16 @@ impl Accepted {
         Ok(())
     }
 
-    /// Adds a connection, and closes the older one of the same node id. Either that node has dialled
-    /// again, possibly after a restart, or a process with another incarnation has replaced it.
+    /// Adds a connection, which replaces any older one of the same node id. Either that node has dialled
+    /// again, possibly after a restart, or a process with another incarnation has replaced it. The older
+    /// connection is closed, unless it stays open as the `predecessor` of a TLS connection.
     fn add_peer(&mut self, mut new: PeerConnection) {
         match self.peers.remove(&new.peer.node) {
             Some(old) if new.connection.is_tls() && old.peer == new.peer => {
                 new.predecessor = Arc::downgrade(&old.connection);
-                old.predecessor.upgrade().inspect(|oldest| oldest.close());
+                if let Some(oldest) = old.predecessor.upgrade() {
+                    oldest.close();
+                }
             }
             Some(old) => old.close(),
             None => {}
@@ -240,7 +255,9 @@ impl Accepted {
 impl PeerConnection {
     fn close(&self) {
         self.connection.close();
-        self.predecessor.upgrade().inspect(|older| older.close());
+        if let Some(older) = self.predecessor.upgrade() {
+            older.close();
+        }
     }
 }
 
@@ -290,8 +307,9 @@ fn out_of_files(open: usize) -> Refused {
     ))
 }
 
-/// Accepts slowly while the process is short of descriptors. A connection that the table has closed
-/// keeps its descriptor until its task has run.
+/// A listener that accepts slowly while the process is short of descriptors. A connection that [`Accepted`]
+/// has closed keeps its descriptor until its task has run. Without the pause, new connections could take
+/// descriptors faster than the closed ones release them.
 pub(crate) struct PacedListener {
     listener: Box<dyn Listener>,
     stopped: Closed,
@@ -307,8 +325,8 @@ impl PacedListener {
         if ConnectionBudget::are_files_scarce() {
             context.runtime.sleep(ACCEPT_PAUSE).await;
         }
-        // The previous connection begins its handshake first. Otherwise a burst of connections would
-        // exceed the limit on handshakes.
+        // Lets the task of the previous connection run its handshake first. Otherwise a burst of connections
+        // would exceed the limit on handshakes.
         yield_now().await;
         let stream = poll_fn(|cx| {
             self.stopped.watch(cx)?;

@@ -1,5 +1,8 @@
 //! The addresses at which a client finds nodes: those given at creation, and those learned from the
 //! cluster.
+//!
+//! A *plain* address is one that was given without a node id. It may lead to one node, or to a load balancer
+//! in front of several. The client finds out which node is there only by dialling it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,21 +17,30 @@ const LEARNED_MAX: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub(crate) struct AddressBook {
-    /// The nodes that were given with their ids, or else those of `found` in the client's cluster.
+    /// The addresses that were given with node ids. If plain addresses were given instead, this holds the
+    /// entries of `found` that belong to the client's cluster.
     given: Cluster,
+    /// The addresses that the cluster has reported for its members.
     learned: BTreeMap<NodeId, String>,
     /// The addresses that were given without ids.
     plain: Vec<String>,
-    /// The nodes that have answered at a plain address. Several answer at that of a load balancer.
+    /// For each node that has answered at a plain address: that address. Several nodes can share the address
+    /// of a load balancer.
     found: BTreeMap<(ClusterId, NodeId), String>,
-    /// Whether a node has answered at its learned address. The client then needs no load balancer.
+    /// Whether the client can reach members directly: a node has answered at its learned address, or a
+    /// learned address is also a plain one. The client then needs no load balancer.
     reaches_members: bool,
 }
 
 impl AddressBook {
     pub(crate) fn new(Addresses { with_ids: given, plain }: Addresses) -> AddressBook {
-        let (learned, found) = Default::default();
-        AddressBook { given, learned, plain, found, reaches_members: false }
+        AddressBook {
+            given,
+            learned: BTreeMap::new(),
+            plain,
+            found: BTreeMap::new(),
+            reaches_members: false,
+        }
     }
 
     pub(crate) fn plain(&self) -> &[String] {
@@ -51,7 +63,8 @@ impl AddressBook {
         }
     }
 
-    /// Uses the plain addresses only for the nodes of this cluster. `None` means any cluster.
+    /// Rebuilds `given` from the nodes of the cluster `ours` that have answered at plain addresses. `None`
+    /// means any cluster. Does nothing if no plain address was given.
     pub(crate) fn select(&mut self, ours: Option<ClusterId>) {
         if !self.plain.is_empty() {
             let found = self.found.iter().filter(|((of, _), _)| ours.is_none_or(|it| it == *of));
@@ -59,10 +72,12 @@ impl AddressBook {
         }
     }
 
-    /// Returns the plain addresses that may lead to a node although its [addresses](Self::addresses)
-    /// have failed: those where no node has answered yet, and those that may belong to a load balancer.
+    /// Returns the plain addresses to try after the [addresses](Self::addresses) of the node `id` have
+    /// failed. These are the ones at which no node has answered yet, and the ones that may belong to a load
+    /// balancer.
     pub(crate) fn detours(&self, id: NodeId) -> Vec<String> {
         let nodes = self.nodes();
+        // With fewer plain addresses than nodes, one address may stand for several nodes.
         let may_balance =
             !self.reaches_members && self.plain.len() < nodes.len() && nodes.contains(&id);
         let may_lead = |address: &&String| {

@@ -39,7 +39,8 @@ pub(crate) struct TooLong {
     pub(crate) body_bytes_max: usize,
 }
 
-/// The long payloads of a frame, each with the position in the buffer at which it was left out.
+/// The long payloads of a frame, which are not copied into the buffer. Each comes with the offset in the
+/// buffer at which it belongs.
 #[derive(Default)]
 struct Gaps<'p>(SmallVec<[(usize, &'p Bytes); 1]>);
 
@@ -93,6 +94,8 @@ impl WriteBatch {
         })
     }
 
+    /// Adds a frame whose body `encode` writes. The long payloads that `encode` puts into the gaps become
+    /// segments of their own, between the encoded bytes before and after them.
     fn frame_with_gaps<'p>(
         &mut self,
         kind: FrameKind,
@@ -105,6 +108,7 @@ impl WriteBatch {
         let body_at = start + HEADER_BYTES;
         self.tail.resize(body_at, 0);
         encode(&mut self.tail, &mut gaps);
+        // The header needs the length and the checksum of the whole body, including the long payloads.
         let mut parts = SmallVec::<[&[u8]; 3]>::new();
         let mut from = body_at;
         for (at, payload) in &gaps.0 {
@@ -121,6 +125,7 @@ impl WriteBatch {
             return Err(TooLong { body_bytes, body_bytes_max });
         };
         self.tail[start..body_at].copy_from_slice(&header);
+        // The offsets of the gaps count from the old start of `tail`, which each split moves forward.
         let mut split_bytes = 0;
         for (at, payload) in gaps.0 {
             let encoded = self.tail.split_to(at - split_bytes).freeze();

@@ -40,11 +40,12 @@ pub(crate) struct Endpoint {
     /// The addresses of the peers from the options of the transport. The node dials a peer also at
     /// this address, as long as the peer does not answer at another one.
     given: Cluster,
-    /// The latest peer of another cluster that has dialled this node's id.
+    /// The cluster and id of the latest foreign node that has dialled this node, and asked for its node id.
     pub(crate) foreign_peer: Mutex<Option<(ClusterId, NodeId)>>,
     /// `None` after the shutdown has begun.
     pub(super) listener: Mutex<Option<Arc<PacedListener>>>,
-    /// The options of a port whose address is a host name.
+    /// The options with which the port is opened again, if the node listens on a host name: see
+    /// `own_name.rs`.
     named_port: Option<TcpOptions>,
     links: RwLock<Links>,
     /// `None` before the start and after the stop. The stop must drop the inbox: the inbox may own
@@ -57,8 +58,9 @@ struct Links {
     by_peer: BTreeMap<NodeId, Arc<Link>>,
     /// The peer list of the latest call of [`Endpoint::set_peers`].
     listed: Vec<Member>,
-    /// The former addresses of the peers, if the whole cluster has moved. `None` until the node has
-    /// passed a peer list that contains the node itself.
+    /// The former addresses of the peers, which this node must not dial: see `moved.rs`. The map is empty
+    /// unless the whole cluster has moved. `None` until `set_peers` gets a list that contains this node
+    /// itself, after the start.
     left: Option<BTreeMap<NodeId, String>>,
     are_started: bool,
 }
@@ -144,7 +146,8 @@ impl Endpoint {
     /// connections at once, they could not know whether their last requests have arrived.
     pub(crate) async fn shutdown(&self) {
         let Context { runtime, limits, tasks_ended, .. } = &*self.context;
-        // The writing tasks may share this thread. They have yet to send the caller's last packets.
+        // The tasks that write to the peers may run on this thread. The yield lets them send the node's last
+        // packets before their queues are closed.
         yield_now().await;
         lock(&self.accepted).leave();
         self.close_links_and_listener();
@@ -171,7 +174,9 @@ impl Endpoint {
     fn close_links_and_listener(&self) {
         self.read_links().by_peer.values().for_each(|link| link.close());
         let listener = lock(&self.listener).take();
-        listener.inspect(|listener| listener.stop());
+        if let Some(listener) = listener {
+            listener.stop();
+        }
     }
 
     /// Replaces the peer list, which holds the address and the valid incarnation of each peer.
@@ -296,7 +301,9 @@ impl Endpoint {
 
     /// Tells the node that a connection to or from this peer was closed.
     pub(crate) fn disconnected(&self, peer: NodeId) {
-        self.delivery().inspect(|delivery| delivery.inbox.disconnected(peer));
+        if let Some(delivery) = self.delivery() {
+            delivery.inbox.disconnected(peer);
+        }
     }
 
     fn read_links(&self) -> RwLockReadGuard<'_, Links> {
@@ -309,10 +316,11 @@ impl Endpoint {
 }
 
 impl Links {
-    /// Returns whether there is room for one more link to a peer that is not in the peer list. At the
-    /// limit, removes the link to such a peer that no longer asks to be dialled back.
+    /// Returns whether there is room for one more link to an unlisted peer, which is a peer that the peer
+    /// list does not contain. At the limit, removes the link of an unlisted peer that no longer asks to be
+    /// dialled back.
     ///
-    /// Every other unlisted peer has an open connection to this node. So the limit for accepted
+    /// An unlisted peer that still asks has an open connection to this node. So the limit for accepted
     /// connections also limits the number of these peers.
     fn make_room(&mut self, unlisted_max: usize) -> bool {
         let mut unlisted = self.by_peer.values().filter(|link| !link.target(|it| it.is_listed));
@@ -320,6 +328,8 @@ impl Links {
             return true;
         }
         let idle = unlisted.find(|link| !link.target(|it| it.wants_return())).map(|link| link.peer);
-        idle.and_then(|peer| self.by_peer.remove(&peer)).inspect(|link| link.close()).is_some()
+        let Some(link) = idle.and_then(|peer| self.by_peer.remove(&peer)) else { return false };
+        link.close();
+        true
     }
 }

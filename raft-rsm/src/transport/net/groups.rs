@@ -1,5 +1,5 @@
-//! Lets many groups share one connection. A single node sends no frame of a group, so a reader of one group can
-//! skip this folder.
+//! Lets many groups share one connection between hosts. A single node sends no frame of a group, so you can
+//! skip this folder unless you use hosts.
 //!
 //! [`turns`] orders the packets of the groups fairly, and [`shares`] divides the limit of requests among them.
 
@@ -9,7 +9,8 @@ pub(super) mod turns;
 use crate::codec::packet::{Packet, SnapshotResponse};
 use crate::identity::GroupId;
 
-/// The value of [`SnapshotResponse::transfer`] that marks a beat, the heartbeat that stands for all groups.
+/// A beat is the message that a host sends in place of the heartbeats of its sleeping groups. It travels as a
+/// [`SnapshotResponse`] of the reserved group `GroupId::HOST`, with this value in the field `transfer`.
 pub(crate) const BEAT: u64 = 1;
 
 pub(super) fn is_beat(group: Option<GroupId>, packet: &Packet) -> bool {

@@ -1,5 +1,10 @@
 //! The outgoing connection to one peer. [`Link::run`] dials the peer, writes packets, and dials
 //! again when the connection ends.
+//!
+//! A link may lose packets, because Raft sends them again. But when a connection ends, or a failed dial drops
+//! queued packets, the link must tell the node through `Endpoint::disconnected`. Otherwise a leader would
+//! notice lost entries only at a later heartbeat, and a follower would notice a dead leader only at its
+//! election timeout.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -88,9 +93,10 @@ impl Link {
     /// changed, or if the current connection leads to an incarnation that the list excludes.
     pub(crate) fn list(&self, address: &str, incarnation: Option<Incarnation>) {
         let state = &mut *lock(&self.state);
-        if state.target.list(address, incarnation)
-            || state.connection.as_ref().is_some_and(|(_, reached)| !state.target.allows(*reached))
-        {
+        let has_changed = state.target.list(address, incarnation);
+        let reaches_excluded =
+            state.connection.as_ref().is_some_and(|(_, reached)| !state.target.allows(*reached));
+        if has_changed || reaches_excluded {
             state.redial();
         }
     }
@@ -114,7 +120,8 @@ impl Link {
     pub(crate) fn accepted(&self, serial: u64, from: Incarnation, address: Option<&str>) {
         let now = self.context.runtime.now();
         let state = &mut *lock(&self.state);
-        if state.target.accepted(serial, from, address, now) || state.connection.is_none() {
+        let has_changed = state.target.accepted(serial, from, address, now);
+        if has_changed || state.connection.is_none() {
             state.redial();
         }
     }
@@ -139,7 +146,10 @@ impl Link {
         let mut backoff = Backoff::new(limits.reconnect_min, limits.reconnect_max);
         let mut last_errors = VecDeque::new();
         let mut is_first = true;
-        while !self.queue.is_closed() && (self.is_wanted() || !endpoint.remove_link(&self)) {
+        while !self.queue.is_closed() {
+            if !self.is_wanted() && endpoint.remove_link(&self) {
+                return;
+            }
             let (backoff_wait, skip_wait) = oneshot::channel();
             let Some(Dial { address, asks_back, version }) = self.next_dial(backoff_wait) else {
                 return;
@@ -175,7 +185,8 @@ impl Link {
                 }
                 Err(error) => self.dial_failed(&endpoint, error, &mut last_errors),
             }
-            // `close` may have run before `backoff_wait` was stored, and then has not dropped it.
+            // `close` ends this wait by dropping `backoff_wait`. But if `close` ran before `next_dial` stored
+            // that sender, nothing would end the wait.
             if !self.queue.is_closed() {
                 within(&**runtime, backoff.next(runtime.random()), skip_wait).await;
             }
@@ -227,7 +238,8 @@ impl Link {
             let state = &mut *lock(&self.state);
             state.connection = Some((Arc::clone(&connection), identity.incarnation));
             // The peer's address or the peer list may have changed during the dial.
-            if !state.target.connected(version) || !state.target.allows(identity.incarnation) {
+            let is_current = state.target.connected(version);
+            if !is_current || !state.target.allows(identity.incarnation) {
                 connection.close();
             }
         }
@@ -256,7 +268,10 @@ impl Link {
         drop(writer);
         lock(&self.state).connection = None;
         reader_ended.as_mut().await;
-        reader_ended.take_output()?.ok()?.filter(|new| (new.identity, new.run) == (identity, run))
+        let successor = reader_ended.take_output()?.ok()??;
+        // `Link::dial` has not checked the successor, so it must lead to the same process.
+        let is_same_process = successor.identity == identity && successor.run == run;
+        is_same_process.then_some(successor)
     }
 
     fn dial_failed(&self, endpoint: &Endpoint, error: DialError, last: &mut VecDeque<String>) {
@@ -286,9 +301,9 @@ impl Link {
 
 /// Reads the peer's answers to keep-alive frames, until the connection ends.
 ///
-/// If a certificate changes, the function dials the peer again and returns the new connection. The old
-/// one carries packets until then, because a follower takes a closed or silent connection for a failure
-/// of its leader.
+/// If a certificate changes, the function dials the peer again and returns the new connection. The old one
+/// carries packets until then. Otherwise a follower would see a closed or silent connection, and conclude
+/// that its leader has failed.
 async fn read_echoes(
     endpoint: Arc<Endpoint>,
     mut reader: FrameReader,

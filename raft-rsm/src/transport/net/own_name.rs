@@ -1,7 +1,7 @@
 //! Opens the port again when the host name of a node gets another address.
 //!
-//! A port is bound to an address, and not to a name. The peers look the name up at each dial, so they would no
-//! longer reach the node, although it runs and passes its health checks.
+//! A port is bound to an IP address, and not to a name. The peers look the name up at each dial. So after a
+//! change of the address they would no longer reach the node, although it runs and passes its health checks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ pub(super) async fn follow_own_name(
         let look_up = context.resolver.resolve(&name, LOOK_UP_AGAIN, &*context.runtime);
         // A failed look-up says nothing about the address.
         let Some(Ok(mut found)) = context.unless_stopped(look_up).await else { continue };
-        // Other machines cannot reach a loopback address, and a node there must not open itself to them.
+        // The node stays on the same kind of address. If it moved to a loopback address, other machines could
+        // no longer reach it. If it moved away from one, it would open its port to other machines.
         found.retain(|address| is_public(address) == is_public(&bound));
         if found.iter().any(|address| address.ip() == bound.ip()) {
             continue;
@@ -55,7 +56,7 @@ pub(super) async fn follow_own_name(
 }
 
 fn replace_listener(endpoint: &Arc<Endpoint>, listener: PacedListener) {
-    // There is none once the shutdown has begun.
+    // The endpoint has no listener once the shutdown has begun, and must not get a new one.
     if let Some(current) = &mut *lock(&endpoint.listener) {
         std::mem::replace(current, Arc::new(listener)).stop();
         let accept = accept_connections(Arc::clone(endpoint), Arc::clone(current));

@@ -1,4 +1,5 @@
-//! Receives the packets of one peer, and shows both nodes that a busy connection is alive.
+//! Receives the packets of one peer. While long packets arrive over a slow link, it keeps both nodes from
+//! timing out.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,19 +16,20 @@ use crate::codec::packet_codec::decode_packet;
 use crate::identity::GroupId;
 use crate::transport::Packet;
 
-/// An incomplete frame of this length, in bytes, has entries or a part of a snapshot. Only a leader
-/// sends these.
+/// If this many bytes arrive without completing a frame, the frame contains entries or a chunk of a snapshot.
+/// Only a leader sends such frames.
 const LONG_FRAME_BYTES: usize = 1024;
 
-/// The shortest time between two deliveries of the same heartbeat. It is the default heartbeat
-/// interval. Each answer takes bandwidth from a slow link.
+/// The shortest time between two deliveries of the same heartbeat. It equals the default heartbeat interval.
+/// The node answers each delivery, so a shorter time would waste the bandwidth of a slow link.
 const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
 /// Delivers the packets of a peer and answers its keep-alive frames, until the connection ends.
 ///
-/// On a slow link, bulk data delays the heartbeats and keep-alive frames behind it. So while such
-/// data arrives, the peer gets keep-alive frames, and the node gets the last heartbeat again. The node
-/// answers it again, so neither follower nor leader times out. Raft tolerates any repeated message.
+/// On a slow link, bulk data delays the heartbeats and keep-alive frames behind it. So while such data
+/// arrives, this function sends keep-alive frames to the peer without being asked, and delivers the last
+/// heartbeat to this node again. The node answers it again, so neither follower nor leader times out. This is
+/// safe because Raft tolerates any repeated message.
 pub(super) async fn receive_packets(
     endpoint: &Endpoint,
     reader: &mut FrameReader,
@@ -49,10 +51,11 @@ pub(super) async fn receive_packets(
     let mut answered_at = runtime.now();
     // The last heartbeat, and the time of its latest delivery.
     let mut heartbeat: Option<(Option<GroupId>, Packet, Duration)> = None;
-    // The same for the beats of a host.
+    // The last beat of a host, and the time of its latest delivery.
     let mut beat = None;
-    // The bytes that were read after the last frame, and whether that frame had a part of a snapshot.
+    // The number of bytes that were read after the last complete frame.
     let mut incomplete_bytes = 0;
+    // Whether the last packet was a chunk of a snapshot.
     let mut was_chunk = false;
     loop {
         match reader.buffered()? {
@@ -83,8 +86,8 @@ pub(super) async fn receive_packets(
             Some(Frame { kind, .. }) => return Err(ReadError::unexpected(kind)),
             None => {
                 let now = runtime.now();
-                let is_bulk =
-                    std::mem::take(&mut was_chunk) || incomplete_bytes >= LONG_FRAME_BYTES;
+                let is_bulk = was_chunk || incomplete_bytes >= LONG_FRAME_BYTES;
+                was_chunk = false;
                 for (group, packet, delivered_at) in heartbeat.iter_mut().chain(&mut beat) {
                     if is_bulk && now.saturating_sub(*delivered_at) >= REPEAT_AFTER {
                         *delivered_at = now;

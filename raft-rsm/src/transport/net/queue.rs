@@ -22,7 +22,8 @@ pub(crate) struct BatchQueue<T> {
 struct State<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
-    /// The items of the groups that send much data. The queue's limits apply to them separately.
+    /// The items of the groups that send much data. They move to `items` a few at a time. The limits apply to
+    /// `turns` and `items` separately, so that long items cannot crowd out the short ones of other groups.
     turns: Turns<T>,
     /// The consumer's waker, while the consumer waits.
     consumer: Option<Waker>,
@@ -72,7 +73,8 @@ impl<T> BatchQueue<T> {
         self.push_of(None, item, bytes)
     }
 
-    /// Like [`BatchQueue::push`]. The item may overtake the long items of other groups.
+    /// Like [`BatchQueue::push`], for an item of `group`. The item may overtake the long items of other
+    /// groups.
     pub(crate) fn push_of(
         &self,
         group: Option<GroupId>,
@@ -96,7 +98,9 @@ impl<T> BatchQueue<T> {
         }
         let consumer = state.consumer.take();
         drop(state);
-        consumer.into_iter().for_each(Waker::wake);
+        if let Some(consumer) = consumer {
+            consumer.wake();
+        }
         Ok(())
     }
 
@@ -109,6 +113,8 @@ impl<T> BatchQueue<T> {
         bytes_max: usize,
     ) -> Poll<Result<(), Closed>> {
         let mut state = lock(&self.state);
+        // Each batch gets only about a quarter of its size from the rotation. So a short item that is pushed
+        // later waits behind few long ones.
         let wanted_bytes = state.bytes.saturating_add(bytes_max / 4);
         while state.bytes < wanted_bytes
             && let Some((item, bytes)) = state.turns.pop()
@@ -164,18 +170,23 @@ impl<T> BatchQueue<T> {
         let items = std::mem::take(&mut state.items);
         let turns = std::mem::take(&mut state.turns);
         drop(state);
-        items.len() + turns.load().0
+        let (count_in_turns, _) = turns.load();
+        items.len() + count_in_turns
     }
 
     /// Drops all items and refuses new ones.
     pub(crate) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
-        let items = (std::mem::take(&mut state.items), std::mem::take(&mut state.turns));
+        let items = std::mem::take(&mut state.items);
+        let turns = std::mem::take(&mut state.turns);
         let consumer = state.consumer.take();
         drop(state);
         drop(items);
-        consumer.into_iter().for_each(Waker::wake);
+        drop(turns);
+        if let Some(consumer) = consumer {
+            consumer.wake();
+        }
     }
 }
 

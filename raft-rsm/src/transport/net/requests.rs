@@ -47,7 +47,7 @@ struct Caller {
     requests: Arc<Requests>,
     id: u64,
     request_bytes: usize,
-    /// The group whose share has this request.
+    /// The group against whose share of the connection this request counts: see `groups/shares.rs`.
     group: Option<GroupId>,
 }
 
@@ -98,7 +98,8 @@ impl Requests {
         client: Option<Principal>,
         context: &Arc<Context>,
     ) -> Arc<Requests> {
-        // A change of certificates and a shutdown can each add a goodbye frame.
+        // The queue needs room for one answer to each request, and for the goodbye frames that a change of
+        // certificates and a shutdown can add.
         let items_max = context.limits.requests_inflight_max.saturating_add(3);
         let inflight = Inflight { active_at: context.runtime.now(), ..Inflight::default() };
         Arc::new(Requests {
@@ -125,7 +126,9 @@ impl Requests {
 
     /// Ends the reader and the writer.
     pub(crate) fn close(&self) {
-        self.connection.upgrade().inspect(|connection| connection.close());
+        if let Some(connection) = self.connection.upgrade() {
+            connection.close();
+        }
         self.outgoing.close();
         self.change_inflight(|inflight| inflight.closed = true);
     }
@@ -188,7 +191,8 @@ impl Requests {
             let reply =
                 Reply::to(Caller { requests: Arc::clone(self), id, request_bytes, group: None });
             let Some(client) = &self.client else {
-                // The sender could also connect as a peer.
+                // Without authentication, the sender could just as well connect as a peer. So it gets the
+                // rights of a node.
                 delivery.service.call_from_node(body, reply);
                 continue;
             };
@@ -205,7 +209,8 @@ impl Requests {
         let mut read_at = Some(read_at);
         poll_fn(|cx| {
             let mut inflight = lock(&self.inflight);
-            // A connection that has waited at the limit was not idle meanwhile.
+            // The first poll uses the time at which the request was read. Later polls read the clock, because
+            // a connection that has waited at the limit was not idle meanwhile.
             let now = read_at.take().unwrap_or_else(|| runtime.now());
             inflight.active_at = inflight.active_at.max(now);
             if inflight.closed {
@@ -230,10 +235,13 @@ impl Requests {
         change(&mut inflight);
         let reader = inflight.reader.take();
         drop(inflight);
-        reader.into_iter().for_each(Waker::wake);
+        if let Some(reader) = reader {
+            reader.wake();
+        }
     }
 
-    /// Replaces an answer that no frame can carry.
+    /// Returns `answer` if it fits into a frame. Otherwise returns the error answer that the service sends in
+    /// its place, if there is one.
     fn within_limit(&self, answer: Bytes) -> Option<Bytes> {
         let bytes_max = self.context.limits.frame_bytes_max;
         // The frame also contains the id of the call.
@@ -251,17 +259,17 @@ impl Requests {
 
     fn answer(&self, id: u64, answer: Option<Bytes>, request_bytes: usize) {
         let answer = answer.and_then(|answer| self.within_limit(answer));
-        let is_full = |answer, bytes| {
+        let push = |answer, bytes| {
             let answer = Outgoing::Answer { id, answer, request_bytes };
-            self.outgoing.push(answer, bytes) == Err(PushError::Full)
+            self.outgoing.push(answer, bytes)
         };
         let bytes = ANSWER_OVERHEAD_BYTES + answer.as_ref().map_or(0, Bytes::len);
-        if is_full(answer, bytes) {
+        if push(answer, bytes) == Err(PushError::Full) {
             self.context.counters.dropped_answers.add(1);
             // The request ends without an answer instead. That needs almost no room, so the client's
             // other requests are not affected. If the client reads no answers at all, the write
             // timeout closes its connection.
-            if is_full(None, 0) {
+            if push(None, 0) == Err(PushError::Full) {
                 self.close();
             }
         }

@@ -99,7 +99,8 @@ impl Resolver {
         let look_up = Arc::clone(&self.look_up);
         let names = Arc::clone(&self.names);
         let address = address.to_owned();
-        // The look-up must end even if its thread cannot start. `ending` is dropped after that.
+        // The look-up must end even if its thread cannot start, so a guard ends it when `work` is dropped.
+        // The tuple drops `ending` after the guard, which wakes the callers that wait.
         let all = Arc::clone(&names);
         let key = address.clone();
         let end = OnDrop(move || lock(&all).entry(key.clone()).or_default().look_up = None);
@@ -118,7 +119,10 @@ impl Name {
     fn store(&mut self, found: io::Result<Vec<SocketAddr>>) {
         match found {
             Ok(found) if found.is_empty() => self.problem = Some("the name has no address".into()),
-            Ok(found) => (self.known, self.problem) = (found, None),
+            Ok(found) => {
+                self.known = found;
+                self.problem = None;
+            }
             Err(error) => self.problem = Some(error.to_string()),
         }
     }

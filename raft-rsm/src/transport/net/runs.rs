@@ -4,8 +4,9 @@
 //! process, or *run*, draws a [`RunId`], and sends it in its handshakes. While a node has a
 //! connection to or from one run of a peer, it refuses all other runs with that identity.
 //!
-//! A refused clone falls behind, and would replace its original at the next restart of the original.
-//! So a run stays refused once it has provably been alive together with the connected one.
+//! A refused clone falls behind. When the original restarts, the clone could connect first, and would then
+//! count as the peer although it lacks acknowledged entries. So a node remembers a run that has provably been
+//! alive together with the connected one, and refuses it from then on.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -28,8 +29,9 @@ const END_WAIT: Duration = Duration::from_millis(500);
 /// The interval at which this wait checks whether the earlier process has disconnected.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
-/// A process counts as a known clone only after this many refusals. Time alone proves nothing,
-/// because this node may have been paused.
+/// A process counts as a known clone only after this many refusals, which must also span more than
+/// `overlap_max`. The time alone proves nothing: this node may have been paused, and so not have noticed that
+/// the connected process is dead.
 const REFUSALS_MIN: u32 = 6;
 
 /// The maximum number of known clones, and of refused runs that are remembered for one peer.
@@ -73,7 +75,7 @@ impl RunId {
 pub(crate) struct Process {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
-    /// `None` if the program has no run ids.
+    /// `None` if the process runs an older release, which sends no run id.
     pub(crate) run: Option<RunId>,
     /// The address of the process, for error messages.
     pub(crate) address: String,
@@ -184,7 +186,8 @@ impl Runs {
         ))
     }
 
-    /// Returns the run id of the connected process with this identity, if there is such a process.
+    /// Returns `None` if no process with this identity is connected. Otherwise returns its run id, which is
+    /// `None` for an older release.
     pub(crate) fn holder(&self, node: NodeId, incarnation: Incarnation) -> Option<Option<RunId>> {
         lock(&self.state).holders.get(&(node, incarnation)).map(|holder| holder.process.run)
     }

@@ -78,15 +78,15 @@ pub(crate) struct Socket {
     pub(crate) stream: Box<dyn ByteStream>,
     /// The runtime of the tasks that use the stream.
     runtime: Arc<dyn Runtime>,
-    /// The index is a [`Side`].
+    /// The state of the reading task and of the writing task, indexed by [`Side`].
     sides: [Waiter; 2],
 }
 
 #[derive(Default)]
 struct Waiter {
     closed: Closed,
-    /// A timer, and the time at which it fires. Later waits keep it until then, because a timer for
-    /// each wait would be slow.
+    /// A timer, and the time at which it fires. A new timer for each wait would be slow. So a wait with a
+    /// later deadline reuses this one, and sets a new timer only after it has fired.
     timer: Mutex<Option<(Duration, BoxFuture<'static, ()>)>>,
 }
 
@@ -164,7 +164,8 @@ impl Socket {
             let deadline =
                 *deadline.get_or_insert_with(|| self.runtime.now().saturating_add(timeout));
             ready!(waiter.poll_timer(cx, deadline, &*self.runtime));
-            // If the process was paused, data may have arrived long ago.
+            // Tries once more before the timeout counts. If the process was paused, data may have arrived
+            // long ago, and the timer may have fired before the event loop has reported that data.
             self.stream.assume_ready(side);
             match poll(cx) {
                 Poll::Pending => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
@@ -173,8 +174,7 @@ impl Socket {
         })
     }
 
-    /// Makes the reads and writes fail that are in progress, and all later ones. Their tasks then end,
-    /// and drop the stream.
+    /// Makes all current and later reads and writes fail. Their tasks then end, and drop the stream.
     pub(crate) fn close(&self) {
         self.sides.iter().for_each(|waiter| waiter.closed.set());
     }

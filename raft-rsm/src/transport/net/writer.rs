@@ -25,6 +25,7 @@ pub(crate) enum KeepAlive {
     /// Even if the connection is busy. The peer sends nothing but answers to these frames, so
     /// without them the read would time out.
     Always,
+    /// Only if the writer has sent nothing else for the interval `TcpLimits::keep_alive`.
     WhenIdle,
 }
 
@@ -41,7 +42,8 @@ pub(crate) struct FrameWriter<'a, T> {
     frames: usize,
     keep_alive: KeepAlive,
     keep_alive_at: Duration,
-    /// Fires at `keep_alive_at` or earlier. A write does not restart it, because that would be slow.
+    /// Fires at `keep_alive_at` or earlier. A write postpones `keep_alive_at` but keeps this timer, because a
+    /// new timer for each write would be slow.
     timer: Option<BoxFuture<'static, ()>>,
 }
 

@@ -23,8 +23,9 @@ use crate::transport::net::security::{Cause, Cipher, Denial, Security};
 /// that side has a new certificate, its requests move to a new connection in this time.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// The length of the first record of a write, in bytes. A record is readable only when it is complete.
-/// A full one takes half a second at 250 kbit/s, and may begin with the first heartbeat of a leader.
+/// The length of the first TLS record of a write, in bytes. The receiver can decrypt a record only when it is
+/// complete, and a record of full length takes half a second at 250 kbit/s. A write may begin with a new
+/// leader's first heartbeat, which must not wait that long.
 const FIRST_RECORD_BYTES: usize = 4096;
 
 pub(super) struct TlsConnection {

@@ -39,7 +39,7 @@ pub(super) struct Credentials {
     pub(super) open_server: Arc<ServerConfig>,
     of_clients: Arc<dyn ClientCertVerifier>,
     pub(super) of_servers: Arc<WebPkiServerVerifier>,
-    /// When newer files have replaced these.
+    /// The time at which newer files replaced these. Open connections then verify the other side again.
     pub(super) replaced_at: OnceLock<Instant>,
 }
 

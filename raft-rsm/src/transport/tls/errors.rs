@@ -37,8 +37,8 @@ const REVOKED: &str = "is revoked; issue a new one";
 const PURPOSE: &str = "is not for this purpose; the extendedKeyUsage of a node needs serverAuth and clientAuth, that of a client clientAuth";
 const MALFORMED: &str = "is not valid X.509; issue it again";
 
-/// Returns false for an error that can end with time, or that depends on the other side's files or
-/// on the dialled host.
+/// Returns whether a certificate with this error can never work. That is not so if the error can end with
+/// time, or depends on the other side's files or on the dialled host.
 pub(super) fn is_final(error: &Error) -> bool {
     !matches!(
         error,
@@ -55,7 +55,8 @@ pub(super) fn is_final(error: &Error) -> bool {
     )
 }
 
-/// `theirs` names the certificate of the other side.
+/// Turns an error of rustls into a cause and a text with a remedy. `theirs` is the phrase by which the text
+/// refers to the certificate of the other side.
 #[expect(clippy::wildcard_enum_match_arm, reason = "rustls has over a hundred other errors")]
 pub(super) fn explain(error: &Error, theirs: &str) -> Denial {
     let (cause, reason) = match error {
@@ -107,7 +108,7 @@ fn of_certificate(invalid: &Invalid) -> (Cause, String) {
         }
         Invalid::Revoked => (Cause::Revoked, REVOKED),
         Invalid::UnknownIssuer => (Cause::Authority, UNTRUSTED),
-        // ring reports a short key as a bad signature.
+        // The crate `ring` also reports a key that is too short as a bad signature.
         Invalid::BadSignature => (
             Cause::Authority,
             "is not signed by the authority of that name in ca.crt, or relies on an RSA key below 2048 bits; compare ca.crt on both sides",
@@ -120,7 +121,8 @@ fn of_certificate(invalid: &Invalid) -> (Cause, String) {
             return (Cause::HostName, format!("does not name the host {host:?} in subjectAltName"));
         }
         Invalid::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => {
-            // The algorithm of a handshake's own signature can be supported for certificates only.
+            // If the algorithm is supported in certificates, the error concerns the signature of the
+            // handshake itself, which the certificate's key makes.
             let problem = unsupported::signature(signature_algorithm_id);
             let other = || format!("has a key that is not supported; {}", unsupported::KEYS);
             return (Cause::Unsupported, problem.unwrap_or_else(other));

@@ -37,14 +37,16 @@ impl Files {
             })
         };
         let own = read(CERTIFICATE).and_then(|certificate| Ok((certificate, read(KEY)?)));
-        // A link whose target is missing is an error, and does not end the revocations.
+        // Only a missing directory entry means that no certificate is revoked. A symbolic link without a
+        // target is an error, so that the earlier revocation lists stay in use.
         let entry = dir.join(REVOCATIONS).symlink_metadata();
         let has_revocations = !entry.is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let authorities = read(AUTHORITIES);
         let revocations = match &authorities {
             _ if has_revocations => read(REVOCATIONS).map(Some),
             Ok(_) => Ok(None),
-            // The whole folder may be missing for a moment, which must not end the revocations.
+            // If `ca.crt` cannot be read either, the whole folder may be missing for a moment. This too is an
+            // error, so that revoked certificates do not become valid again.
             Err(error) => Err(error.clone()),
         };
         Files { own, authorities, revocations }

@@ -12,7 +12,8 @@ use super::errors::TlsError;
 use super::files::{AUTHORITIES, CERTIFICATE, Files, REVOCATIONS};
 use super::trial::Owner;
 
-/// The bits of a set of parts. If two parts exclude each other, the one with the higher bit wins.
+/// The three parts, as the bits of a set. The subsets are tried in descending order. So if two changed parts
+/// work only without each other, the one with the higher bit takes effect.
 const OWN: u8 = 1;
 const TRUSTED: u8 = 2;
 const REVOKED: u8 = 4;
@@ -29,11 +30,18 @@ impl Reload<'_> {
     /// Returns the files to use from now on if they differ from the used ones, and an error if any
     /// changed file is not among them.
     pub(super) fn decide(&self) -> (Option<(Files, Credentials)>, Result<(), TlsError>) {
-        let used = self.used.0;
+        let (used, _) = self.used;
         let read = self.read;
-        let changed = (OWN * u8::from(read.own != used.own))
-            | (TRUSTED * u8::from(read.authorities != used.authorities))
-            | (REVOKED * u8::from(read.revocations != used.revocations));
+        let mut changed: u8 = 0;
+        if read.own != used.own {
+            changed |= OWN;
+        }
+        if read.authorities != used.authorities {
+            changed |= TRUSTED;
+        }
+        if read.revocations != used.revocations {
+            changed |= REVOKED;
+        }
         if changed == 0 {
             return (None, Ok(()));
         }
@@ -51,7 +59,7 @@ impl Reload<'_> {
         (new, Err(TlsError(format!("{error} (the change of {names} has no effect)"))))
     }
 
-    /// Tries the read version of these parts, together with the used version of the others.
+    /// Tries a mix of files: the newly read version of `parts`, and the version in use of all other parts.
     fn attempt(&self, parts: u8) -> Result<(Files, Credentials), TlsError> {
         let (used, old) = self.used;
         let source = |part| if parts & part == 0 { used } else { self.read };
@@ -66,7 +74,8 @@ impl Reload<'_> {
             let now = &new.list_issuers;
             let before = &old.list_issuers;
             let mut checked = now.check_successor_of(before);
-            // The new lists were made for the refused `ca.crt`, but the earlier one stays in use.
+            // The new lists were made for a new `ca.crt`, but the old `ca.crt` stays in use. Its authorities
+            // must keep their lists, or else their revoked certificates would be valid again.
             if files.authorities != self.read.authorities {
                 checked = checked.and_then(|()| now.check_keeps_all_of(before));
             }

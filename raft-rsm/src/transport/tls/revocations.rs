@@ -1,5 +1,6 @@
-//! Checks revocation lists before their use. webpki verifies the signature of a list only during a
-//! handshake, and then refuses every certificate of the list's authority.
+//! Checks revocation lists before their use. webpki verifies the signature of a list only during a handshake.
+//! If that signature is wrong, it refuses every certificate of the list's authority. So a bad list that took
+//! effect unchecked could disconnect the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +61,9 @@ impl Issuers {
                 .map(|problem| format!("the list of {name} {problem}")),
         };
         if signers > 0 {
-            self.ambiguous.extend((signers < named.len()).then(|| issuer.to_vec()));
+            if signers < named.len() {
+                self.ambiguous.insert(issuer.to_vec());
+            }
             Ok(())
         } else if has_usable_key {
             Err(unsupported.unwrap_or_else(|| format!(
@@ -91,12 +94,14 @@ impl Issuers {
                 quoted_name(name)
             ));
         }
-        // An unknown authority may be the intermediate authority of clients that can connect now.
+        // Refuses a new list of an unknown authority that cannot be verified. That authority may be an
+        // intermediate one, whose clients can connect now, and the list would lock them out.
         let is_new = |name| self.unknown.contains(name) && !earlier.unverifiable.contains_key(name);
         if let Some((_, problem)) = self.unverifiable.iter().find(|(name, _)| is_new(*name)) {
             return Err(problem.clone());
         }
-        // The list of another cluster, copied by mistake, would end all revocations.
+        // If the list of another cluster is copied here by mistake, all revoked certificates of this cluster
+        // would be valid again.
         if self.known.is_empty()
             && let Some(unknown) = self.unknown.difference(&earlier.known).next()
             && let Some(dropped) = earlier.known.difference(&self.unknown).next()

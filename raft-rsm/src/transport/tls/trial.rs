@@ -71,8 +71,8 @@ impl Credentials {
         self.trial(Side::Dialling).map_err(|failure| failure.denial)
     }
 
-    /// Checks that these credentials fail in no way in which the `old` ones work. `owner` is `None`
-    /// for a client.
+    /// Checks that these credentials pass each check that the `old` ones pass. `owner` is `None` for a
+    /// client.
     pub(super) fn check_successor_of(
         &self,
         old: &Credentials,
@@ -80,7 +80,8 @@ impl Credentials {
     ) -> Result<(), Denial> {
         self.compare(old, Side::Dialling)?;
         let Some(Owner { node, host }) = owner else { return Ok(()) };
-        // Others may dial the node under another name than the one in its own list.
+        // The new certificate must name the node's host only if the old one does, because others may dial the
+        // node under another name than the one in its own list of nodes.
         self.compare(old, Side::Accepting(host.as_ref().filter(|host| old.names(host))))?;
         if certificate::check_node(&old.chain, &old.clusters, *node).is_err() {
             return Ok(());
@@ -89,13 +90,16 @@ impl Credentials {
         certificate::check_node(&self.chain, clusters, *node)
     }
 
+    /// Fails if these credentials fail the trial on `side`, unless that is no worse than with the `old` ones.
     fn compare(&self, old: &Credentials, side: Side<'_>) -> Result<(), Denial> {
         let Err(Failure { denial, .. }) = self.trial(side) else { return Ok(()) };
         let is_renewed = self.chain != old.chain;
         let is_no_worse = match (old.trial(side).err().map(|old| old.denial.cause), denial.cause) {
-            // A list that revokes this side's certificate may revoke other certificates too.
+            // A list that revokes this side's own certificate must take effect, because it may revoke other
+            // certificates too.
             (_, Cause::Revoked) if !is_renewed => true,
-            // `ca.crt` of a client need not contain its own authority. The expiry has hidden this.
+            // A client's `ca.crt` need not contain the client's own authority. The old certificate may have
+            // had the same error, but rustls has reported its expiry first.
             (Some(Cause::Expired), Cause::Authority) => is_renewed,
             (before, now) => before == Some(now),
         };
@@ -111,7 +115,8 @@ impl Credentials {
         let Err(error) = self.handshake(side) else { return Ok(()) };
         let name = certificate::describe(&self.chain);
         let denial = explain(&error, &name);
-        // rustls checks the host after the chain.
+        // This trial asks for no host, so a wrong host is no failure. rustls checks the host last, so this
+        // error also shows that the chain is valid.
         if denial.cause == Cause::HostName && matches!(side, Side::Accepting(None)) {
             return Ok(());
         }

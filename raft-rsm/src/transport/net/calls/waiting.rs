@@ -1,7 +1,8 @@
 //! The callers that wait until a connection has fewer requests in flight.
 //!
-//! They are woken, and do not poll. Suppose that operations start faster than the cluster answers, so that 100,000 of
-//! them wait. If each one tried again ten times a second, the client would have no time left for the answers.
+//! The connection wakes these callers one at a time, so that they need not try again and again. Suppose that
+//! operations start faster than the cluster answers, so that 100,000 of them wait. If each one tried again
+//! ten times a second, the client would have no time left for the answers.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -14,14 +15,17 @@ use crate::sync::lock;
 
 #[derive(Default)]
 pub(super) struct Waiting {
-    /// The oldest caller is first. Each caller has one entry, until it and all earlier ones have given up.
+    /// One entry for each waiting caller, the oldest first. The entry of a caller that has given up stays
+    /// until it reaches the front.
     callers: Mutex<VecDeque<oneshot::Sender<()>>>,
-    /// Saves the lock at the end of each call.
+    /// False only if `callers` is empty. Each call checks this flag when it ends, which is cheaper than the
+    /// lock.
     may_have_callers: AtomicBool,
 }
 
 impl Waiting {
-    /// The result is an error after [`Waiting::dismiss_all`].
+    /// Adds a caller. The receiver completes when the caller is woken, and fails after
+    /// [`Waiting::dismiss_all`].
     pub(super) fn add(&self) -> oneshot::Receiver<()> {
         let (sender, woken) = oneshot::channel();
         let mut callers = lock(&self.callers);

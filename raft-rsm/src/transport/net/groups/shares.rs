@@ -1,7 +1,9 @@
 //! Divides the requests that one connection may have in progress among the groups of a host.
 //!
-//! At its limit, a connection reads no further request. So a group that answers nothing would stop the
-//! requests for all other groups. Therefore a group may use only half of what the other groups have left.
+//! One group must not use up the limit of a connection. At that limit, the host reads no further request from
+//! the connection. So a group that answers nothing would stop the requests for all other groups. Therefore a
+//! group may use only half of what the other groups have left. With a limit of 64, three such groups get 32,
+//! 16 and 8 requests.
 
 use std::collections::hash_map::Entry;
 
@@ -21,8 +23,8 @@ pub(in crate::transport::net) struct Shares {
 }
 
 impl Shares {
-    /// Counts a request of `bytes`, unless that exceeds the share of its group. The first request of a group
-    /// always counts.
+    /// Counts a request of `bytes`. Returns false, and does not count it, if it exceeds the share of its
+    /// group. A group without any request in progress always gets one.
     pub(in crate::transport::net) fn take(
         &mut self,
         group: GroupId,
@@ -30,6 +32,7 @@ impl Shares {
         limit: Load,
     ) -> bool {
         let own = self.by_group.entry(group).or_default();
+        // `total` includes `own`, so the group's load counts twice. That limits it to half of the rest.
         let fits = own.count + 1 + self.total.count < limit.count
             && own.bytes + self.total.bytes + 2 * bytes <= limit.bytes;
         if own.count > 0 && !fits {

@@ -1,16 +1,21 @@
-//! Lets the groups that send much data take turns on a connection between two hosts. The packets of one
-//! group stay in order, because a heartbeat asks for the entries that were sent before it.
+//! Serves the groups that send much data in rotation, so that none of them fills a connection between two
+//! hosts.
+//!
+//! The packets of one group must stay in order. A heartbeat asks the follower to confirm the entries that
+//! were sent before it. If it overtook these entries, the leader would conclude that they are lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::identity::GroupId;
 
-/// A shorter item waits only for the earlier items of its own group.
+/// An item of at least this many bytes joins the rotation. A shorter item joins it only if earlier items of
+/// its group wait there.
 const LONG_BYTES: usize = 16 * 1024;
 
 pub(in crate::transport::net) struct Turns<T> {
     /// The items of each group, with their sizes. No list is empty.
     waiting: BTreeMap<GroupId, VecDeque<(T, usize)>>,
+    /// The groups in `waiting`. The first one sends the next item.
     order: VecDeque<GroupId>,
     count: usize,
     bytes: usize,

@@ -47,7 +47,8 @@ fn check_connected(socket: &TcpStream) -> io::Result<()> {
     if let Some(error) = socket.take_error()? {
         return Err(error);
     }
-    // If the attempt fails between the two calls, an event follows.
+    // If the attempt fails after `take_error`, the event loop reports another event, and the next call of
+    // this function finds the error.
     socket.peer_addr().map(drop).map_err(|_| io::ErrorKind::WouldBlock.into())
 }
 
@@ -66,7 +67,7 @@ impl Listener for MioListener {
 
 struct MioStream {
     stream: Registered<TcpStream>,
-    /// The bytes that count towards [`TURN_BYTES`].
+    /// The bytes that the connection has moved since it last let other tasks run: see [`TURN_BYTES`].
     turn_bytes: AtomicUsize,
 }
 

@@ -14,7 +14,8 @@ use crate::sync::lock;
 use crate::transport::TcpOptions;
 use crate::transport::listen::listen;
 
-/// Clones share their event loop.
+/// The source of streams: TCP on the library's event loop, TCP on tokio, or the application. Clones share
+/// their event loop.
 #[derive(Clone)]
 pub(crate) enum Network {
     Mio(Arc<LazyLoop>),
@@ -23,8 +24,8 @@ pub(crate) enum Network {
     Streams(Streams, Arc<dyn Runtime>),
 }
 
-/// An event loop that is created at its first use. It needs descriptors, but the creation of a
-/// connector cannot fail.
+/// An event loop that is created at its first use. Its creation needs descriptors and can fail, but the
+/// constructor of a connector returns no error. So the first call reports the failure instead.
 pub(crate) struct LazyLoop {
     threads: Arc<dyn Runtime>,
     created: Mutex<Option<EventLoop>>,
@@ -49,7 +50,7 @@ impl LazyLoop {
 }
 
 impl Network {
-    /// Returns TCP on a new event loop, which runs on the blocking work of `threads`.
+    /// Returns TCP on a new event loop, which gets its thread from `spawn_blocking` of `threads`.
     pub(crate) fn on_threads(threads: Arc<dyn Runtime>) -> Network {
         Network::Mio(Arc::new(LazyLoop { threads, created: Mutex::default() }))
     }

@@ -105,7 +105,8 @@ impl Streams {
             Some(backlog) => backlog.try_send(stream).err().map(mpsc::TrySendError::into_inner),
             None => Some(stream),
         };
-        // Dropping a stream runs code of the application.
+        // Releases the lock before `refused` is dropped, because dropping a stream runs code of the
+        // application.
         drop(backlog);
         if refused.is_some() {
             tracing::debug!("closed an accepted stream, because no node takes it");
@@ -150,7 +151,8 @@ trait Duplex: AsyncRead + AsyncWrite + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Send> Duplex for S {}
 
-/// A stream of the application. The reading and the writing task take turns.
+/// A stream of the application, whose panics become errors. The reading and the writing task share it through
+/// the mutex.
 struct Guarded {
     stream: Mutex<Pin<Box<dyn Duplex>>>,
     principal: Option<Principal>,
