@@ -1,4 +1,8 @@
-//! The table `_raft_bookmark`. Each commit adds a row, and each save replaces all rows.
+//! The table `_raft_bookmark`, in which the node stores its bookmark: the last applied entry and the client
+//! sessions. Each commit adds a row with one *frame* of the bookmark, and each save replaces all rows.
+//!
+//! The bookmark must change in the same transaction as the user's tables. Otherwise a crash could keep the
+//! changes of a command without its bookmark, and the restarted node would apply the command again.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -7,12 +11,14 @@ use rusqlite::{Connection, OptionalExtension, params};
 use crate::SqlError;
 use crate::guard::{prepare_own, run_own};
 
-/// Tells the latest commit of a file from all other commits, also from those of other files.
+/// Identifies one commit of one database file. The stored checksums name it, so that they are never compared
+/// with another commit or another file.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CommitId(pub(crate) u64);
 
 impl CommitId {
-    /// Release 0.1.2 numbers its rows from 1, so the rowid alone does not suffice.
+    /// Combines the rowid of a bookmark row with the checksum of its frame. The rowid alone does not suffice,
+    /// because release 0.1.2 numbers the rows from 1 in every file.
     fn of(rowid: i64, frame: &[u8]) -> CommitId {
         CommitId(rowid.cast_unsigned() ^ u64::from(crc32fast::hash(frame)) << 32)
     }
@@ -25,7 +31,8 @@ impl CommitId {
     }
 }
 
-/// Returns an id for the first row after a save. It leaves room for all later rows.
+/// Returns a random rowid for the first row after a save, so that commit ids do not repeat. It is below 2^62,
+/// which leaves room for all later rows.
 pub(crate) fn random_row() -> i64 {
     (RandomState::new().hash_one(()) >> 2).cast_signed()
 }
@@ -40,7 +47,8 @@ pub(crate) fn read(connection: &Connection) -> Result<Vec<u8>, SqlError> {
     Ok(bookmark)
 }
 
-/// Appends `frame`. With a `first_row`, it replaces the bookmark, and gets that rowid.
+/// Appends `frame` to the bookmark. With a `first_row`, the frame instead replaces the whole bookmark, and is
+/// stored under that rowid.
 pub(crate) fn write(
     connection: &Connection,
     frame: &[u8],
@@ -54,7 +62,8 @@ pub(crate) fn write(
     Ok(CommitId::of(insert.insert(params![first_row, frame])?, frame))
 }
 
-/// A value of another type shows as a damaged bookmark.
+/// Returns the frame in a column. A value that is neither a blob nor a text becomes an invalid frame, so that
+/// the node reports a damaged bookmark.
 fn frame_in<'r>(row: &'r rusqlite::Row<'_>, column: usize) -> rusqlite::Result<&'r [u8]> {
     Ok(row.get_ref(column)?.as_bytes().unwrap_or(b"?"))
 }

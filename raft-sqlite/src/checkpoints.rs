@@ -1,8 +1,9 @@
-//! Moves SQLite's write-ahead log (WAL) into the database. SQLite would do this in a commit, and commands
-//! would wait for its syncs. Here a thread does most of the work.
+//! Runs checkpoints, which move the pages of SQLite's write-ahead log (WAL) into the database file. SQLite
+//! would do this during a commit, and commands would wait for its syncs. Here a thread does most of the work.
 //!
-//! The WAL starts from its beginning only if a transaction finds all its pages moved. Under load the thread
-//! never gets that far, so the writer moves the last few pages itself.
+//! SQLite reuses the WAL from its beginning only if a new transaction finds that all pages are moved. Under
+//! load, commits add pages while the thread works, so the WAL would grow without limit. Therefore the writer
+//! moves the last few pages itself, between two transactions.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -19,18 +20,22 @@ use crate::{SqlError, lock};
 
 /// The thread runs whenever the WAL has grown by this many pages.
 const STEP_PAGES: i32 = 256;
-/// From this length on, the writer completes the thread's checkpoints.
+/// If the WAL has at least this many pages, the writer moves the pages that the thread has left.
 const LONG_PAGES: i32 = 4096;
-/// From this length on, new queries wait for the WAL to start again.
+/// If the WAL has at least this many pages, new queries wait until SQLite reuses it from its beginning.
 const TOO_LONG_PAGES: i32 = 16_384;
+/// How long a new query waits for a WAL that is too long.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// A checkpoint never completes while the queries follow each other without a gap. This type makes a gap.
+/// The length of the WAL. A checkpoint cannot move pages that are newer than a running query, so it never
+/// completes while queries overlap. If the WAL is too long, this type holds new queries back, so that the
+/// running ones can end.
 #[derive(Default)]
 pub(crate) struct WalLength {
-    /// The length after the latest commit.
+    /// The length of the WAL after the latest commit, in pages.
     pages: AtomicI32,
-    /// The length at which a wait was in vain, because of a long read. The next one is at twice that.
+    /// The length of the WAL when a wait last timed out because of a long read, or 0. Queries wait again only
+    /// when the WAL is twice as long.
     waited_at_pages: Mutex<i32>,
 }
 
@@ -39,7 +44,7 @@ impl WalLength {
         self.pages.load(Ordering::Relaxed).cast_unsigned()
     }
 
-    /// Must precede each query.
+    /// Waits while the WAL is too long. Call this before each query.
     pub(crate) fn wait_if_long(&self) {
         // The other new queries wait for this lock.
         let mut waited_at = lock(&self.waited_at_pages);
@@ -66,10 +71,11 @@ pub(crate) struct Checkpoints {
 }
 
 struct Shared {
-    /// Another connection than that of the writer. The first checkpoint opens it.
+    /// The thread's own connection, so that the writer can go on meanwhile. The first checkpoint opens it.
     connection: Mutex<Option<Connection>>,
     folder: Folder,
-    /// Whether the thread has moved all pages that it has found, so no reader is in the way.
+    /// Whether the thread's latest checkpoint has moved all pages that it found. No query is then in the way,
+    /// and only the pages of later commits are left for the writer.
     is_nearly_done: AtomicBool,
     failure: Mutex<Option<io::Error>>,
     file: Arc<OpenFile>,
@@ -97,14 +103,18 @@ impl Checkpoints {
         Checkpoints { shared: Arc::new(shared), started_at_pages: 0, thread: None }
     }
 
-    /// Must follow each commit of `writer`.
+    /// Starts or completes a checkpoint if one is due. Call this after each commit of `writer`. Also returns
+    /// the error of an earlier checkpoint of the thread.
     pub(crate) fn committed(&mut self, writer: &Connection) -> io::Result<()> {
         let Shared { file, is_nearly_done, failure, .. } = &*self.shared;
-        lock(failure).take().map_or(Ok(()), Err)?;
+        if let Some(error) = lock(failure).take() {
+            return Err(error);
+        }
         let pages = file.wal_length.pages.load(Ordering::Relaxed);
         let has_grown = !(self.started_at_pages..self.started_at_pages.saturating_add(STEP_PAGES))
             .contains(&pages);
-        if is_nearly_done.swap(false, Ordering::Relaxed) && pages >= LONG_PAGES {
+        let was_nearly_done = is_nearly_done.swap(false, Ordering::Relaxed);
+        if was_nearly_done && pages >= LONG_PAGES {
             checkpoint(writer, file)?;
         } else if has_grown && self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
             self.started_at_pages = pages;
@@ -121,7 +131,8 @@ impl Checkpoints {
 
 impl Shared {
     fn run(&self) {
-        // A long query delays the checkpoint. The sync keeps unwritten pages from piling up.
+        // Syncs the WAL first. A long query can keep the checkpoint from doing any work, and unsynced pages
+        // would then pile up in the cache of the operating system.
         let moved = self.file.pages.wal.file.sync_data().and_then(|()| {
             match &mut *lock(&self.connection) {
                 Some(connection) => checkpoint(connection, &self.file),

@@ -1,9 +1,9 @@
 //! The file `checksums`, which has a CRC-32 for each page of the database.
 //!
-//! It is written after a commit and never synced, so a crash can leave it behind the database or ahead of it. Yet
-//! it must never make an intact database look damaged, because the node would delete that database. So each record
-//! names its commit, and counts only if the database is at exactly that commit. Without such a record, the node
-//! computes all checksums anew. Numbers are little-endian.
+//! This file must never make an intact database look damaged, because the node would delete that database.
+//! But the file is written after a commit and never synced, so a crash can leave it behind the database or
+//! ahead of it. Therefore each record names its commit, and counts only if the database is at exactly that
+//! commit. Without such a record, the node computes all checksums anew. Numbers are little-endian.
 //!
 //! ```text
 //! file    = record*
@@ -29,7 +29,7 @@ const CHANGES_BYTES_MIN: usize = 64 * 1024;
 pub(crate) struct Checksums {
     pub(crate) page_bytes: usize,
     pub(crate) of_pages: Vec<u32>,
-    /// That of a page which SQLite has never written.
+    /// The checksum of a page of zeroes, which is the content of a page that SQLite has never written.
     of_zeroes: u32,
 }
 
@@ -56,10 +56,12 @@ pub(crate) fn is_page_size(bytes: usize) -> bool {
     bytes.is_power_of_two() && (512..=65536).contains(&bytes)
 }
 
-/// Writes the file.
+/// Reads and writes the file `checksums`. A failed write is no error, because the node can compute the
+/// checksums again.
 pub(crate) struct ChecksumFile {
     path: PathBuf,
-    /// The length of the file, or `None` if a write has failed. Only a new file helps then.
+    /// The length of the file in bytes, or `None` if a write has failed. The file then lacks a commit, so no
+    /// record may be appended until `replace` has written a new file.
     bytes: Option<usize>,
 }
 
@@ -68,7 +70,8 @@ impl ChecksumFile {
         ChecksumFile { path: folder.join(CHECKSUMS), bytes: None }
     }
 
-    /// Returns the checksums at `commit`, or those of the last record for `None`.
+    /// Returns the checksums at `commit`, and the offset at which the record of that commit ends. If `commit`
+    /// is `None`, returns the checksums after the last intact record, and the length of the file.
     pub(crate) fn read(&self, commit: Option<CommitId>) -> io::Result<Option<(Checksums, usize)>> {
         let content = match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -86,7 +89,8 @@ impl ChecksumFile {
         Ok(found.filter(|_| commit.is_none()).map(|checksums| (checksums, content.len())))
     }
 
-    /// Continues after the first `bytes` of the file. Later records belong to commits that a crash has undone.
+    /// Truncates the file to its first `bytes`, so that the next record follows them. The records that are
+    /// cut off belong to commits that a crash has undone.
     pub(crate) fn continue_at(&mut self, bytes: usize) {
         let cut = || match fs::metadata(&self.path)?.len() == bytes as u64 {
             true => Ok(()),
@@ -123,7 +127,7 @@ impl ChecksumFile {
     }
 }
 
-/// SQLite has fewer than 2^32 pages.
+/// Converts a number to a field of the file. It always fits, because a database has fewer than 2^32 pages.
 fn as_word(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
@@ -153,6 +157,8 @@ fn take_record(bytes: &mut &[u8]) -> Option<(CommitId, Vec<u32>)> {
     Some((CommitId(u64::from_le_bytes(*commit)), words.collect()))
 }
 
+/// Returns the checksums after the record with these `words`, or `None` if the record is invalid. `before` is
+/// `None` for the first record of the file.
 fn apply(before: Option<Checksums>, words: &[u32]) -> Option<Checksums> {
     let (&pages, words) = words.split_first()?;
     let Some(mut checksums) = before else {

@@ -29,8 +29,8 @@ impl SqlError {
         self.code & 0xff
     }
 
-    /// Whether the error depends on this node's disk, memory or locks. The other nodes would give
-    /// another response.
+    /// Returns whether the error depends on this node's disk, memory or locks. Such an error must not become
+    /// the response to a command, because the other nodes would give another response.
     pub(crate) fn is_local(&self) -> bool {
         let is_determined = matches!(
             self.primary_code(),
@@ -45,7 +45,8 @@ impl SqlError {
                 | ffi::SQLITE_AUTH
                 | ffi::SQLITE_RANGE
         );
-        // A command can damage a virtual table, and a query can try to write.
+        // These two codes look like faults of the disk, but a statement causes them on every node: a command
+        // can damage a virtual table, and a query can try to write.
         !is_determined && ![ffi::SQLITE_CORRUPT_VTAB, ffi::SQLITE_READONLY].contains(&self.code)
     }
 
@@ -57,7 +58,7 @@ impl SqlError {
         [ffi::SQLITE_FULL, ffi::SQLITE_IOERR_SHMSIZE].contains(&self.code)
     }
 
-    /// The kinds are those that [`raft_rsm::Database`] defines.
+    /// Converts the error to the kinds by which [`raft_rsm::Database`] recognizes damage and a full disk.
     pub(crate) fn into_io(self) -> io::Error {
         let kind = match () {
             () if self.is_damage() => io::ErrorKind::InvalidData,
@@ -71,7 +72,8 @@ impl SqlError {
 impl From<rusqlite::Error> for SqlError {
     fn from(error: rusqlite::Error) -> SqlError {
         if let rusqlite::Error::SqlInputError { error, msg, .. } = error {
-            // The offset of the error is left out, because a node with a cached statement lacks it.
+            // The message leaves out the offset of the error in the SQL text. A node that has the statement
+            // in its cache gets no offset, and all nodes must give the same response.
             return SqlError { code: error.extended_code.into(), message: msg };
         }
         SqlError {
@@ -97,7 +99,7 @@ pub(crate) fn wait_for_descriptors_while<T>(
     wait_while(|error| lacks_descriptors(error) && is_wanted(), open)
 }
 
-/// Repeats `open` for up to a minute while its error may pass.
+/// Repeats `open` for up to a minute, as long as `may_pass` says that its error may be temporary.
 pub(crate) fn wait_while<T>(
     may_pass: impl Fn(&io::Error) -> bool,
     mut open: impl FnMut() -> io::Result<T>,
@@ -105,11 +107,11 @@ pub(crate) fn wait_while<T>(
     let mut began = None;
     loop {
         match open() {
-            Err(error)
-                if may_pass(&error)
-                    && began.get_or_insert_with(Instant::now).elapsed()
-                        < Duration::from_secs(60) =>
-            {
+            Err(error) if may_pass(&error) => {
+                let waited = began.get_or_insert_with(Instant::now).elapsed();
+                if waited >= Duration::from_secs(60) {
+                    return Err(error);
+                }
                 thread::sleep(Duration::from_millis(10));
             }
             result => return result,
@@ -117,8 +119,9 @@ pub(crate) fn wait_while<T>(
     }
 }
 
-/// SQLite does not tell why it cannot open a file, so each such error counts. [`crate::folder::Folder::open`] finds
-/// the other causes first.
+/// Returns whether the error may mean that the process has no free descriptor. SQLite does not tell why it
+/// cannot open a file, so each `SQLITE_CANTOPEN` counts. [`crate::folder::Folder::open`] rules out other
+/// causes first, such as a missing right.
 #[cfg(unix)]
 pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
     use rustix::io::Errno;

@@ -1,8 +1,13 @@
 //! The files in the folder that the node provides.
 //!
+//! A crash during a restore must leave either the old database or the whole new one. The new database must
+//! also never meet the old WAL, because SQLite would apply the old pages to it. So the rename to
+//! `restored.db` is the moment at which a restore counts. `Folder::recover` then deletes the old WAL, and
+//! syncs the folder, before it gives the file its final name.
+//!
 //! ```text
 //! state.db       the database, with state.db-wal and state.db-shm
-//! checksums      those of its pages
+//! checksums      the checksums of the database's pages
 //! migrations     the checksums of the migrations that have run
 //! restoring.db   while a snapshot is restored
 //! restored.db    the same file once it is saved, until it has replaced the database
@@ -61,7 +66,8 @@ impl Folder {
         }
     }
 
-    /// Opens or creates the database. The pages must outlive the writer.
+    /// Opens or creates the database. The returned `Pages` must outlive the writer, because closing their
+    /// file releases the writer's locks: see `raw.rs`.
     pub(crate) fn open(&self) -> io::Result<(Writer, Pages)> {
         self.check_access()?;
         let had_wal = self.path.join(WAL).try_exists()?;
@@ -76,8 +82,9 @@ impl Folder {
         Ok((writer, pages))
     }
 
-    /// Fails with the error of the system if the database cannot be opened, for example for lack of a right. Opening
-    /// the file here could release the locks of an older view.
+    /// Fails with the error of the operating system if the database cannot be opened, for example for lack of
+    /// a right. The function only asks for the rights. If it opened and closed the file, it could release the
+    /// locks of a view that still reads the database: see `raw.rs`.
     fn check_access(&self) -> io::Result<()> {
         #[cfg(unix)]
         for path in [
@@ -97,7 +104,8 @@ impl Folder {
 
     fn prepare(&self, mut writer: Writer) -> Result<(Writer, Found), SqlError> {
         let has = |sql| writer.connection.prepare(sql).and_then(|mut it| it.exists([]));
-        // One changed byte can make the schema look empty.
+        // One damaged byte can make the schema look empty. So a database counts as new only if it also has at
+        // most one page.
         let is_new =
             !has("SELECT 1 FROM sqlite_schema")? && Size::of(&writer.connection)?.pages <= 1;
         if !is_new && !has("SELECT 1 FROM sqlite_schema WHERE name = '_raft_bookmark'")? {
@@ -119,26 +127,28 @@ impl Folder {
         writer.set_up()?;
         let commit = match CommitId::read(&writer.connection)? {
             Some(commit) => commit,
-            // Each database with checksums has a row.
+            // The checksums are written only after the first row of the bookmark, so that row has been lost.
             None if self.path.join(CHECKSUMS).exists() && writer.version()? > 0 => {
                 return Err(SqlError::new("the bookmark of the database is gone"));
             }
             None => writer.commit(&[], Some(bookmark::random_row()))?,
         };
         let Size { page_bytes, pages } = Size::of(&writer.connection)?;
-        // Before version 3.51, this is a real checkpoint, which may fail.
+        // Asks for the length of the WAL. SQLite before 3.51 does not know `NOOP`, and runs a real
+        // checkpoint, which may fail.
         let frames =
             writer.connection.query_one("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1)).ok();
         Ok((writer, Found { commit, page_bytes, pages, frames }))
     }
 
-    /// Returns the error for a database that does not open. The checksums tell whether it is damaged, because SQLite
-    /// also reports a schema that it dislikes as damage, and damage as other errors.
+    /// Returns the error for a database that does not open. The checksums decide whether it is damaged,
+    /// because SQLite's code is unreliable in both directions. SQLite also reports a schema that it cannot
+    /// accept as damage, and it reports some damage as other errors.
     fn diagnose(&self, error: SqlError) -> io::Error {
-        if error.is_local()
-            && !error.is_damage()
-            && error.primary_code() != rusqlite::ffi::SQLITE_READONLY
-        {
+        let may_hide_damage = !error.is_local()
+            || error.is_damage()
+            || error.primary_code() == rusqlite::ffi::SQLITE_READONLY;
+        if !may_hide_damage {
             return error.into_io();
         }
         if !self.path.join(CHECKSUMS).exists() {
@@ -153,7 +163,7 @@ impl Folder {
         match differences.as_deref() {
             Some([]) => io::Error::other(format!("{error}; all pages match their checksums")),
             Some([page]) => Damage::at(*page),
-            // More pages differ if this is another file, too.
+            // Several different pages prove no damage, because the checksums may belong to another file.
             Some(_) | None => error.into_io(),
         }
     }
@@ -199,7 +209,8 @@ impl Folder {
         self.rename(RESTORING, RESTORED)
     }
 
-    /// Makes sure that the next start knows of the damage, which it might not notice. Returns advice.
+    /// Writes the file `damaged`, because the next start might not read the damaged page by itself. Returns
+    /// `problem` with advice for the operator.
     pub(crate) fn mark_damaged(&self, problem: &str) -> String {
         let marker = self.path.join(DAMAGED);
         let problem = format!(
@@ -214,7 +225,8 @@ impl Folder {
         }
     }
 
-    /// SQLite takes a name that begins with `file:` for a URI.
+    /// Returns the path of a file for SQLite. A relative path gets the prefix `./`, because SQLite would read
+    /// a path that begins with `file:` as a URI.
     fn file(&self, name: &str) -> PathBuf {
         Path::new(".").join(&self.path).join(name)
     }

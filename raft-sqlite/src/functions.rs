@@ -1,11 +1,16 @@
 //! Replaces the SQL functions whose results can differ between nodes.
 //!
-//! A replacement also applies in defaults, triggers and views. In a command, it puts the date of the entry in the
-//! place of the clock, or else fails if its result would differ. It then calls SQLite's own function, on a second
-//! connection.
+//! A command must have the same result on every node. Suppose that a column has the default
+//! `CURRENT_TIMESTAMP`. With SQLite's own function, each node would store the time of its own clock, and the
+//! databases would diverge.
 //!
-//! The texts of the errors are a part of the responses, which the nodes compare. So those that a command can get
-//! without a date must stay as in release 0.1.2.
+//! A replacement also applies in defaults, triggers and views. In a command, it uses the date of the entry
+//! instead of the clock, or fails if no common result is possible, as for `random()`. It then calls SQLite's
+//! own function, on a second connection.
+//!
+//! The texts of the errors are a part of the responses, which the nodes compare. While entries have no date,
+//! other members may still run release 0.1.2. So the errors that a command can get without a date must keep
+//! the texts of that release.
 
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -82,14 +87,15 @@ pub(crate) fn always_differs(name: &str) -> bool {
     DIFFERING.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
 }
 
-/// Returns whether a program that calls these functions may need the date. `has_present` tells whether a date
-/// function may get the present as its time.
+/// Returns whether a statement that calls the functions `names` may need the date. `has_present` tells
+/// whether a date function may be asked for the current time, as in `date('now')`.
 pub(crate) fn may_read_clock(names: &[&str], has_present: impl FnOnce() -> bool) -> bool {
     KEYWORDS.iter().any(|(keyword, _)| names.contains(keyword))
         || (DATES.iter().any(|date| names.contains(date)) && has_present())
 }
 
-/// Returns whether a date function gets no time value, and so takes the present.
+/// Returns whether a date function is called without a time value, and so uses the current time. The first
+/// argument of `strftime` is its format, and no time value.
 pub(crate) fn has_call_without_time(tokens: &[Token<'_>]) -> bool {
     calls(tokens).any(|(name, arguments)| {
         DATES.iter().any(|date| name.is_named(date))
@@ -97,7 +103,8 @@ pub(crate) fn has_call_without_time(tokens: &[Token<'_>]) -> bool {
     })
 }
 
-/// Returns whether a date function gets the modifier `'utc'` for another time than the present.
+/// Returns whether a date function gets the modifier `'utc'` after a time value other than `'now'`. The
+/// result then depends on the node's time zone.
 pub(crate) fn converts_to_utc(tokens: &[Token<'_>]) -> bool {
     let is_conversion = |it: &[Token<'_>]| {
         !it[0].is_named("now")
@@ -108,7 +115,8 @@ pub(crate) fn converts_to_utc(tokens: &[Token<'_>]) -> bool {
     })
 }
 
-/// Returns whether an expression has a call whose result would differ if SQLite used its own function.
+/// Returns whether an expression has a call whose result would differ between nodes if SQLite used its own
+/// function, and not the replacement.
 pub(crate) fn has_unsteady_call(tokens: &[Token<'_>]) -> bool {
     let is_clock = |token: &Token<'_>| NOW.iter().chain(&ZONES).any(|word| token.is_named(word));
     let has_keyword = tokens.iter().any(|it| KEYWORDS.iter().any(|(word, _)| it.is_keyword(word)));
@@ -208,10 +216,14 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// Returns the positions of the time values. A single one may be missing.
+    /// Returns the positions of the time values among the arguments. `timediff` has two. The other functions
+    /// have one, which a call may leave out.
     fn times(&self) -> std::ops::Range<usize> {
-        let first = usize::from(self.name == "strftime");
-        first..first + 1 + usize::from(self.name == "timediff")
+        match self.name {
+            "strftime" => 1..2,
+            "timediff" => 0..2,
+            _ => 0..1,
+        }
     }
 
     fn times_and_modifiers(&self) -> &[Argument<'a>] {
@@ -237,11 +249,13 @@ impl<'a> Call<'a> {
         let present = Vec::from_iter(times.filter(is_now));
         for &at in &present {
             let given = std::mem::replace(&mut self.arguments[at], Argument::Date(date));
-            // The present is in UTC already.
+            // For SQLite, `'utc'` after `'now'` changes nothing. After the inserted date it would convert
+            // from the node's time zone, so it is removed.
             if takes_modifiers && self.arguments.get(at + 1).is_some_and(|it| it.is_among(&["utc"]))
             {
                 self.arguments.remove(at + 1);
             }
+            // The time value `'subsec'` also asks for more digits, so it stays as a modifier.
             if takes_modifiers && !given.is_among(&["now"]) {
                 self.arguments.insert(at + 1, given);
             }

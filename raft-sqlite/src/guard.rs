@@ -1,4 +1,13 @@
 //! Keeps the statements of a user from breaking the replication.
+//!
+//! The user's SQL must change nothing but the replicated database, and must leave the writer's transaction
+//! open. Suppose that a command ran `COMMIT`. Its changes would be stored without the bookmark, and after a
+//! crash the node would apply the command again. Or suppose that it filled a temporary table. A restarted
+//! node would lack that table, and answer later commands differently.
+//!
+//! The guard watches the user's code through SQLite's hooks. The authorizer refuses a statement when it is
+//! prepared. The other hooks record in [`Seen`] what the running statements do, and the writer acts on this
+//! record after the call.
 
 use std::hash::{BuildHasher, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -36,8 +45,8 @@ const PRAGMAS: [&str; 10] = [
 /// The pragmas that change nothing if they have no argument.
 const READABLE_PRAGMAS: [&str; 3] = ["data_version", "page_size", "user_version"];
 
-/// Runs a statement of this crate. The guard does not see a statement that a user finds in the cache, so
-/// the text gets a random comment.
+/// Runs a statement of this crate. Its text gets a random comment, so that a user's statement never has the
+/// same text. Otherwise the user's code could get it from the statement cache, which skips the authorizer.
 pub(crate) fn run_own(connection: &Connection, sql: &str) -> rusqlite::Result<()> {
     prepare_own(connection, sql)?.execute([]).map(drop)
 }
@@ -52,7 +61,7 @@ pub(crate) fn prepare_own<'c>(
     connection.prepare_cached(&[&COMMENT, sql].concat())
 }
 
-/// A running query looks for its caller after this many steps of SQLite.
+/// After each this many steps of SQLite, a running query checks whether its caller still waits.
 const STEPS_PER_CHECK: i32 = 10_000;
 
 pub(crate) const ROLLED_BACK: &str = "a statement has rolled the command back";
@@ -68,8 +77,9 @@ const ADDED_CHECK: &str = "SQLite would check the old rows with this node's own 
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Clock {
     pub(crate) log_time: Duration,
-    /// Without a date, version 2 of the library is not in force. Members may then run release 0.1.2, so a command
-    /// must have the same result as there.
+    /// The date of the entry, or `None` while version 2 of the library is not in force. Members may then
+    /// still run release 0.1.2, so a command must have the same result as in that release. This is why the
+    /// newer rules of this crate apply only if there is a date.
     pub(crate) date: Option<SystemTime>,
 }
 
@@ -77,15 +87,16 @@ pub(crate) struct Clock {
 #[derive(Clone, Debug)]
 pub(crate) enum Role {
     Query(Option<ReadScope>),
-    /// A command or a digest, which must be deterministic. It begins in this schema.
+    /// A command or a digest, which must be deterministic. Holds the schema as it was before the call.
     Command(Arc<Schema>),
-    /// The same for a command that is known to change the schema.
+    /// Like `Command`, for a command that is known to change the schema.
     SchemaCommand(Arc<Schema>),
     Migration,
 }
 
 impl Role {
-    /// Returns the shadow tables at the beginning of a command, if it must not change them.
+    /// Returns the shadow tables that existed before this command, which it must not change. Returns `None`
+    /// if that rule does not apply: for queries, for migrations, and for entries without a date.
     fn shadow_tables(&self, clock: Clock) -> Option<&Vec<String>> {
         match self {
             Role::Command(schema) | Role::SchemaCommand(schema) if clock.date.is_some() => {
@@ -105,16 +116,18 @@ pub(crate) struct Seen {
     pub(crate) has_prepared_local_read: bool,
     /// Whether a statement has run that changes the schema in any way.
     pub(crate) has_changed_schema: bool,
-    /// Whether such a statement has a deferred foreign key. Its violations count even after it is dropped.
+    /// Whether a change of the schema has declared a deferred foreign key. Its violations would fail the
+    /// commit even if the command has dropped the key again.
     pub(crate) has_deferred_key: bool,
-    /// The shadow tables that such statements have created.
+    /// The shadow tables that the statements of this call have created.
     new_shadow_tables: Vec<String>,
     /// Whether the latest statement that has begun to run is a `CREATE`.
     is_in_create: bool,
     /// Whether a statement has rolled back the whole transaction.
     pub(crate) has_rolled_back: bool,
-    /// Whether a function has asked for the date, and those that have got or were refused `'now'`.
+    /// Whether an SQL function has asked for the date of the entry.
     pub(crate) has_asked_date: bool,
+    /// The date functions that were called for the current time, whether or not that was allowed.
     pub(crate) now_in: DateFunctions,
     /// Why the call must fail, even if it has handled all errors.
     pub(crate) fault: Option<&'static str>,
@@ -155,14 +168,15 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Adds the hooks for a connection that writes. [`Guard::release`] must precede its end.
+    /// Adds the hooks for a connection that writes. Call [`Guard::release`] before the connection closes.
     pub(crate) fn watch_writes(
         self: &Arc<Guard>,
         connection: &mut Connection,
     ) -> rusqlite::Result<()> {
         let [for_commits, for_rollbacks, for_rows, for_statements] =
             [(); 4].map(|()| Arc::clone(self));
-        // After `OR ROLLBACK` has ended the transaction, a further statement would commit by itself.
+        // Refuses each commit during a command. After `OR ROLLBACK` has ended the transaction, a further
+        // statement of the command would commit by itself.
         connection.commit_hook(Some(move || for_commits.is_command()))?;
         connection.rollback_hook(Some(move || {
             for_rollbacks.in_call(|call| {
@@ -186,13 +200,15 @@ impl Guard {
         connection.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(trace))
     }
 
-    /// When a connection closes, rusqlite 0.44 frees its hooks before SQLite rolls its transaction back.
+    /// Removes the hooks that a rollback can call. When a connection closes, rusqlite 0.44 frees the hooks
+    /// before SQLite rolls the open transaction back, so SQLite would call a freed hook.
     pub(crate) fn release(connection: &mut Connection) {
         let _ = connection.rollback_hook(None::<fn()>);
         let _ = connection.trace_v2(TraceEventCodes::empty(), None::<fn(TraceEvent<'_>)>);
     }
 
-    /// Runs code of the user.
+    /// Runs code of the user under the rules of `role`. Returns its result, and what its statements have
+    /// done.
     pub(crate) fn run<T>(
         &self,
         role: Role,
@@ -221,15 +237,19 @@ impl Guard {
         (result.map_err(explain), seen)
     }
 
-    /// Runs `work` within [`Guard::run`]. After a rollback, each statement fails before it looks at the database.
+    /// Runs `work` so that, once it has rolled the transaction back, each further statement fails before it
+    /// reads the database. Such a statement would see this node's latest commit, which differs between nodes.
+    /// Call this within [`Guard::run`].
     pub(crate) fn until_rollback<T>(
         &self,
         connection: &Connection,
         work: impl FnOnce() -> Result<T, SqlError>,
     ) -> Result<T, SqlError> {
-        // A cached statement would fail later than one that is prepared.
+        // Turns the cache off. A cached statement would fail when it runs, and any other one already when it
+        // is prepared. The command could notice the difference, and the caches of the nodes differ.
         connection.set_prepared_statement_cache_capacity(0);
-        // An interrupt lasts only while some statement runs.
+        // SQLite forgets an interrupt once no statement runs. So this statement stays open until `work`
+        // returns.
         let mut statement = connection.prepare("SELECT 1")?;
         let mut running = statement.raw_query();
         running.next()?;
@@ -255,7 +275,8 @@ impl Guard {
     pub(crate) fn allows_now_in(&self, function: DateFunctions) -> bool {
         let allows = self.in_call(|call| {
             call.seen.now_in = call.seen.now_in.with(function);
-            // The rows are checked after a change of the schema, so only other commands are limited here.
+            // An index or a generated column must not depend on the clock. A command that changes the schema
+            // is allowed here, because the writer checks its rows afterwards.
             !matches!(&call.role, Role::Command(schema) if schema.stored_dates.overlaps(function))
         });
         allows == Some(true)
@@ -270,7 +291,8 @@ impl Guard {
     }
 
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
-        // The statements in the image of a snapshot must not reach other files either.
+        // Outside of the user's code, everything but `ATTACH` is allowed. A restore runs the statements of an
+        // image, and these must not reach other files either.
         let outside_call = match matches!(context.action, AuthAction::Attach { .. }) {
             true => Authorization::Deny,
             false => Authorization::Allow,
@@ -280,7 +302,9 @@ impl Guard {
 }
 
 impl Call {
-    /// Returns whether a command has gone on after a rollback. Even its panic then depends on this node.
+    /// Returns whether a command may have read the database after it has rolled the transaction back. It then
+    /// saw this node's latest commit, so even a panic may have happened only here. The writer runs such a
+    /// command again.
     fn has_seen_old_state(&self) -> bool {
         let is_command = matches!(self.role, Role::Command(_) | Role::SchemaCommand(_));
         is_command
@@ -295,7 +319,8 @@ impl Call {
 
     /// Records that a statement begins to run. Unlike the authorizer, this also sees cached statements.
     fn begins(&mut self, sql: &str, is_nested: bool) {
-        // SQLite passes the statements of triggers and of virtual tables as comments, some with several lines.
+        // SQLite reports the statements within triggers and virtual tables as SQL comments. Such a comment
+        // can have several lines, so its later lines would look like a statement.
         if is_nested {
             return;
         }
@@ -330,7 +355,8 @@ impl Call {
         }
     }
 
-    /// An FTS3 table creates its table `stat` at its first `merge`. If that is undone, the next commit fails.
+    /// Returns whether a command makes an FTS3 table create its shadow table `stat`, which happens at the
+    /// table's first `merge`. If the command were then undone, the next commit would fail.
     fn creates_shadow_table_late(&self, action: AuthAction<'_>) -> bool {
         let AuthAction::CreateTable { table_name } = action else { return false };
         let Some(old) = self.role.shadow_tables(self.clock) else { return false };
@@ -343,7 +369,8 @@ impl Call {
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
         use AuthAction::{AlterTable, CreateTable, CreateView, CreateVtable, Pragma};
         let action = context.action;
-        // SQLite counts the steps of each statement apart, so it never asks whether a short one may go on.
+        // Stops a query whose caller has left. The progress handler cannot stop a series of short statements,
+        // because SQLite counts the steps of each statement separately.
         if self.is_abandoned() {
             return Authorization::Deny;
         }
@@ -354,7 +381,8 @@ impl Call {
         if is_migration && is_pragma(action, "legacy_alter_table") {
             return Authorization::Allow;
         }
-        // Full-text tables use this pragma too, but they name their database.
+        // Only the user's own `PRAGMA data_version` counts. Full-text tables run this pragma internally, but
+        // they always name their database.
         let reads_data_version =
             context.database_name.is_none() && is_pragma(action, "data_version");
         self.seen.has_prepared_local_read |= reads_data_version;
@@ -364,12 +392,14 @@ impl Call {
                 Some("this PRAGMA differs between nodes")
             }
             None if self.creates_shadow_table_late(action) => {
-                Some(*self.seen.fault.insert(LATE_SHADOW_TABLE))
+                self.seen.fault = Some(LATE_SHADOW_TABLE);
+                Some(LATE_SHADOW_TABLE)
             }
             refusal => refusal,
         };
         if let Some(reason) = refusal {
-            // The error of a command is its response, which must stay the same on all nodes.
+            // Only a migration's error names the pragma. The error of a command is its response, which must
+            // be the same on all nodes, whichever release they run.
             self.seen.refusal = Some(match (action, is_migration) {
                 (Pragma { pragma_name, .. }, true) => format!("{reason}: {pragma_name}"),
                 _ => reason.to_owned(),
@@ -384,7 +414,8 @@ impl Call {
     }
 }
 
-/// The migrations of other tools have these statements. Here each migration is a transaction without foreign keys.
+/// Returns whether a migration ignores this action. Migrations that were written for other tools often begin
+/// a transaction, or turn foreign keys off. The writer already does both for each migration.
 fn has_no_effect_in_migration(action: AuthAction<'_>) -> bool {
     is_pragma(action, "foreign_keys")
         || is_pragma(action, "defer_foreign_keys")

@@ -4,8 +4,9 @@
 //! 2:u8 page_bytes:u32 pages:u32 page*      little-endian
 //! ```
 //!
-//! The pages are those of an SQLite file. So a restore runs no SQL, and cannot fail at a row that the original has
-//! accepted. Until version 2 of the library is in force, members may know only format 1: see `image/statements.rs`.
+//! Format 2, shown above, contains the pages of an SQLite file. So a restore runs no SQL, and cannot fail at
+//! a row that the original database has accepted. Until version 2 of the library is in force, members may
+//! know only format 1: see `image/statements.rs`.
 
 mod insert;
 pub(crate) mod statements;
@@ -20,7 +21,7 @@ use crate::error::to_io;
 
 const PAGES_FORMAT: u8 = 2;
 
-/// These bytes of the first page tell whether the file has a WAL. In an image, it has none.
+/// These bytes of the first page tell whether the file uses a WAL. An image sets them to 1, which means no.
 const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
 
 const COPY_BYTES: usize = 1024 * 1024;
@@ -76,9 +77,8 @@ impl Size {
         }
         let mut is_first = true;
         Ok(move |pages: &mut [u8]| {
-            if let Some(mode) =
-                pages.get_mut(JOURNAL_MODE).filter(|_| std::mem::take(&mut is_first))
-            {
+            if is_first && let Some(mode) = pages.get_mut(JOURNAL_MODE) {
+                is_first = false;
                 mode.fill(1);
             }
             image.write_all(pages)
@@ -114,7 +114,7 @@ pub(crate) fn write_from_memory(
 
 /// Returns a database in memory with the pages of `image`.
 pub(crate) fn read_into_memory(size: Size, image: &mut dyn Read) -> io::Result<Connection> {
-    // The buffer grows only with the bytes that are really there.
+    // The buffer grows as the pages arrive, so a wrong size in the image cannot cause a huge allocation.
     let mut pages = Vec::new();
     size.copy(image, |block| pages.write_all(block))?;
     let open = || {
@@ -122,7 +122,8 @@ pub(crate) fn read_into_memory(size: Size, image: &mut dyn Read) -> io::Result<C
         source.deserialize_read_exact(MAIN_DB, &*pages, pages.len(), false)?;
         let mut no_limit = i64::MAX;
         source.file_control(Some(MAIN_DB), FileControl::SizeLimit(&mut no_limit))?;
-        // Only the copy behaves like any other database in memory.
+        // A deserialized database does not behave in every way like one that was created in memory. So its
+        // pages are copied into such a database.
         let mut copy = Connection::open_in_memory()?;
         copy.pragma_update(None, "page_size", i64::try_from(size.page_bytes).unwrap_or_default())?;
         Backup::new(&source, &mut copy)?.step(-1)?;

@@ -53,7 +53,7 @@
 // | `functions.rs` | replaces the SQL functions that differ between nodes |
 // | `schema.rs`, `shadows.rs`, `tokens.rs` | what these rules need to know about the schema |
 // | `migrations.rs` | runs the migrations, and checks them at the start |
-// | `bookmark.rs` | the table of the node |
+// | `bookmark.rs` | the table in which the node stores its bookmark |
 // | `views.rs` | the connections that read |
 // | `image.rs` | the formats of a snapshot |
 // | `folder.rs` | the files in the node's folder |
@@ -119,8 +119,9 @@ pub trait SqlMachine: 'static {
     /// works on the old schema: see [`Context::version`], and `PRAGMA user_version` in queries. A new
     /// cluster also has version 1 until all its members have started.
     ///
-    /// A node does not start if a migration fails on an empty database, or has a refused function. If one fails on the real data, all
-    /// nodes stop. Correct it then, and start them again.
+    /// A node does not start if a migration fails on an empty database, or calls a function that differs
+    /// between nodes. If a migration fails on the real data, all nodes stop. Then correct the migration, and
+    /// start them again.
     const MIGRATIONS: &'static [&'static str];
 
     /// Returns the SQL of the migration to `version`. The tests of this crate replace it by generated statements.

@@ -97,6 +97,9 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
         let rules = Rules::current();
         let not_serializable = |error: postcard::Error| SqlError::new(error.to_string());
         let bytes = postcard::to_allocvec(&command).map_err(not_serializable)?;
+        // `apply` consumes the command, but the writer may have to run it again, even after this call has
+        // returned: see `writer.rs`. So `again` keeps the command's bytes, and the version and rules of its
+        // entry.
         let again = move |transaction: &Connection| {
             let command = postcard::from_bytes(&bytes).map_err(not_serializable)?;
             rules.apply_to(|| while_in_force(version, || M::apply(transaction, &context, command)))
@@ -119,7 +122,8 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
     }
 
     fn query_with_time(&self, query: M::Query, log_time: Duration) -> Self::Answer {
-        // A closed database may lack the room to open. That fails only this query.
+        // On a full disk, a database that was closed while idle may fail to open again. That fails only this
+        // query, and does not stop the node.
         if let Some(Err(error)) = self.store().folder().map(|_| self.store().open_file())
             && error.kind() == io::ErrorKind::StorageFull
         {
@@ -144,7 +148,8 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
         };
         let written = self.store().with_writer(|writer| {
             match writer.query(Role::Command(Arc::default()), clock_of(context), write)? {
-                // The other nodes would take the missing digest for a divergence.
+                // An error that only this node has must stop it. If it returned no digest instead, the other
+                // nodes would conclude that its state has diverged.
                 Err(error) if error.is_local() && !error.is_full() => Err(error),
                 written => Ok(written),
             }
@@ -160,7 +165,7 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
         let store = Arc::clone(self.store());
         let has_pages = Rules::current().have_dates();
         if store.folder().is_none() {
-            // A database in memory has no read views.
+            // No second connection can read a database in memory, so its image is written at once.
             let mut bytes = Vec::new();
             or_stop(or_stop(store.with_writer(|writer| match has_pages {
                 true => Ok(image::write_from_memory(&mut writer.connection, &mut bytes)),
@@ -225,7 +230,8 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
         let store = self.store();
         let file = store.folder().map(|_| store.open_file()).transpose()?;
         file.iter().try_for_each(|file| file.pages.check_all())?;
-        // The checksums may be younger than the damage.
+        // SQLite checks the tables too, because the checksums may have been computed after the damage
+        // happened.
         match store.with_writer(|writer| Ok(check_tables(&writer.connection)))? {
             Ok(None) => Ok(()),
             Ok(Some(problem)) => Err(io::Error::new(io::ErrorKind::InvalidData, problem)),
@@ -325,7 +331,8 @@ fn unless_damaged<T>(store: &Store, answer: Result<T, SqlError>) -> Result<T, Sq
     answer
 }
 
-/// Up to 3.51.2, a checkpoint beside a commit can damage the database. Two older branches have the correction too.
+/// In SQLite up to 3.51.2, a checkpoint that runs during a commit can damage the database. The correction is
+/// also in 3.44.6 and 3.50.7.
 fn warn_of_known_fault() {
     static WARNED: Once = Once::new();
     let is_corrected = matches!(rusqlite::version_number(), 3_044_006..3_045_000 | 3_050_007..3_051_000 | 3_051_003..);
@@ -344,7 +351,8 @@ fn or_stop<T>(result: io::Result<T>) -> T {
     result.unwrap_or_else(|error| stop(&error))
 }
 
-/// The type of the payload tells the node that this panic is no bug in a query. The node reports the text.
+/// Stops the node by a panic whose payload is an `io::Error`. The node runs on after any other panic in a
+/// query, but this type tells it that the database has failed. The node reports the text.
 fn stop(error: &io::Error) -> ! {
     resume_unwind(Box::new(io::Error::new(error.kind(), format!("SQLite: {error}"))))
 }

@@ -1,9 +1,10 @@
 //! Keeps a dropped FTS3 or FTS4 table from failing a commit.
 //!
-//! Such a table may merge its segments when a transaction commits. Suppose that a transaction writes to the table,
-//! changes the schema, and then drops or renames the table. SQLite has then replaced the table's first object by a second
-//! one, but still lets the first one merge, in shadow tables that are gone. The writer repeats such a transaction, and
-//! turns the merges off in each object.
+//! Such a table may merge its segments when a transaction commits. Suppose that a transaction writes to the
+//! table, changes the schema, and then drops or renames the table. At the change of the schema, SQLite
+//! creates a second instance of the virtual table in memory. At the commit it still lets the first instance
+//! merge, which fails because the shadow tables are gone. So the writer repeats such a transaction, and turns
+//! the merges off in each instance.
 
 use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension};

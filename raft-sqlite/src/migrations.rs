@@ -25,7 +25,8 @@ const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPO
 pub(crate) struct Findings {
     /// The calls that would fail for real rows, each with the version of its migration.
     refused: Vec<(u32, String)>,
-    /// The versions that may need the date. The first migration can wait for it, but then the second one cannot run.
+    /// The versions whose migrations may need the date. If the first migration needs it, the set contains
+    /// version 2 instead: the first migration can wait for the date, but the second one cannot run before it.
     pub(crate) dated: BTreeSet<u32>,
 }
 
@@ -69,7 +70,7 @@ pub(crate) fn try_all<M: SqlMachine>(
             let sql = M::migration(version);
             let mut batch = Batch::new(connection, &sql);
             while let Some(mut statement) = batch.next()? {
-                // The error of a statement shows when it runs.
+                // An error of `examine` is ignored. If the statement is wrong, it fails below, when it runs.
                 let _ = examine(
                     connection,
                     &statement.expanded_sql().unwrap_or_default(),
@@ -82,7 +83,9 @@ pub(crate) fn try_all<M: SqlMachine>(
         };
         let (migrated, has_asked_date) = writer.migrate(TRIAL_CLOCK, version, run)?;
         migrated.map_err(|error| failed(version, error))?;
-        lock(&findings).dated.extend(has_asked_date.then_some(version.max(2)));
+        if has_asked_date {
+            lock(&findings).dated.insert(version.max(2));
+        }
         after(version, &writer.connection)?;
     }
     Ok(lock(&findings).clone())
@@ -97,10 +100,11 @@ pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
     Ok(findings)
 }
 
-/// Fails if a migration is wrong, or if one after `version` would call a refused function. Such a mistake must show
-/// now, and not when it would stop all nodes at once.
+/// Fails if a migration fails on an empty database, or if a migration after `version` would call a refused
+/// function. Such a mistake must show when one node starts. Later it would stop all nodes at once.
 pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
-    // The first migration meets no other rows than those of the trial.
+    // The first migration is exempt. It always runs on an empty database, so the trial has shown that it
+    // works.
     trial::<M>()?.refused.into_iter().find(|(to, _)| *to > version.max(1)).map_or(Ok(()), |(to, problem)| {
         Err(SqlError::new(format!(
             "the migration to version {to} would fail for any row: {problem}; if it is in force already, it has met no \
@@ -109,8 +113,9 @@ pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
     })
 }
 
-/// Searches the program of a statement for calls, even if no row reaches them. The program includes the defaults, the
-/// views and the triggers.
+/// Records the refused calls of a statement, and whether it may need the date. The trial database has few
+/// rows, so a call may never run there. Therefore this searches the statement's *program*, the bytecode that
+/// `EXPLAIN` shows. The program includes the defaults, the views and the triggers.
 fn examine(
     connection: &Connection,
     statement: &str,
@@ -125,7 +130,8 @@ fn examine(
     let has_text =
         |text| steps.iter().any(|(code, it)| code == "String8" && it.eq_ignore_ascii_case(text));
     let words = Vec::from_iter(tokens(statement));
-    // The program does not tell which call gets a text, and `UTC` is a common value too.
+    // The program shows the string constants, but not which call gets them. That is good enough for
+    // `localtime`. But `UTC` is also a common value in rows, so it is searched in the statement's text.
     let is_with_zone = has_text("localtime") || functions::converts_to_utc(&words);
     let calls = steps.iter().filter(|(code, _)| ["Function", "PureFunc"].contains(&code.as_str()));
     let mut names = Vec::from_iter(calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)));
@@ -151,7 +157,8 @@ fn examine(
     Ok(())
 }
 
-/// Returns whether a default, a view or a trigger has a call such as `unixepoch()`. A program shows no text for it.
+/// Returns whether a default, a view or a trigger has a call without a time value, such as `unixepoch()`. The
+/// program contains no string `now` for such a call.
 fn has_call_without_time(connection: &Connection) -> bool {
     let has_call = |sql: String| functions::has_call_without_time(&Vec::from_iter(tokens(&sql)));
     let search = |mut select: rusqlite::Statement<'_>| {
@@ -171,10 +178,12 @@ pub(crate) fn find_edited<M: SqlMachine>(folder: &Path, version: u32) -> Vec<u32
     let mut record = String::new();
     let mut edited = Vec::new();
     for (to, sql) in (1..).zip(M::MIGRATIONS) {
-        // A checkout may have other line ends.
+        // The same source may be checked out with other line ends, which is no edit.
         let own = format!("{:08x}", crc32fast::hash(sql.replace("\r\n", "\n").as_bytes()));
         let ran = lines.next().filter(|_| to <= version).unwrap_or(&own);
-        edited.extend((ran != own).then_some(to));
+        if ran != own {
+            edited.push(to);
+        }
         record.extend([ran, "\n"]);
     }
     if record != before {

@@ -3,9 +3,9 @@
 //! SQLite has no checksums, and without `unsafe` code we cannot watch its reads. But each page that it writes passes
 //! through the WAL, so [`Pages::committed`] finds it there.
 //!
-//! A checksum must never come to cover a changed byte. Suppose that a command adds a row to a damaged page. The new
-//! version of the page then has the damage too, and would get a matching checksum. So the old version is checked
-//! whenever a commit writes a page.
+//! A new checksum must never be computed from damaged data. Suppose that a command adds a row to a damaged
+//! page. The new version of the page then has the damage too, and would get a matching checksum. So the old
+//! version is checked whenever a commit writes a page.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -80,7 +80,8 @@ pub(crate) struct Found {
     pub(crate) commit: CommitId,
     pub(crate) page_bytes: usize,
     pub(crate) pages: usize,
-    /// The length of the WAL, if SQLite has told it. After a kill, the file may have one more commit.
+    /// The length of the WAL in frames, if SQLite has reported it. This is more reliable than the WAL file,
+    /// which after a killed process may contain one more commit than SQLite uses.
     pub(crate) frames: Option<u32>,
 }
 
@@ -91,7 +92,9 @@ impl Pages {
         let stored = file.read(Some(found.commit))?;
         let are_new = stored.is_none();
         let (checksums, bytes) = stored.unzip();
-        bytes.inspect(|bytes| file.continue_at(*bytes));
+        if let Some(bytes) = bytes {
+            file.continue_at(bytes);
+        }
         let checksums = checksums.unwrap_or_else(|| Checksums::new(found.page_bytes));
         let pages = Pages {
             are_new,
@@ -139,7 +142,8 @@ impl Pages {
         Ok(())
     }
 
-    /// Returns the checksums of the first pages as they are. Nothing may write meanwhile.
+    /// Computes the checksums of the first `count` pages from their current content. No connection may write
+    /// meanwhile.
     fn compute(&self, layout: &Layout, count: usize) -> io::Result<Vec<u32>> {
         let mut checksums = Vec::new();
         let mut block = Vec::new();
@@ -170,8 +174,9 @@ impl Pages {
         (latest.commit, latest.layout.frame_count)
     }
 
-    /// Runs `commit`, which returns its id and the length of the WAL, and takes the checksums of its pages. The outer
-    /// error is that of the checksums, after a successful commit.
+    /// Runs `commit`, which returns its id and the length of the WAL. Then computes the checksums of the
+    /// pages that it has written. The inner error is that of `commit`. The outer error means that the commit
+    /// has succeeded, but its pages could not be read or replace damaged ones.
     pub(crate) fn committed<E>(
         &self,
         commit: impl FnOnce() -> Result<(CommitId, u32), E>,
@@ -187,8 +192,9 @@ impl Pages {
         Ok(Ok(()))
     }
 
-    /// Runs `checkpoint`, which returns how many frames of the WAL are moved by now. SQLite then reads their pages from
-    /// the file itself, so those copies must be checked.
+    /// Runs `checkpoint`, which returns how many frames of the WAL are in the database file by now. SQLite
+    /// then reads these pages from the database file. So the layout forgets the frames, and later checks read
+    /// the same copies as SQLite.
     pub(crate) fn moved_by(&self, checkpoint: impl FnOnce() -> io::Result<u32>) -> io::Result<()> {
         let salt = lock(&self.latest).layout.salt;
         let moved = checkpoint()?;
@@ -199,8 +205,9 @@ impl Pages {
         Ok(())
     }
 
-    /// Shortens the file of the checksums if it is long. The latest commit must be durable, because the file
-    /// forgets the earlier ones.
+    /// Rewrites the file of the checksums as one record if it is long. Call this only when the latest commit
+    /// is durable. Otherwise a crash could undo that commit, and the file would have no checksums for an
+    /// earlier one.
     pub(crate) fn saved(&self) {
         let Latest { commit, layout, file } = &mut *lock(&self.latest);
         if file.is_long(&layout.checksums) {
@@ -216,10 +223,13 @@ impl Pages {
         }
     }
 
-    /// Takes the frames up to `frame_count` into `layout`. Returns their pages, each with its checksum.
+    /// Adds the new frames up to `frame_count` to `layout`, and checks the old version of each page that they
+    /// replace. Returns the changed pages, each with its new checksum.
     fn take_frames(&self, layout: &mut Layout, frame_count: u32) -> io::Result<Vec<(usize, u32)>> {
         let salt = self.wal.salt()?;
-        if std::mem::replace(&mut layout.salt, salt) != salt {
+        if layout.salt != salt {
+            // SQLite has started the WAL from its beginning, so the old frames are gone.
+            layout.salt = salt;
             layout.frames.clear();
             layout.frame_count = 0;
         }
@@ -232,7 +242,9 @@ impl Pages {
                 replaced.push((frame.page, old_frame, [*old, checksum]));
             }
             layout.checksums.set(frame.page, checksum);
-            frame.database_pages.inspect(|pages| layout.checksums.resize(*pages));
+            if let Some(pages) = frame.database_pages {
+                layout.checksums.resize(pages);
+            }
             changes.push((frame.page, checksum));
             true
         })?;
@@ -244,14 +256,17 @@ impl Pages {
                 continue;
             };
             self.wal.read_page(frame, &mut content)?;
-            if crc32fast::hash(&content) != versions[0] {
+            let [old_checksum, _] = versions;
+            if crc32fast::hash(&content) != old_checksum {
                 return Err(Damage::at(page));
             }
         }
         Ok(changes)
     }
 
-    /// Checks a page in the file itself. A checkpoint may be replacing its old version by the new one.
+    /// Checks a page in the database file. `versions` has its old and its new checksum. Both are valid,
+    /// because a checkpoint may be replacing the page right now. A read during that write can match neither,
+    /// so a mismatch counts only after several attempts.
     fn check_old(&self, page: usize, versions: [u32; 2], content: &mut [u8]) -> io::Result<()> {
         for pause_millis in [1, 10, 100, 1000] {
             self.read_database(page, content)?;
@@ -283,7 +298,8 @@ impl Pages {
         first: usize,
         block: &mut Vec<u8>,
     ) -> io::Result<Option<usize>> {
-        // The first read fills the cache of the system, so that no commit waits for the disk.
+        // Reads the block once without the lock, to get it into the cache of the operating system. The second
+        // read holds the lock that commits need, and then does not wait for the disk.
         block.resize(BLOCK_BYTES, 0);
         self.read_database(first, block)?;
         let layout = &lock(&self.latest).layout;
@@ -312,7 +328,8 @@ impl Pages {
                 if crc32fast::hash(content) == *checksum {
                     continue;
                 }
-                // The WAL has started again, so a checkpoint has moved the page.
+                // SQLite may have overwritten the frame by starting the WAL again. In that case a checkpoint
+                // has moved the page to the database file before.
                 self.read_database(page, content)?;
             }
             if crc32fast::hash(content) != *checksum {
@@ -322,7 +339,8 @@ impl Pages {
         Ok(())
     }
 
-    /// Reads whole pages from the file itself.
+    /// Reads whole pages from the database file, and ignores the WAL. The page at [`LOCKED_OFFSET`] reads as
+    /// zeroes.
     fn read_database(&self, first: usize, pages: &mut [u8]) -> io::Result<()> {
         let page_bytes = self.wal.page_bytes;
         let offset = first as u64 * page_bytes as u64;

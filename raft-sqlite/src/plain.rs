@@ -77,7 +77,9 @@ fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size),
         return Err(deferred_key(&table));
     }
     check_foreign_keys(&copy)?;
-    // A command could change the statistics, and only a restarted node would read them again.
+    // Drops the statistics of `ANALYZE`. A command could change these tables, and only a restarted node would
+    // read them again. The nodes would then choose different query plans, and return rows in different
+    // orders.
     drop_tables(&copy, r"name LIKE 'sqlite\_stat%' ESCAPE '\'")?;
     let version = version_of::<M>(&copy)?;
     copy.pragma_update(None, "user_version", version)?;
@@ -87,6 +89,7 @@ fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size),
     Ok((version, Size::of(&Connection::open(Path::new(".").join(to))?)?))
 }
 
+/// Returns the version of the service whose schema the file has.
 fn version_of<M: SqlMachine>(file: &Connection) -> Result<u32, SqlError> {
     let outline = |connection: &Connection| -> Result<BTreeSet<String>, SqlError> {
         Ok(connection
@@ -100,9 +103,12 @@ fn version_of<M: SqlMachine>(file: &Connection) -> Result<u32, SqlError> {
     migrations::try_all::<M>(|version, trial| {
         let wanted = outline(trial)?;
         missing = Vec::from_iter(wanted.difference(&own).cloned());
-        // A file with further objects may lack a later migration that drops them.
+        // Several versions can fit, for example if a migration only drops a table. The best one leaves the
+        // fewest objects of the file unexplained.
         let further = own.difference(&wanted).count();
-        fitting.extend(missing.is_empty().then_some((further, version)));
+        if missing.is_empty() {
+            fitting.push((further, version));
+        }
         Ok(())
     })?;
     let named: i64 = file.pragma_query_value(None, "user_version", |row| row.get(0))?;
@@ -203,7 +209,8 @@ fn copy_of(source: &Connection, to: &Path) -> Result<Connection, SqlError> {
     Ok(copy)
 }
 
-/// Writes a copy without free pages, which may hold deleted rows. Unlike a plain `VACUUM`, this keeps all rowids.
+/// Writes a copy of the database. The copy has no free pages, because these may still hold deleted rows.
+/// Unlike a plain `VACUUM`, `VACUUM INTO` keeps all rowids.
 fn write_compacted(source: &Connection, to: &Path) -> Result<(), SqlError> {
     let to = Path::new(".").join(to);
     let name = to.to_str().ok_or_else(|| SqlError::new("SQLite needs a path in UTF-8"))?;

@@ -1,8 +1,9 @@
-//! Reads the files of a database beside SQLite.
+//! Reads the files of a database directly, while SQLite has them open too.
 //!
-//! On Unix, a process loses all its locks on a file when it closes any descriptor of that file. The `sqlite3`
-//! shell would then take itself for the only user, and delete the WAL at its exit. So the process has only one
-//! descriptor of a database besides those of SQLite, and keeps it until the last connection is closed.
+//! The process must close no descriptor of a database file while a connection uses that file. On Unix, a
+//! process loses all its locks on a file when it closes any descriptor of it. An `sqlite3` shell would then
+//! conclude that it is the only user, and delete the WAL at its exit. So the process has only one descriptor
+//! of a database besides those of SQLite, and keeps it until the last connection is closed.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +17,8 @@ pub(crate) fn open_shared(path: &Path) -> io::Result<Arc<File>> {
     use std::os::unix::fs::MetadataExt;
     use std::sync::{Mutex, Weak};
 
-    // The view of a snapshot can outlive its node, and that node can start again in the same process.
+    // All users of one file share the descriptor. There can be several, because the view of a snapshot can
+    // outlive its node, and that node can start again in the same process.
     static OPEN: Mutex<BTreeMap<(u64, u64), Weak<File>>> = Mutex::new(BTreeMap::new());
     let metadata = std::fs::metadata(path)?;
     let inode = (metadata.dev(), metadata.ino());

@@ -75,22 +75,24 @@ pub(crate) fn has_deferred_key(tokens: &[Token<'_>]) -> bool {
     })
 }
 
-/// Returns the first damage that SQLite finds in the tables and their indexes. A virtual table counts by its shadow
-/// tables, because its own check also reports an index that leaves out rows on purpose.
+/// Returns the first damage that SQLite finds in the tables and their indexes. For a virtual table, only its
+/// shadow tables are checked. The virtual table's own check would also report a full-text index that leaves
+/// out rows on purpose.
 pub(crate) fn check_tables(connection: &Connection) -> Result<Option<String>, SqlError> {
     let tables =
         "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'shadow')";
     let tables: Vec<String> = prepare_own(connection, tables)?
         .query_map([], |row| row.get(0))?
         .collect::<Result<_, _>>()?;
-    // A constraint may use the log's time, so it need not hold any more.
+    // Skips `CHECK` constraints. They may use the log time, so an intact row need not satisfy them any more.
     connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
     let check = |table: &String| {
         let sql = format!("PRAGMA main.integrity_check({})", quoted(table));
         match connection.query_row(&sql, [], |row| row.get::<_, String>(0)).map_err(SqlError::from)
         {
             Ok(found) => (found != "ok").then(|| Ok(found.replace('\n', " "))),
-            // A generated column may fail for an intact row, and an index may have an unknown function.
+            // Only an error of this node counts. Other errors prove no damage: a generated column may fail
+            // for an intact row, and an index may use a function that this connection lacks.
             Err(error) => error.is_local().then_some(Err(error)),
         }
     };

@@ -1,11 +1,15 @@
 //! Finds statements that change a shadow table, in which a virtual table keeps its data.
 //!
-//! After such a change, a running node would go on with the data in its memory, and a restarted node would fail.
-//! SQLite's own protection (`SQLITE_DBCONFIG_DEFENSIVE`) judges by names alone. It would also lock the user's table
-//! `docs_content` beside `CREATE VIRTUAL TABLE docs USING fts5 (content = docs_content)`.
+//! A command must not change such a table directly. A running node would go on with the data that the virtual
+//! table has in memory, whereas a restarted node would read the changed table and fail.
+//!
+//! SQLite's own protection (`SQLITE_DBCONFIG_DEFENSIVE`) does not help, because it judges by names alone. It
+//! would also lock the user's table `docs_content` beside `CREATE VIRTUAL TABLE docs USING fts5 (content =
+//! docs_content)`.
 
 use crate::tokens::Token;
 
+/// The modules of virtual tables, each with the suffixes of its shadow tables.
 const SUFFIXES: [(&[&str], &[&str]); 3] = [
     (&["fts5"], &["config", "content", "data", "docsize", "idx"]),
     (&["fts3", "fts4"], &["content", "docsize", "segdir", "segments", "stat"]),

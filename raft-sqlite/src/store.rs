@@ -1,4 +1,9 @@
-//! The database of one machine. On a host, it closes its files while it is idle, and opens them again when it is used.
+//! The database of one state machine. On a host, it closes its files while it is idle, and opens them again
+//! when it is used.
+//!
+//! A node may give up its database only if a page fails its checksum: see `Store::failure`. Suppose that a
+//! replicated command leaves data that SQLite reports as damaged. Every node would get that report, and if
+//! each one deleted its database, no copy would be left.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,9 +31,9 @@ const KEPT_WAL_PAGES: u32 = 64;
 /// How much of its process a database may use.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(crate) enum Share {
-    /// It is the database of a node, and stays open.
+    /// The database belongs to a single node, and stays open.
     Whole,
-    /// It is one of many on a host.
+    /// The database is one of many on a host, and closes while it is idle.
     Part,
 }
 
@@ -54,16 +59,18 @@ pub(crate) struct Store {
     folder: Option<Folder>,
     add_functions: AddFunctions,
     pub(crate) share: Share,
-    /// It is locked during each command, and before `file`.
+    /// Locked during each command. Code that needs both locks takes this one before that of `file`.
     state: Mutex<State>,
     /// The file that queries read. During a restore, this is still the old one.
     file: Mutex<Option<Arc<OpenFile>>>,
     used_at: Mutex<Instant>,
+    /// When `suspect_damage` last checked all pages.
     searched_at: Mutex<Option<Instant>>,
     /// The damage that was found, with advice. Each later use of the database fails.
     damage: OnceLock<String>,
     /// Whether the first migration waits for the date.
     pub(crate) lacks_schema: AtomicBool,
+    /// The latest result of `Writer::wants_commit`, which the node can read here without the lock of `state`.
     pub(crate) wants_commit: AtomicBool,
 }
 
@@ -71,12 +78,13 @@ enum State {
     /// The writer has a database in memory, or a restored file that is not saved yet.
     Detached(Box<Writer>),
     Open(Box<Open>),
-    /// The files are closed at this commit.
+    /// The files are closed at this commit. The changes were not committed, and are repeated at the next use.
     Idle(CommitId, Vec<Change>),
     Ended,
 }
 
-/// The fields are dropped in this order. The last connection removes the WAL, and the file must outlive it.
+/// The order of the fields matters, because they are dropped in it. The writer's connection closes after that
+/// of the checkpoints, and removes the WAL. `file` must outlive both connections: see `raw.rs`.
 struct Open {
     checkpoints: Checkpoints,
     writer: Writer,
@@ -157,7 +165,8 @@ impl Store {
             return Err(replaced());
         }
         let mut open = self.open_files(folder).map_err(|error| self.failure(error))?;
-        let is_same = open.file.pages.position().0 == *commit;
+        let (found_commit, _) = open.file.pages.position();
+        let is_same = found_commit == *commit;
         let redone = match is_same {
             true => open.writer.redo(std::mem::take(changes)).map_err(SqlError::into_io),
             false => Err(replaced()),
@@ -166,8 +175,9 @@ impl Store {
         redone.inspect_err(|_| self.close(state))
     }
 
-    /// Like [`Store::wake`], for work that must not fail. SQLite creates its shared memory anew, and another program may
-    /// take the room of the old one.
+    /// Like [`Store::wake`], but waits for room on a full disk, because a failure would stop the node. SQLite
+    /// creates its shared-memory file anew at each opening, and another program may take the room of the old
+    /// one.
     fn wake_patiently(self: &Arc<Store>, state: &mut State) -> io::Result<()> {
         wait_while(|error| error.kind() == io::ErrorKind::StorageFull, || self.wake(state))
     }
@@ -196,9 +206,11 @@ impl Store {
         self.wake_patiently(&mut state)?;
         self.mark_used();
         self.wants_commit.store(false, Ordering::Relaxed);
-        // A database in memory has no checksums, and may run in a simulation.
+        // A database in memory gets a fixed rowid. It has no checksums that need a unique commit id, and it
+        // may run in a simulation, which must be deterministic.
         let first_row = is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
-        // After the commit itself, no error may have the kind of a full disk.
+        // Once SQLite has committed, no error may have the kind `StorageFull`. That kind tells the node that
+        // the commit has not happened, and that it can try again.
         let after_commit = |error| io::Error::other(self.failure(error));
         match &mut *state {
             State::Open(open) => {
@@ -254,7 +266,7 @@ impl Store {
         self.begin_view(|| true, OpenFile::view)
     }
 
-    /// Begins that of a query.
+    /// Begins the read transaction of a query.
     pub(crate) fn view_for_query(self: &Arc<Store>, scope: Option<&ReadScope>) -> io::Result<View> {
         let is_wanted = || !scope.is_some_and(ReadScope::is_abandoned);
         self.begin_view(is_wanted, |file| {
@@ -291,8 +303,9 @@ impl Store {
         lock(&self.file).clone().ok_or_else(closed)
     }
 
-    /// Returns the error with which the node stops. If SQLite reports damage, the checksums decide whether the node
-    /// may give up this database. Otherwise all copies may have the same fault, and this one may be the best.
+    /// Returns the error with which the node stops. If SQLite reports damage, the checksums decide whether
+    /// the node may give up this database. If they all match, the disk is not at fault. The other nodes may
+    /// then have the same problem, and this copy may be the best one, so it is kept.
     pub(crate) fn failure(&self, error: io::Error) -> io::Error {
         if error.kind() != io::ErrorKind::InvalidData || self.damage.get().is_some() {
             return error;
@@ -362,8 +375,11 @@ impl Store {
         };
         let State::Open(open) = &*state else { return false };
         let mut file = lock(&self.file);
-        // `file`, `open` and its checkpoints have one reference each.
-        if Arc::strong_count(&open.file) > 3 || (open.writer.has_changes() && !drops_changes) {
+        // `self.file`, `open` and its checkpoints have one reference each. Any further one belongs to a
+        // reader.
+        let is_being_read = Arc::strong_count(&open.file) > 3;
+        let must_keep_changes = open.writer.has_changes() && !drops_changes;
+        if is_being_read || must_keep_changes {
             return false;
         }
         *file = None;
@@ -390,7 +406,9 @@ impl Store {
 
     fn close(&self, state: &mut State) {
         let file = lock(&self.file).take();
-        file.iter().for_each(|file| file.close());
+        if let Some(file) = &file {
+            file.close();
+        }
         *state = State::Ended;
     }
 }

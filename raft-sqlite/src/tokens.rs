@@ -1,11 +1,12 @@
-//! Splits SQL that SQLite has accepted into its words, so that a search ignores comments and texts.
+//! Splits SQL that SQLite has accepted into tokens, so that a search for a keyword ignores comments and
+//! string literals.
 
 /// A part of a statement.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Token<'s> {
     /// A keyword, a name without quotes, or a number.
     Word(&'s str),
-    /// The content of a text or of a quoted name. A doubled quote begins another token.
+    /// The content of a string literal or of a quoted name. A doubled quote within it begins another token.
     Quoted(&'s str),
     Mark(char),
 }
@@ -19,7 +20,7 @@ impl<'s> Token<'s> {
         matches!(self, Token::Word(word) if word.eq_ignore_ascii_case(keyword))
     }
 
-    /// Returns whether this is the name or the text `name`.
+    /// Returns whether this token is `name`, with or without quotes.
     pub(crate) fn is_named(self, name: &str) -> bool {
         matches!(self, Token::Word(own) | Token::Quoted(own) if own.eq_ignore_ascii_case(name))
     }
@@ -72,17 +73,22 @@ fn skip_blanks(mut sql: &str) -> &str {
     }
 }
 
-/// Returns the tokens up to the parenthesis that closes the one before `tokens`.
+/// `tokens` begins right after an opening parenthesis. Returns the tokens before the matching closing one.
 pub(crate) fn enclosed<'t, 's>(tokens: &'t [Token<'s>]) -> &'t [Token<'s>] {
     let mut depth = 1;
     let is_end = |token: &Token<'_>| {
-        depth += i32::from(*token == Token::Mark('(')) - i32::from(*token == Token::Mark(')'));
+        if *token == Token::Mark('(') {
+            depth += 1;
+        } else if *token == Token::Mark(')') {
+            depth -= 1;
+        }
         depth == 0
     };
     &tokens[..tokens.iter().position(is_end).unwrap_or(tokens.len())]
 }
 
-/// Returns each token that a parenthesis follows, with the tokens within that parenthesis.
+/// Returns each token that comes before an opening parenthesis, with the tokens between the parentheses. For
+/// `f(a, b)`, these are the function and its arguments.
 pub(crate) fn calls<'t, 's>(
     tokens: &'t [Token<'s>],
 ) -> impl Iterator<Item = (Token<'s>, &'t [Token<'s>])> {

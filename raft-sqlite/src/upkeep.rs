@@ -19,7 +19,8 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A database on a host closes after it was not used for this time.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// The databases of hosts leave about half of the limit on open files to the rest of the process.
+/// A host keeps at most one database open for each this many descriptors that the process may have. That
+/// leaves about half of the descriptors to the rest of the process.
 const DESCRIPTORS_PER_DATABASE: u64 = 16;
 const OPEN_MAX: usize = 1024;
 
@@ -35,13 +36,14 @@ struct Watched {
 struct Database {
     store: Weak<Store>,
     file: Weak<OpenFile>,
-    /// When the pass goes on, and with which page.
+    /// When the next block is due to be checked, and its first page.
     next: Arc<Mutex<(Instant, usize)>>,
 }
 
 /// Adds a database that has been opened. `is_checked` tells whether all its pages were just read.
 pub(crate) fn watch(store: &Arc<Store>, file: &Arc<OpenFile>, is_checked: bool) {
-    // A database may never stay open for a whole pass, so the first one begins anywhere.
+    // On a host, a database may never stay open for a whole pass. So the first pass begins at a random page,
+    // or else the last pages would never be checked.
     let pages = file.pages.bytes() / file.pages.wal.page_bytes as u64;
     let anywhere = usize::try_from(RandomState::new().hash_one(()) % pages.max(1)).unwrap_or(0);
     let next =
@@ -70,7 +72,15 @@ pub(crate) fn make_room(share: Share) {
     if excess > 0 {
         let mut stores = Vec::from_iter(stores_of_hosts(&open));
         stores.sort_by_cached_key(|store| std::cmp::Reverse(store.unused_for()));
-        stores.iter().filter(|store| store.rest(true)).take(excess).for_each(drop);
+        let mut closed = 0;
+        for store in &stores {
+            if store.rest(true) {
+                closed += 1;
+            }
+            if closed == excess {
+                break;
+            }
+        }
     }
 }
 
@@ -106,7 +116,8 @@ fn run() {
             store.rest(false);
         }
         let ends_at = Instant::now() + LOOK_AGAIN;
-        // Each block moves its database to the end of this order, so they all take turns.
+        // The database that has waited longest comes first. Each checked block renews the time of its
+        // database, so that a large one cannot keep the others waiting.
         open.sort_by_cached_key(|database| lock(&database.next).0);
         let mut block = Vec::new();
         for database in &open {

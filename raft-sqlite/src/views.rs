@@ -15,7 +15,8 @@ use crate::pages::{Layout, Pages};
 use crate::{SqlError, lock};
 
 pub(crate) struct OpenFile {
-    /// `None` once the writer has closed the file. Its name may then belong to another file.
+    /// The connections that wait for the next query. `None` once the writer has closed the file. No
+    /// connection may be opened then, because the file's name may belong to another file.
     idle: Mutex<Option<Vec<Reader>>>,
     idle_max: usize,
     folder: Folder,
@@ -58,7 +59,7 @@ impl OpenFile {
 
     fn begin(self: &Arc<OpenFile>, idle: Option<Reader>) -> Result<View, SqlError> {
         let reader = idle.map_or_else(|| self.connect(), Ok)?;
-        // Only the first read begins the transaction.
+        // `BEGIN` alone does not fix the state that the transaction sees. Only its first read does.
         run_own(&reader.connection, "BEGIN")?;
         let mut read = prepare_own(&reader.connection, "SELECT 1 FROM sqlite_schema LIMIT 1")?;
         read.exists([])?;
@@ -105,7 +106,8 @@ impl View {
         answer
     }
 
-    /// Returns the pages that this view sees. No commit may have followed its beginning.
+    /// Returns the pages that this view sees. Call this before the next commit, because the result always
+    /// describes the latest commit.
     pub(crate) fn layout(&self) -> Layout {
         self.file.pages.layout()
     }
@@ -120,6 +122,7 @@ impl View {
         layout: &Layout,
         image: &mut dyn Write,
     ) -> io::Result<()> {
+        // Checks all pages first, so that no damaged row gets into the image.
         self.file.pages.read_all(layout, |_| Ok(()))?;
         statements::write(&self.reader.connection, image)
     }

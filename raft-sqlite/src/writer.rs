@@ -31,16 +31,19 @@ const SETTINGS: &str = "
     CREATE TEMP TABLE _raft_reset (unused);
     CREATE TABLE IF NOT EXISTS _raft_bookmark (frame BLOB NOT NULL);";
 
-/// Release 0.1.2 takes these tables for ones with a deferred foreign key.
+/// Finds the tables that release 0.1.2 refuses for a deferred foreign key. The search is inexact, but a
+/// command without a date must get the same result as in that release.
 const SEEMS_DEFERRED: &str = "
     SELECT name FROM sqlite_schema
     WHERE type = 'table' AND sql LIKE '%REFERENCES%DEFERRABLE%INITIALLY%DEFERRED%'";
 
 const CACHED_STATEMENTS: usize = 256;
 
-/// After a rollback, the writer asks for short transactions during this many commands.
+/// After a rollback of the whole transaction, the writer asks the node to commit often during this many
+/// commands. A further rollback then has few commands to repeat.
 const WARY_COMMANDS: u32 = 1000;
-/// The number of commands in such a transaction. To repeat them costs about as much as a commit.
+/// The number of commands after which the writer then asks for a commit. To repeat this many commands costs
+/// about as much as a commit.
 const SHORT_COMMANDS: usize = 6;
 
 /// Makes the changes of a command or a migration.
@@ -57,7 +60,7 @@ pub(crate) struct Change {
 enum Kind {
     /// A command that is not known to change the schema.
     Rows,
-    /// A command that does.
+    /// A command that is known to change the schema.
     Schema,
     /// The migration to this version.
     Migration(u32),
@@ -68,13 +71,15 @@ pub(crate) struct Writer {
     guard: Arc<Guard>,
     /// `None` if the schema may have changed.
     schema: Option<Arc<Schema>>,
-    /// Whether the cached statements were prepared under the rules with a date.
+    /// Whether the cached statements were prepared for entries with a date. The authorizer is stricter for
+    /// these, so the cache is emptied when this changes.
     has_date: bool,
     uncommitted: Vec<Change>,
-    /// Whether the connection has read the schema again since the latest commit. SQLite then no longer knows that a
-    /// rollback outdates the schema, and a full-text table would keep the list of segments that are gone.
+    /// Whether the connection has reloaded the schema since the latest commit. SQLite then no longer reloads
+    /// it by itself after a rollback, so `repeat` must do that. Otherwise a full-text table would remember
+    /// segments that the rollback has removed.
     has_reloaded: bool,
-    /// The rest of [`WARY_COMMANDS`].
+    /// For how many more commands the writer asks for short transactions: see [`WARY_COMMANDS`].
     wary_commands: u32,
     /// Whether the changes are repeated because a full-text table has failed their commit: see `merges.rs`.
     suspends_merges: bool,
@@ -160,8 +165,9 @@ impl Writer {
         run: impl Fn(&Connection) -> Result<(), SqlError> + Send + 'static,
     ) -> Result<(Result<(), SqlError>, bool), SqlError> {
         let work = Box::new(move |connection: &Connection| {
-            // A table can be changed only by a copy. With foreign keys, dropping the original would delete
-            // the rows that refer to it, or fail.
+            // For most changes of a table, a migration must copy the table and drop the original. With
+            // foreign keys on, that drop would delete the rows that refer to the original, or fail. So the
+            // keys are off, and are checked at the end.
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
             let migrated = run(connection);
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
@@ -200,7 +206,8 @@ impl Writer {
         if has_new_schema {
             self.forget_schema();
         }
-        // A refused change of a shadow table may have looked like damage.
+        // A fault that the guard has found replaces the result. After a forbidden change of a shadow table,
+        // SQLite may have reported damage, which would otherwise stop the node.
         let result = unless_local(seen.fault.map_or(result, |fault| Err(SqlError::new(fault))))?;
         if seen.has_rolled_back {
             self.wary_commands = WARY_COMMANDS;
@@ -236,7 +243,8 @@ impl Writer {
         if self.suspends_merges {
             merges::suspend(&self.connection, &schema)?;
         }
-        // Without this, `last_insert_rowid()` and `changes()` would tell where this node has committed.
+        // Gives `last_insert_rowid()` and `changes()` fixed values. Otherwise they would show whether this
+        // node has just committed or restarted, which differs between nodes.
         self.run("REPLACE INTO temp._raft_reset (rowid) VALUES (0)")?;
         self.run("SAVEPOINT _raft_command")?;
         Ok(schema)
@@ -260,7 +268,8 @@ impl Writer {
             return Err(deferred_key(&table));
         }
         if schema.has_virtual_tables {
-            // A full-text table stores its new rows at each savepoint. A later query could not write them.
+            // A savepoint makes each full-text table store the new rows that it has in memory. Otherwise a
+            // later query would have to store them, but a query may not write.
             self.run("SAVEPOINT _raft_flush")?;
         }
         if self.suspends_merges {
@@ -270,10 +279,9 @@ impl Writer {
             self.check_stored_dates(clock, &schema)?;
         }
         if let Kind::Migration(version) = kind {
-            if self
-                .first_name("SELECT name FROM temp.sqlite_schema WHERE name <> '_raft_reset'")?
-                .is_some()
-            {
+            let temporary =
+                self.first_name("SELECT name FROM temp.sqlite_schema WHERE name <> '_raft_reset'")?;
+            if temporary.is_some() {
                 return Err(SqlError::new(format!("{TEMPORARY}, or drop it again")));
             }
             self.connection.pragma_update(None, "user_version", version)?;
@@ -327,8 +335,10 @@ impl Writer {
         let ran = catch_unwind(AssertUnwindSafe(run));
         let allow_writes = || self.connection.pragma_update(None, "query_only", false);
         if allow_writes().is_err() {
-            // An interrupt lasts while any statement runs, and an R*Tree keeps one open until the transaction ends.
-            // No statement can be prepared now, but an interrupted write ends the transaction.
+            // The query has interrupted the connection. An interrupt lasts while any statement runs, and an
+            // R*Tree keeps a statement open until the transaction ends. So no statement can be prepared now.
+            // But SQLite ends the transaction when a write is interrupted, and `write` was prepared for this
+            // purpose.
             let _ = write.execute([]);
             allow_writes()?;
         }
@@ -345,8 +355,9 @@ impl Writer {
         Ok(ran.unwrap_or_else(|panic| resume_unwind(panic)).0)
     }
 
-    /// Commits, and adds `frame` to the bookmark. With a `first_row`, it becomes the whole bookmark, in the row with
-    /// that id. If the disk is full, the changes stay in a new transaction.
+    /// Commits, and adds `frame` to the bookmark. With a `first_row`, the frame becomes the whole bookmark,
+    /// in the row with that id. If the disk is full, SQLite rolls back. The writer then repeats the changes
+    /// in a new transaction, so that the node can try the commit again.
     pub(crate) fn commit(
         &mut self,
         frame: &[u8],
@@ -387,17 +398,19 @@ impl Writer {
             self.reload_schema()?;
         }
         let changes = std::mem::take(&mut self.uncommitted);
-        // Under the rules without a date, a change of the schema has this kind too.
+        // Without a date, a command has the kind `Rows` even if it has changed the schema.
         if changes.iter().any(|change| change.kind != Kind::Rows || change.clock.date.is_none()) {
             self.forget_schema();
         }
         self.redo(changes)
     }
 
-    /// Makes changes that have succeeded in the same state before.
+    /// Repeats changes that have succeeded on the same state before. So any error means that the database has
+    /// failed.
     pub(crate) fn redo(&mut self, changes: Vec<Change>) -> Result<(), SqlError> {
         for change in changes {
-            self.attempt(change.clock, change.kind, &change.work)?.0?;
+            let (result, _) = self.attempt(change.clock, change.kind, &change.work)?;
+            result?;
             self.uncommitted.push(change);
         }
         Ok(())
@@ -440,14 +453,18 @@ impl Drop for Writer {
     }
 }
 
+/// Returns whether a command has turned out to change the schema, and so must run again without the statement
+/// cache.
 fn must_run_again(clock: Clock, kind: Kind, seen: &Seen) -> bool {
     kind == Kind::Rows && seen.has_changed_schema && clock.date.is_some()
 }
 
-/// Moves an error that other nodes would not have to the outside.
+/// Separates the two kinds of errors. An error that only this node may have becomes the outer one, which
+/// stops the node. Any other error stays the inner one, which is the command's response.
 fn unless_local<T>(result: Result<T, SqlError>) -> Result<Result<T, SqlError>, SqlError> {
-    // A command writes no file, and has the lock. So these codes mean that a table has run out of
-    // rowids, and that a statement is in the way of a savepoint.
+    // These two codes usually mean a full disk and a locked database. But a command writes only to memory,
+    // and already holds the lock. So here they mean that a table has run out of rowids, or that an unfinished
+    // statement blocks a savepoint. Both happen on every node.
     let is_own_fault = |code| [ffi::SQLITE_FULL, ffi::SQLITE_BUSY].contains(&code);
     match result {
         Err(error) if error.is_local() && !is_own_fault(error.code) => Err(error),

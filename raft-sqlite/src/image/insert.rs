@@ -1,8 +1,11 @@
 //! Inserts the rows of an image of format 1 into one table.
 //!
-//! SQLite computes a virtual column for each new row, but not when the column is added. So the column may fail for an
-//! older row, and would fail its restore. A virtual column is not stored, so the table gets the same rows while the
-//! expression of that column is `NULL`.
+//! A restore must accept every row of the original database. SQLite computes a virtual column for each new
+//! row, but not for the existing rows when the column is added. Suppose that the column's expression fails
+//! for such an older row. The restore inserts this row as a new one, and would fail.
+//!
+//! So after a failed insert, this file replaces the expression by `NULL` until the table is filled. That
+//! changes no data, because a virtual column is not stored.
 
 use std::io;
 use std::ops::Range;
@@ -51,8 +54,9 @@ impl<'c> Insert<'c> {
         redefine(self.connection, &name, &original).map_err(to_io)
     }
 
-    /// Returns `false` if no expression is left. The added columns come last, and only they can fail. So the
-    /// replacements end before they reach a column that an index or a stored column needs.
+    /// Replaces the last remaining expression by `NULL`. Returns `false` if none is left. Only columns that
+    /// were added later can fail, and they come last in the table. So the insert succeeds before a column is
+    /// replaced that an index or a stored column needs.
     fn replace_last_expression(&mut self) -> rusqlite::Result<bool> {
         if self.table.is_none() {
             self.table = self.find_table()?;

@@ -34,13 +34,15 @@ const TABLES: &str = r"
         AND (own.name NOT LIKE 'sqlite\_%' ESCAPE '\' OR own.name = 'sqlite_sequence')
     ORDER BY own.name = 'sqlite_sequence', iif(list.type = 'shadow', own.name, own.rowid)";
 
-/// Indexes and triggers keep their order, because it can decide the order of rows and of changes.
+/// The SQL of all indexes, views and triggers, in the order of their creation. That order must stay, because
+/// it can decide in which order a query returns rows, and in which order triggers run.
 const OTHERS: &str =
     "SELECT sql FROM sqlite_schema WHERE type <> 'table' AND sql NOT NULL ORDER BY rowid";
 
-/// The rows were checked when they were written, and they come in an order of their own.
+/// Begins a restore. It checks no foreign keys and no `CHECK` constraints: the rows were checked when they
+/// were written, and here a row may come before the row to which it refers.
 const RESTORE: &str = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON; BEGIN";
-/// The reset makes virtual tables read their data again.
+/// Ends a restore. The reset of the schema makes virtual tables read their data again.
 const RESTORED: &str =
     "COMMIT; PRAGMA ignore_check_constraints = OFF; PRAGMA writable_schema = RESET";
 
@@ -70,12 +72,14 @@ pub(crate) fn write(connection: &Connection, image: &mut dyn Write) -> io::Resul
     for table in tables.iter().filter(|table| !is_implied(table)) {
         write_bytes(image, RUN, table.sql.as_bytes())?;
     }
-    // SQLite tells these tables by their names. The user may have created one, or its module does so later.
+    // SQLite recognizes shadow tables only by their names. So the virtual table may not have created this one
+    // above: the user may have created it, or the virtual table creates it only when it needs it.
     for table in tables.iter().filter(|table| table.kind == "shadow") {
         let sql = table.sql.replacen("CREATE TABLE", "CREATE TABLE IF NOT EXISTS", 1);
         write_bytes(image, RUN, sql.as_bytes())?;
     }
-    // This table outlives the last table with `AUTOINCREMENT`, so a new database may lack it.
+    // `sqlite_sequence` stays after the last table with `AUTOINCREMENT` is dropped, so the statements above
+    // may not create it. No statement can create it directly, but a short-lived table does.
     let has_sequence = tables.iter().any(|table| table.name == "sqlite_sequence");
     if has_sequence {
         write_bytes(
@@ -209,7 +213,8 @@ fn read_sql<'b>(image: &mut dyn Read, buffer: &'b mut Vec<u8>) -> io::Result<&'b
     str::from_utf8(read_bytes(image, buffer)?).map_err(|_| invalid("a statement is not UTF-8"))
 }
 
-/// The buffer grows only with the bytes that are really there.
+/// Reads a length and that many bytes. The buffer grows as they arrive, so a wrong length cannot cause a huge
+/// allocation.
 fn read_bytes<'b>(image: &mut dyn Read, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
     let length = u32::from_le_bytes(read_array(image)?).into();
     buffer.clear();
