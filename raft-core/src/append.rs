@@ -2,6 +2,10 @@
 //!
 //! `Node::receive_append_entries` appends entries. `Node::drain_acknowledgement` acknowledges them
 //! once they are durable.
+//!
+//! The leader counts each acknowledgement towards a commit. Suppose that a follower acknowledged an entry
+//! that was only in its memory, and then lost power. A committed entry would be on less than a majority of
+//! the disks, and a node without it could become leader.
 
 use crate::log;
 use crate::node::RoleState;

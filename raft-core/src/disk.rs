@@ -3,6 +3,9 @@
 //! The node never queues a message that depends on a write. Instead, it asks this module whether
 //! the term, vote or entries that the message reports are durable, and creates the message only
 //! then.
+//!
+//! Suppose that a node sent its vote before the write was durable, and then crashed. After the restart it
+//! could vote for another candidate, and the term could have two leaders.
 
 use core::time::Duration;
 

@@ -228,7 +228,7 @@ pub enum ReadRefused {
     /// Too many reads wait at the leader ([`crate::Limits::reads_pending_max`]).
     #[error("too many reads are pending at the leader; try again later")]
     Busy,
-    /// The leader did not respond within an election timeout.
+    /// The leader did not respond within three election timeouts.
     #[error("the leader did not respond in time")]
     TimedOut,
 }

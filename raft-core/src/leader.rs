@@ -31,10 +31,9 @@ pub(crate) struct Leader {
     pub(crate) peers: Vec<Progress>,
     /// The index of the empty entry with which the leader started its term.
     pub(crate) first: LogIndex,
-    /// The number of the latest heartbeat round. The first number is random, so that a late
-    /// response to a heartbeat of an earlier term confirms nothing. The term of such a response
-    /// does not give it away: a node that is already in the current term puts that term into its
-    /// refusal of the old heartbeat.
+    /// The number of the latest heartbeat round. The first number is random, so that a late response to a
+    /// heartbeat of an earlier term confirms nothing. The leader cannot recognize such a response by its
+    /// term: a node that is already in the current term puts that term into its refusal of the old heartbeat.
     pub(crate) round: u64,
     pub(crate) heartbeat_due: Duration,
     /// Whether the next call of `Node::drain` starts a heartbeat round.
@@ -435,8 +434,9 @@ impl Replicator<'_> {
         self.heartbeat(peer, Some(notice::round_for(self.round, incarnation)));
     }
 
-    /// Makes sure that the peer's transport has a heartbeat, which it can repeat while the data
-    /// delays later ones.
+    /// Sends a heartbeat ahead of bulk data, unless the current connection has already carried one. On a slow
+    /// link, the data delays later heartbeats. The peer's transport then delivers this one again, so that the
+    /// peer does not start an election.
     fn heartbeat_before_bulk_data(&mut self, peer: &mut Progress) {
         if !peer.has_heartbeat {
             self.heartbeat_of_round(peer);

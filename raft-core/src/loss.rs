@@ -9,9 +9,10 @@
 //! the other voters have committed a new entry. Each majority contains one of these voters. So the
 //! forgotten votes have elected no leader, and can no longer elect one (§5.4.1).
 //!
-//! 1. The node learns of its loss from a heartbeat or a [`Notice`]. From then on it *abstains*: it
-//!    sends [`Notice::Abstains`] in place of each vote, acknowledgement and heartbeat response.
-//! 2. Each leader that gets this notice *excludes* the node, and appends an empty entry.
+//! 1. The node learns of its loss from a heartbeat or a loss notice ([`Notice`]). From then on it
+//!    *abstains*: it sends [`Notice::Abstains`] in place of each vote, acknowledgement and heartbeat
+//!    response.
+//! 2. Each leader that gets this loss notice *excludes* the node, and appends an empty entry.
 //! 3. When the entry is committed, the leader sends [`Notice::Readmitted`]. Nothing else ends the
 //!    abstention: a snapshot or late entries refill the log, but do not bring back the votes.
 //! 4. From then on, the node votes only for candidates that have the empty entry, like a node whose
@@ -39,8 +40,8 @@ pub(crate) enum Memory {
     /// The node has forgotten entries, and waits for its readmission.
     Abstains {
         loss: LossId,
-        /// The last index of the log at the moment when the node had its lost entries back. Only
-        /// used if the leader runs an earlier release, which sends no notices.
+        /// The last index of the log at the moment when the node had its lost entries back. Only used if the
+        /// leader runs an earlier release, which sends no loss notices.
         caught_up_at: Option<LogIndex>,
     },
     /// The node was readmitted by the commit of this entry.
@@ -141,8 +142,8 @@ impl Node {
         matches!(self.memory, Memory::Abstains { .. })
     }
 
-    /// Whether this node sends no responses: it abstains, and has not found that its leader runs an
-    /// earlier release without notices.
+    /// Whether this node sends no responses: it abstains, and has not found that its leader runs an earlier
+    /// release without loss notices.
     pub(crate) fn withholds_answers(&self) -> bool {
         self.abstains() && !self.follower.has_old_leader
     }
@@ -191,9 +192,9 @@ impl Node {
 
     /// Handles a heartbeat round at a node that abstains.
     ///
-    /// A leader of an earlier release sends no notices, and would never readmit the node. So the
-    /// node answers such a leader. The node votes again after two steps: it gets its lost entries
-    /// back, and then its whole log up to that point is committed.
+    /// A leader of an earlier release sends no loss notices, and would never readmit the node. So the node
+    /// answers such a leader. The node votes again after two steps: it gets its lost entries back, and then
+    /// its whole log up to that point is committed.
     #[cold]
     pub(crate) fn abstain_in_round(&mut self, leader: NodeId, round: u64) {
         self.follower.has_old_leader = !notice::is_understood_in(round);
@@ -210,7 +211,7 @@ impl Node {
         }
     }
 
-    /// Handles a notice of the current term.
+    /// Handles a loss notice of the current term.
     #[cold]
     pub(crate) fn receive_notice(&mut self, from: Sender, notice: Notice) {
         match notice {
@@ -236,8 +237,8 @@ impl Node {
         }
     }
 
-    /// Handles a peer's notice that it abstains. If the loss is new, excludes the peer. If the peer
-    /// was already readmitted after this loss, repeats the readmission.
+    /// Handles the loss notice by which a peer says that it abstains. If the loss is new, excludes the peer.
+    /// If the peer was already readmitted after this loss, repeats the readmission.
     fn answer_abstention(&mut self, from: Sender, loss: LossId) {
         let peer = self.leader_state().and_then(|leader| leader.progress_mut(from.id));
         let peer = peer.filter(|peer| peer.incarnation.is_none_or(|own| own == from.incarnation));
@@ -267,9 +268,9 @@ impl Node {
         }
     }
 
-    /// Readmits each excluded peer whose empty entry is committed. If the remaining voters are too
-    /// few for a commit, it is enough that all of them have the entry. Repeats the notice to the
-    /// peers that stay excluded, because they may have restarted.
+    /// Readmits each excluded peer whose empty entry is committed. If the remaining voters are too few for a
+    /// commit, it is enough that all of them have the entry. Repeats the loss notice to the peers that stay
+    /// excluded, because they may have restarted.
     pub(crate) fn readmit(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if !leader.peers.iter().any(Progress::is_excluded) {

@@ -1,26 +1,25 @@
-//! Notices: the messages that exclude and readmit a node whose disk was rolled back (`loss.rs`).
+//! Loss notices: the messages that exclude and readmit a node whose disk was rolled back (`loss.rs`).
 //!
-//! [`Message`] cannot get new variants, because earlier releases could not decode them. So a notice
-//! is encoded as a `ReadIndex` or `ReadIndexResponse` with a reserved context. The ids of real
-//! reads start below 2^63. A node of an earlier release ignores such a response, and treats such a
-//! request as a read.
+//! [`Message`] cannot get new variants, because earlier releases could not decode them. So a loss notice is
+//! encoded as a `ReadIndex` or `ReadIndexResponse` with a reserved context. The ids of real reads start below
+//! 2^63. A node of an earlier release ignores such a response, and treats such a request as a read.
 
 use crate::random::Random;
 use crate::{Incarnation, LogIndex, Message, ReadOutcome};
 
-/// The three highest bits of a context give the kind of a notice.
+/// The three highest bits of a context give the kind of a loss notice.
 const KIND: u64 = 0b111 << 61;
 const ABSTAINS: u64 = 0b101 << 61;
 const READMITTED: u64 = 0b110 << 61;
 const EXCLUDED: u64 = 0b111 << 61;
 
-/// This bit is set in the heartbeat rounds of a leader that understands notices. The rounds of
-/// earlier releases start below it.
+/// This bit is set in the heartbeat rounds of a leader that understands loss notices. The rounds of earlier
+/// releases start below it.
 const ROUND_WITH_NOTICES: u64 = 1 << 63;
 
-/// If the leader understands notices, these bits of a heartbeat's round are a hash of the
-/// receiver's incarnation. The heartbeat may reach another incarnation of the node, which must not
-/// conclude that it has forgotten entries.
+/// If the leader understands loss notices, these bits of a heartbeat's round are a hash of the receiver's
+/// incarnation. The heartbeat may reach another incarnation of the node, which must not conclude that it has
+/// forgotten entries.
 const RECEIVER: u64 = 0xffff << 47;
 
 /// Returns the number of a new leader's first heartbeat round.
@@ -38,7 +37,7 @@ pub(crate) fn plain_round(round: u64) -> u64 {
     round & !RECEIVER
 }
 
-/// Whether the leader that has sent this round understands notices.
+/// Whether the leader that has sent this round understands loss notices.
 pub(crate) fn is_understood_in(round: u64) -> bool {
     round & ROUND_WITH_NOTICES != 0
 }
@@ -48,8 +47,8 @@ pub(crate) fn may_be_for(round: u64, incarnation: Incarnation) -> bool {
     !is_understood_in(round) || round == round_for(plain_round(round), incarnation)
 }
 
-/// A random number that identifies one loss of entries. It keeps a late notice about an earlier
-/// loss from readmitting the node.
+/// A random number that identifies one loss of entries. It keeps a late loss notice about an earlier loss
+/// from readmitting the node.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LossId(u64);
 
@@ -71,13 +70,13 @@ pub(crate) enum Notice {
 }
 
 impl Notice {
-    /// Returns the notice that a [`Message::ReadIndex`] contains, if any.
+    /// Returns the loss notice that a [`Message::ReadIndex`] contains, if any.
     pub(crate) fn in_request(context: u64) -> Option<Notice> {
         (context & KIND == ABSTAINS).then_some(Notice::Abstains(LossId(context & !KIND)))
     }
 
-    /// Returns the notice that a [`Message::ReadIndexResponse`] contains for the incarnation `own`,
-    /// if any.
+    /// Returns the loss notice that a [`Message::ReadIndexResponse`] contains for the incarnation `own`, if
+    /// any.
     pub(crate) fn in_response(
         context: u64,
         outcome: ReadOutcome,

@@ -77,12 +77,13 @@ struct AtHeartbeat {
     read_rounds: u8,
 }
 
-/// The most heartbeats for reads that follow an unanswered one. The fastest followers set the pace
-/// of these rounds, so they could fill the link to a slow follower.
+/// How many heartbeats for reads a peer gets while it has not answered an earlier heartbeat. The fastest
+/// followers set the pace of these rounds. Without this limit, the heartbeats could fill the link to a slow
+/// follower.
 const READ_ROUNDS_MAX: u8 = 4;
 
-/// Decides whether a peer gets the heartbeat of a round before it has answered an earlier one. If
-/// not, it gets the latest round after this answer.
+/// The purpose of a heartbeat round. It decides whether a peer that has not answered an earlier heartbeat
+/// gets this one. A peer that is skipped gets the latest round once it has answered.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum RoundKind {
     /// A periodic round, or one for a change of membership. Each peer gets it.
@@ -504,8 +505,9 @@ impl Progress {
                 let Some(AtHeartbeat { round: timed_round, next, departure, .. }) = left else {
                     return;
                 };
-                // Only this state measures the link, because `inflight_bytes` counts no probe and no
-                // snapshot. The answer to a later round would add the time since the lost one.
+                // The link is measured only in this state, because `inflight_bytes` counts no probe and no
+                // snapshot. Only the answer to the timed round counts. If that heartbeat was lost, the answer
+                // to a later one would make the link look slower than it is.
                 if timed_round == round {
                     self.window.measure(departure.inflight_bytes, now.saturating_sub(departure.at));
                 }

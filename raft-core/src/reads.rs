@@ -1,6 +1,11 @@
 //! Linearizable reads that add no entry to the log: by ReadIndex at the leader and at followers
 //! (diss. §6.4), and by lease (diss. §6.4.1).
 //!
+//! A leader gives out a read index only if it has proof that it still led after the read arrived: the answers
+//! of a quorum to a later heartbeat round, or a lease. Suppose that a leader is cut off, and the others elect
+//! a new one, which commits a command. Without that proof, the old leader would answer a read from a state
+//! that lacks the command.
+//!
 //! `Node::confirm_rounds` confirms reads. `pace.rs` decides how closely their rounds follow each other.
 
 mod pace;

@@ -1,5 +1,8 @@
 //! Limits on the votes of a node whose disk may be an old copy. The driver asks the other nodes for
 //! their terms and last entries, and passes the answers to the node.
+//!
+//! An old copy lacks later votes and acknowledged entries. Without these limits, the node could vote a second
+//! time in a term, or help to elect a candidate that lacks a committed entry.
 
 use crate::node::RoleState;
 use crate::{EntryId, LogIndex, Node, Term};

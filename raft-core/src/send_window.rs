@@ -14,7 +14,8 @@ const MESSAGE_BYTES_MIN: usize = 4 * KIB;
 /// The smallest window, in bytes. One message travels while the other one is answered.
 const BYTES_MIN: usize = 2 * MESSAGE_BYTES_MIN;
 
-/// A full window has this many messages, so the link does not wait for an answer.
+/// A full window is split into this many messages. The link then carries the later ones while the first one
+/// is answered.
 const MESSAGES: usize = 4;
 
 /// A measurement raises the window to at most this multiple of the bytes that it has covered. A
@@ -102,8 +103,9 @@ impl SendWindow {
         let kept = if was_late { used - used / 4 } else { self.bytes };
         self.bytes = self.within_target(inflight_bytes, latency / 2).min(kept).max(BYTES_MIN);
         if was_least && inflight_bytes < BYTES_MIN + MESSAGE_BYTES_MIN {
-            // The delay may come from other traffic or a longer route. No smaller window would
-            // then reach the target, and the peer would never get more than the minimum.
+            // The answer is late although the window is at its minimum. So the delay may come from other
+            // traffic or a longer route, and the target must grow. Otherwise the peer would never get more
+            // than the minimum.
             let longer = self.target.saturating_add(self.target / 4).min(self.election_timeout);
             self.target = self.target.max(longer);
         }

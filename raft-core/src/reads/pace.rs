@@ -6,8 +6,8 @@
 
 use core::time::Duration;
 
-/// The number of rounds in one round trip on a link without a queue. A read then waits for half of
-/// this fraction on average.
+/// The number of rounds that start within one round trip, on a link without a queue. On average, a read then
+/// waits for half the gap between two rounds before its own round starts.
 pub(super) const ROUNDS_PER_TRIP: u32 = 16;
 
 /// The shortest gap between overlapping rounds. On a link with a round trip below two gaps, rounds

@@ -1,5 +1,5 @@
-//! The last check of each suite: real replicas on the parts under test add, wipe and remove a node, and
-//! forward a command.
+//! The last check of each conformance suite. It runs a real cluster on the storage, transport or streams
+//! under test. The cluster adds, wipes and removes a node, and forwards a command.
 //!
 //! Node 3 joins by a snapshot, restarts, and then leads while node 2 returns with an empty disk. So a storage
 //! on node 3 receives, reopens and sends both snapshots and entries.
@@ -26,12 +26,13 @@ const THREE: NodeId = NodeId(3);
 
 const PIECE_BYTES: usize = 4096;
 
-/// The parts under test. A suite replaces those that it does not test.
+/// Provides the transports and the storage of the cluster. Each suite provides the part that it tests, and
+/// uses the library's own implementation for the other one.
 pub(super) trait Parts {
     fn runtime(&self) -> Arc<dyn Runtime>;
 
-    /// Returns a new transport, after the node's previous one was shut down. The member has an
-    /// incarnation if the transport requires this one.
+    /// Returns a new transport for the node, whose previous one has been shut down. The returned member names
+    /// an incarnation if the transport works only with that incarnation.
     fn transport(&mut self, id: NodeId) -> (Member, Arc<dyn Transport>);
 
     /// Returns the storage of node 3: at first a new one without members, and then the same after a crash.
@@ -95,7 +96,8 @@ impl Nodes<'_> {
         let (member, transport) = self.parts.transport(id);
         let own = (id == THREE).then(|| self.parts.storage(true)).flatten();
         let storage = own.unwrap_or_else(|| {
-            // A node may lose its disk only together with its incarnation.
+            // A node with an empty disk needs a new incarnation. So if the transport still has the old
+            // incarnation, the node keeps its old disk.
             let kept = self.disk_for(&member).filter(|_| member.incarnation.is_some());
             kept.unwrap_or_else(|| self.new_disk(&member, Configuration::default()))
         });
@@ -191,7 +193,7 @@ impl Nodes<'_> {
         self.all_agree();
     }
 
-    /// Afterwards, a node with an empty disk needs a snapshot.
+    /// Writes commands and compacts the logs, so that a node with an empty disk needs a snapshot.
     fn write_and_compact(&mut self) {
         self.write(false);
         self.repeat(

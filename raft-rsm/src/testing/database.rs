@@ -65,7 +65,8 @@ impl<M: StateMachine> Check<'_, M> {
         (machine, found)
     }
 
-    /// Creates a database, and migrates it to `version`. Returns what it had before.
+    /// Creates a database, and migrates it to `version`. Also returns the bookmark and the answer that the
+    /// database had before the migrations.
     fn create(&self, name: &str, version: u32) -> (M, Found) {
         let (mut machine, found) = self.open(name);
         for next in FIRST + 1..=version {

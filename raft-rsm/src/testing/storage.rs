@@ -1,6 +1,7 @@
-//! The conformance suite for [`Storage`]. It has a check for each rule in the documentation of the
-//! trait, except those of two optional features: the repair of a damaged log, and the free space. A check panics with the text of its rule if the storage breaks it.
-//! [`storage_conformance!`](crate::storage_conformance) turns each check into a test.
+//! The conformance suite for [`Storage`]. It has a check for each rule in the documentation of the trait,
+//! except those of two optional features: the repair of a damaged log, and the free space. A check panics
+//! with the text of its rule if the storage breaks it. [`storage_conformance!`](crate::storage_conformance)
+//! turns each check into a test.
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 

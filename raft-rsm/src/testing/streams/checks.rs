@@ -18,10 +18,10 @@ use crate::transport::net::socket::{ByteStream, Listener, Network};
 use crate::transport::{Streams, TcpLimits, TcpOptions, TcpTransport};
 use crate::{Cluster, ClusterId, Identity, Runtime, Transport, with_causes};
 
-/// A stream whose buffers take more than this has no limit.
+/// If a stream accepts more bytes than this while nothing is read, its buffers count as unlimited.
 const BUFFERS_BYTES_MAX: usize = 128 << 20;
 
-/// A write that makes no progress for this time is waiting.
+/// A write counts as waiting once it has made no progress for this time.
 const STALL: Duration = Duration::from_millis(200);
 
 const PIECE_BYTES: usize = 64 << 10;
@@ -135,7 +135,8 @@ impl<'t> Harness<'t> {
             }
             Ok(())
         });
-        // A writer that only lacks a core does not wait.
+        // On a busy machine, a writer may make no progress only because it is not scheduled. That must not
+        // count as a wait for the reader.
         let is_running = Arc::new(AtomicBool::new(true));
         let flag = Arc::clone(&is_running);
         let writer = self.spawn(poll_fn(move |cx| {

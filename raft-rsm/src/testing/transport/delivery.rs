@@ -34,7 +34,8 @@ pub(super) fn a_large_packet_arrives_unchanged(network: &dyn Network) {
 }
 
 pub(super) fn the_longest_packet_that_is_carried_arrives_unchanged(network: &dyn Network) {
-    /// A greater limit means that there is practically none.
+    /// The length of the longest packet that a check sends. A greater limit of the transport counts as no
+    /// limit.
     const TRIED_BYTES_MAX: usize = 64 << 20;
     let harness = Harness::new(network);
     let others_bytes = encode_packet(&chunk(0)).len();
@@ -99,7 +100,7 @@ pub(super) fn a_new_address_is_dialled(network: &dyn Network) {
     let harness = Harness::with_lists(network, |id| id != ONE);
     let peers = network.peers();
     let mut outdated = peers.clone();
-    // Node 2 seems to be where node 3 is.
+    // The first peer list gives node 2 the address of node 3.
     let wrong = peers.iter().find(|peer| peer.id == THREE).map(|peer| peer.address.clone());
     for peer in outdated.iter_mut().filter(|peer| peer.id == TWO) {
         peer.address = wrong.clone().unwrap_or_default();
