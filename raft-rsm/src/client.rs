@@ -426,7 +426,7 @@ impl<M: StateMachine> Client<M> {
         self.run(encode(Kind::Change, &change), self.slow_plan(patience)).await
     }
 
-    /// Completes a change that adds a member without an incarnation, if the member answers.
+    /// If `change` adds a member without an incarnation, asks that node for its incarnation and fills it in.
     async fn with_incarnation(
         &self,
         change: &MembershipChange,
@@ -474,8 +474,8 @@ impl<M: StateMachine> Client<M> {
     }
 
     /// Returns the latest [refusal by TLS](ClientError::is_tls_refusal), unless a node has carried out
-    /// an operation since, or the refusing node has answered. It explains an operation that you have
-    /// dropped before it could fail.
+    /// an operation since, or the refusing node has answered. Use this method if you have dropped an
+    /// operation before it could fail, and want to know why it made no progress.
     #[must_use]
     pub fn tls_refusal(&self) -> Option<ClientError> {
         let (_, reason) = lock(&self.router.cache).tls_refusal.clone()?;

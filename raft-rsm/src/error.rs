@@ -92,7 +92,7 @@ pub enum ProposeError {
     #[error("{DISK_FULL}")]
     DiskFull,
     /// *Definitely applied*, but the leader cannot send the response of a [forwarded](crate::Forwarding) command:
-    /// it cannot be serialized, or it exceeds a limit. A repetition fails again.
+    /// the response cannot be serialized, or exceeds a limit. A repetition fails again.
     #[error("the command was applied, but {problem}")]
     #[non_exhaustive]
     NoResponse {

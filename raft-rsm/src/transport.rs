@@ -134,7 +134,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the cluster and the id of a refused peer that has dialled this node since the last call. The peer
     /// belongs to another cluster, and has named this node's id as the receiver.
     ///
-    /// A node that has founded a cluster alone then becomes unready, because it has probably lost its disk.
+    /// If this node has founded a cluster alone, such a peer makes it unready. The node was then probably a
+    /// member of the peer's cluster, and has lost its disk.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }
@@ -152,8 +153,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Stops delivery and closes all connections. Returns when all tasks of the transport have
     /// ended. The transport sends nothing afterwards. A second call does nothing.
     ///
-    /// It should first refuse new calls, and give the open ones a moment to end. The service answers
-    /// them at once. Otherwise a planned stop leaves their commands in doubt.
+    /// The transport should first refuse new calls, and give the open ones a moment to end, because the
+    /// service answers them at once. Otherwise clients do not learn the outcome of their commands, even
+    /// though the stop was planned.
     async fn shutdown(&self);
 }
 
@@ -208,8 +210,8 @@ pub trait Service: Send + Sync + 'static {
     fn call(&self, request: Bytes, reply: Reply);
 
     /// Like [`Service::call`], for a request of another node of the cluster, which may also be a
-    /// [forwarded](crate::Forwarding) command. The sender names the client of such a command,
-    /// so it can avoid roles and [`crate::StateMachine::authorization`].
+    /// [forwarded](crate::Forwarding) command. The service trusts the sender to name the client of such a
+    /// command. So a sender could bypass the roles and [`crate::StateMachine::authorization`].
     ///
     /// Call this method only for a sender whose packets the transport would deliver too. On plain TCP
     /// that is every sender. A service that wraps another one must forward this method, or the node
@@ -258,8 +260,8 @@ pub(crate) trait Recipient: Send + 'static {
         false
     }
 
-    /// Counts the request against the share that `group` has of its connection. Returns `false` if the share is
-    /// used up.
+    /// On a host, each group may use only a share of the requests in flight on a connection. Counts this request
+    /// against the share of `group`. Returns `false` if the share is used up.
     fn take_share(&mut self, _group: GroupId) -> bool {
         true
     }
@@ -399,8 +401,8 @@ pub trait Connector: Send + Sync + 'static {
         None
     }
 
-    /// If this connector has too many requests in flight to `node`, returns a future that waits for room. Its
-    /// result is `false` if the node seems to hang, or the connection has closed.
+    /// If this connector has too many requests in flight to `node`, returns a future that waits until it may
+    /// send another one. The result is `false` if the node seems to hang, or the connection has closed.
     #[doc(hidden)]
     fn await_room(&self, _node: NodeId) -> Option<futures::future::BoxFuture<'static, bool>> {
         None

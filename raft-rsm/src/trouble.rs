@@ -1,4 +1,5 @@
-//! Judges the health of one replica. The probes, the checks and the pages of nodes and hosts share this.
+//! Judges the health of one replica. Readiness probes, operator commands and dashboards all use these rules,
+//! so that they agree.
 
 use std::fmt;
 
@@ -7,7 +8,7 @@ use crate::Status;
 /// A reason why a replica needs attention. Its text lacks a subject, as in "knows no leader".
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Trouble {
-    /// It stops, or has stopped.
+    /// The replica is stopping, or has stopped.
     Stopped,
     /// See [`Status::is_removed`].
     Removed,
@@ -15,15 +16,15 @@ pub enum Trouble {
     Waits,
     /// See [`Status::lost`].
     Repairing,
-    /// Its disk is too full for entries that are committed.
+    /// The replica's disk is full, and lacks entries that are already committed.
     CannotStore,
     /// See [`Status::machine_hangs`].
     MachineHangs,
-    /// It knows no leader.
+    /// The replica knows no leader.
     NoLeader,
     /// See [`Status::diverged`].
     Diverged,
-    /// Its disk is too full for commands.
+    /// The replica's disk is full, but holds all entries that the replica knows to be committed.
     DiskFull,
 }
 

@@ -30,6 +30,7 @@ use crate::sync::OnDrop;
 const BEGIN_WITHIN: Duration = Duration::from_secs(10 * 60);
 /// How long a chunk may take. This suffices for a link of about 100 kbit/s.
 const CHUNK_WITHIN: Duration = Duration::from_secs(2 * 60);
+/// How many chunks the client requests at the same time.
 const CHUNKS_IN_FLIGHT: usize = 4;
 
 /// Why [`Client::back_up`] has failed. The target may hold an unfinished copy, which no restore
@@ -54,18 +55,18 @@ impl<M: StateMachine> Client<M> {
     /// Writes a backup of `node` into the directory `to` on this machine, which must be empty or
     /// absent. The client needs the role [operator](crate::Access::Operator).
     ///
-    /// The backup and the result are the same as those of [`Inspection::back_up`] on the node's machine:
-    /// it has all entries that were durable at the node when the call began. The leader is the best
-    /// source: it first waits until its disk has all commands that it has answered, for at most
+    /// The backup and the result are the same as those of [`Inspection::back_up`] on the node's machine.
+    /// The backup has all entries that were durable at the node when the call began. The leader is the best
+    /// source, because it first waits until its disk has all commands that it has answered, for at most
     /// [`raft_core::Options::write_stall_max`].
     ///
-    /// On Unix, only its owner can read the backup. If the state is only in the machine's
+    /// On Unix, only the backup's owner can read it. If the state is only in the state machine's
     /// [own database](StateMachine::database), the node takes a snapshot first. The backup of a group
     /// names the group and its machine, and can also be taken from a replica that has stopped.
     ///
-    /// `progress` gets the bytes that have arrived, and the bytes in all. The copy needs a few megabytes
-    /// of memory, and continues after a lost connection. Until it ends, the node cannot free the disk
-    /// space of the files that it copies. Dropping the future ends the copy.
+    /// `progress` gets the number of bytes that have arrived, and the total. The copy needs a few megabytes
+    /// of memory, and continues after a lost connection. Until the copy ends, the node cannot free the disk
+    /// space of the copied files. Dropping the future ends the copy.
     ///
     /// # Errors
     /// Those of [`Inspection::back_up`]. The call also fails if the node stops, runs release 0.1.1 or
@@ -121,7 +122,7 @@ impl Download {
         self.pass_to(store, progress).await
     }
 
-    /// Fetches the backup, while `store` takes its chunks.
+    /// Fetches the backup, and passes its chunks to `store`, which runs at the same time.
     async fn pass_to<F: Future<Output = Result<Inspection, StorageError>>>(
         &self,
         store: impl FnOnce(Manifest, Option<GroupLabel>, mpsc::Receiver<Bytes>) -> F,
@@ -138,7 +139,8 @@ impl Download {
         let (sender, chunks) = mpsc::channel(1);
         let written = store(begun.manifest.clone(), label, chunks);
         let (fetched, written) = join(self.fetch(&begun, sender, progress), written).await;
-        // The process may exit after this call, so the request cannot be left to a task.
+        // The process may exit as soon as this function returns. So the client sends the request `End` here,
+        // and not in the task that `on_cancel` would spawn.
         std::mem::forget(on_cancel);
         self.clone().end(begun.backup).await;
         fetched.map_err(of_node)?;
@@ -199,7 +201,8 @@ impl Download {
                 }
                 Err(error @ ClientError::Unavailable { .. }) => {
                     let now = runtime.now();
-                    if now.saturating_sub(*failed_at.get_or_insert(now)) >= options.deadline {
+                    let first_failure = *failed_at.get_or_insert(now);
+                    if now.saturating_sub(first_failure) >= options.deadline {
                         return Err(error);
                     }
                     runtime.sleep(options.backoff_max).await;

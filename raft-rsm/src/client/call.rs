@@ -1,4 +1,9 @@
 //! One call to one node, and its result.
+//!
+//! **Invariant: the router may repeat a call freely only if the call definitely had no effect.** This is the
+//! case if the connector has not sent the request, or if the node has refused it. If a timeout became an
+//! `Outcome::Retry`, for example, `Client::propose` would send the command again, and the cluster could apply
+//! it twice.
 
 use std::time::Duration;
 
@@ -33,6 +38,7 @@ pub(super) enum Outcome {
     /// the state machine of the client is newer than version 1, so the cluster may be in an
     /// upgrade.
     Incompatible(ClientError),
+    /// The operation ends with this error, because no repetition can succeed.
     Fatal(ClientError),
 }
 
@@ -78,6 +84,8 @@ pub(super) fn answer_of<T: DeserializeOwned>(outcome: Outcome) -> Result<T, Clie
     }
 }
 
+/// Classifies the result of a call. If the node cannot read `request`, the error says in which version of the
+/// state machine the request was written.
 pub(super) fn outcome_of(
     node: NodeId,
     request: &[u8],
@@ -91,8 +99,8 @@ pub(super) fn outcome_of(
             Outcome::Fatal(ClientError::Refused { reason }),
             Some(RequestVersions { client, body }),
         ) => {
-            // A command may be a new enum variant without new fields. It is then encoded as version 1,
-            // so the error names the version of the client instead.
+            // A new enum variant without new fields is encoded as version 1, although an old node cannot
+            // read it. "Version 1" would then mislead, so the error names the client's version.
             let version = if body > FIRST { body } else { client };
             let reason = format!(
                 "node {node} {CANNOT_READ} of version {version} of the state machine: {reason}"
@@ -226,8 +234,8 @@ pub(super) fn encode_for<M: StateMachine>(
     kind: Kind,
     body: &impl Serialize,
 ) -> Result<Bytes, ClientError> {
-    // Naming the service here saves a copy. But the name must come last, and a poll of a
-    // subscription gets its position later.
+    // If the service is named here, `ServiceCalls` need not copy the request to add the name. A poll of a
+    // subscription is the exception: the name must come last, and the poll's position is appended later.
     let service = M::service_name().filter(|_| kind != Kind::Subscribe);
     protocol::encode_service_request(service, kind, M::version(), body).map_err(refused)
 }

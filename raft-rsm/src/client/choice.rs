@@ -1,9 +1,12 @@
 //! The choice of the cluster that a client uses.
 //!
-//! A node of another cluster may listen at an address of the client's list, because addresses get
-//! reused. So the client asks all addresses for their cluster before its first request, and
-//! restricts its connector to one cluster. [`Tally`] holds the rules. If the addresses are plain, which
-//! means without ids, the client then asks the nodes that have answered for the members.
+//! **Invariant: the client sends no command or query before it has chosen one cluster.** Addresses get reused,
+//! so a node of another cluster may listen at an address of the client's list. If the client simply used the
+//! first node that answers, it could write its commands into that other cluster.
+//!
+//! So the client first asks all addresses for their cluster, and then restricts its connector to one cluster.
+//! [`Tally`] holds the rules of this choice. A *plain* address is one without a node id. If the client has
+//! plain addresses, it also asks the nodes that have answered for the members.
 
 mod tally;
 
@@ -84,7 +87,9 @@ impl Router {
             let now = self.runtime.now();
             // If the deadline has cut this round short, the previous round gives the better error text.
             if now < ends_at || reason.is_none() {
-                self.note_if_tls_refusal(None, reason.insert(tally.problem(None)));
+                let problem = tally.problem(None);
+                self.note_if_tls_refusal(None, &problem);
+                reason = Some(problem);
             }
             refused_since = tally.needs_operator().then(|| refused_since.unwrap_or(now));
             if refused_since.is_some_and(|since| now.saturating_sub(since) >= REFUSED_FOR_MAX) {
@@ -102,12 +107,13 @@ impl Router {
     /// Asks the listed nodes once for their ids and for the members.
     pub(super) async fn discover(&self) -> Result<(), ClientError> {
         let timeout = self.options.call_timeout;
-        // A round ends once a majority has answered. The other listed nodes may be no members, for
-        // example because they wait to be added.
+        // A round ends once a majority has answered, and the list of members does not name a node that
+        // still waits to be added. To find such nodes too, the client waits for each plain address.
         let plain = self.connector.plain_addresses();
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
         let all = future::join_all(plain.iter().map(|it| identify(&*self.connector, it, wait)));
-        future::join(self.before_call(None, timeout), all).await.0?;
+        let (prepared, _) = future::join(self.before_call(None, timeout), all).await;
+        prepared?;
         self.ask_for_members(timeout).await
     }
 
@@ -135,13 +141,17 @@ impl Router {
                 Err(error) => reasons.push(error.to_string()),
             }
         }
-        has_answer
-            .then_some(())
-            .ok_or_else(|| ClientError::Unavailable { reason: reasons.join("; ") })
+        if has_answer {
+            Ok(())
+        } else {
+            Err(ClientError::Unavailable { reason: reasons.join("; ") })
+        }
     }
 
-    /// Prepares a single call, to `node` if it is known: chooses the cluster in at most one round, if the
-    /// client has none. Returns the part of `timeout` that is left for the call.
+    /// Prepares a single call. If the client has no cluster yet, it chooses one in at most one round. Returns
+    /// the part of `timeout` that is left for the call.
+    ///
+    /// `node` is the receiver of the call, if that is known. It only selects the failure that an error names.
     pub(super) async fn before_call(
         &self,
         node: Option<NodeId>,
@@ -158,7 +168,8 @@ impl Router {
         }
     }
 
-    /// Returns `None` if the client must ask the nodes for their cluster. Otherwise returns its cluster.
+    /// Returns `None` if the client must ask the nodes for their cluster. Otherwise returns its cluster,
+    /// which is itself `None` if the connector does not tell clusters apart.
     pub(super) fn settled(&self) -> Option<Option<ClusterId>> {
         let cluster = self.connector.cluster_id();
         let is_sure = cluster.is_some() && lock(&self.cache).recheck.is_none();
@@ -245,6 +256,8 @@ impl Router {
             (place, identify(&*self.connector, &address, timeout.min(left)).await)
         };
         let mut answers: FuturesUnordered<_> = tally.addresses().enumerate().map(ask).collect();
+        // The first answer starts two futures, which stay pending until then. `waited` ends the wait for the
+        // other addresses, and `members` asks the node that has answered for its members.
         let mut waited = pin!(future::pending().left_future());
         let mut first = None;
         let mut members = pin!(future::pending().left_future());
@@ -264,7 +277,8 @@ impl Router {
                         tally.record_members(identity, &status);
                     }
                 }
-                // Busy nodes prevent a choice, unless the first node lists them as its members.
+                // All addresses have answered or failed. A busy node might belong to another cluster, so it
+                // prevents a choice, unless the first node lists it as a member.
                 Either::Left((None, _)) if first.is_some() && tally.has_busy_node() => {
                     if let (Either::Right((Some(status), _)), Some(identity)) =
                         (select(waited, members).await, first)
@@ -279,6 +293,7 @@ impl Router {
                 return Some(cluster);
             }
         }
+        // If the deadline has shortened the wait, silent nodes have not had enough time to answer.
         let is_cut_short = left < wait && self.runtime.now() >= ends_at;
         tally.decided().or(tally.concluded().filter(|_| !is_cut_short))
     }

@@ -54,8 +54,9 @@ pub(super) struct LeaderCache {
     pub(super) recheck: Option<usize>,
     /// The addresses with their clusters, as a text, if the latest comparison found several clusters.
     pub(super) disagreement: Option<String>,
-    /// The latest refusal by TLS since the last operation that succeeded, and the refusing node. A
-    /// refusal during the choice of a cluster has no node, and ends with the answer of any node.
+    /// The refusing node and the reason of the latest refusal by TLS, unless an operation has succeeded since.
+    /// The client forgets the refusal when that node answers. The node is `None` for a refusal during the
+    /// choice of a cluster, which the client forgets when any node answers.
     pub(super) tls_refusal: Option<(Option<NodeId>, String)>,
     /// The number of members that the client knew before [`LeaderCache::start_over`].
     members_before: usize,
@@ -100,7 +101,7 @@ impl LeaderCache {
         }
     }
 
-    /// Ends the preference for `node`.
+    /// Stops sending linearizable queries to `node` first, if it is the preferred node.
     pub(super) fn avoid(&mut self, node: NodeId) {
         self.preferred.take_if(|preferred| *preferred == node);
     }

@@ -12,6 +12,7 @@ use super::ClientOptions;
 pub(super) struct Route {
     /// The number of failed calls since the last pause.
     tries: usize,
+    /// The length of the next pause. It doubles with each pause, up to `backoff_max`.
     backoff: Duration,
     backoff_max: Duration,
     /// A node that did not answer. If other nodes name it as the leader, the client ignores their
@@ -25,6 +26,7 @@ pub(super) struct Route {
     /// another cluster may have replaced the client's cluster. So the next operation accepts nodes
     /// of any cluster.
     pub(super) was_attempted: bool,
+    /// The number of pauses so far, which is also the number of finished rounds.
     pauses: u32,
 }
 
@@ -78,6 +80,7 @@ impl Route {
     pub(super) fn next_round(&mut self) -> (Option<NodeId>, bool) {
         const ROUNDS_OF_MEMBERS: u32 = 4;
         let responder = self.responder.take();
+        // If no member answers, or the members fail for several rounds, the list of members may be outdated.
         let calls_all = responder.is_none() || self.pauses >= ROUNDS_OF_MEMBERS;
         // After the first round, an election may be in progress. So the client calls the members
         // that it knows, and does not ask for the current members yet.
@@ -107,6 +110,7 @@ impl Route {
     }
 }
 
+/// Returns the node with the next higher id, or the first node after the last one. `nodes` must be sorted.
 pub(super) fn following(node: NodeId, nodes: &[NodeId]) -> Option<NodeId> {
     nodes.iter().find(|other| **other > node).or(nodes.first()).copied()
 }

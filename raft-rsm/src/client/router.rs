@@ -1,6 +1,11 @@
 //! The search for the leader: `Router::execute` calls one node after another until one
 //! carries out the request. This part of the client does not depend on the type of the state
 //! machine.
+//!
+//! **Invariant: once a call may have taken effect, no later failure is reported as definite.** Suppose that
+//! the leader applies a command, the answer is lost, and the next node refuses the repetition. If the client
+//! returned this refusal, the caller would believe that the command had no effect, and might send it again.
+//! So `Router::search` remembers the lost call in `maybe`, and passes each later error through `maybe_or`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -37,7 +42,9 @@ pub(super) const REFUSED_FOR_MAX: Duration = Duration::from_secs(3);
 /// The reaction of the client to a call that brought no response, but may have taken effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum AfterMaybe {
+    /// The operation fails with [`ClientError::Maybe`], because a second copy could take effect too.
     GiveUp,
+    /// The client repeats the request, because a second copy does no harm.
     SendAgain,
 }
 
@@ -46,10 +53,12 @@ pub(super) enum AfterMaybe {
 pub(super) struct Plan {
     pub(super) required: RequiredNode,
     pub(super) after_maybe: AfterMaybe,
+    /// The time limit of the whole operation, counted from its start.
     pub(super) deadline: Duration,
+    /// The time limit of each call.
     pub(super) call_timeout: Duration,
-    /// The cluster of the request's session. In another cluster, the same session id may belong to
-    /// another client.
+    /// The cluster in which the request's session was opened. The request must go to no other cluster,
+    /// because the same session id may belong to another client there.
     pub(super) session_of: Option<ClusterId>,
 }
 
@@ -198,25 +207,31 @@ impl Router {
             return Err(ClientError::Unavailable { reason });
         };
         let mut route = Route::new(&self.options);
+        // Set as soon as a call may have taken effect. It holds the reason why the outcome is unknown.
         let mut maybe: Option<String> = None;
-        // The nodes that cannot read the request, and those that were unreachable in this round.
+        // The nodes that cannot read the request, each with its error.
         let mut incompatible = BTreeMap::<NodeId, ClientError>::new();
+        // The nodes that were unreachable in this round.
         let mut unreachable = BTreeSet::new();
+        // Why the latest call has failed. This text becomes the error at the deadline.
         let mut last = "the deadline is too short".to_owned();
         // The latest reason why a running node has refused the connection.
         let mut refusal: Option<String> = None;
+        // Since when no call has got a secure connection, and the nodes that have denied one in this time.
         let mut denied_since = None;
         let mut cluster = first_call.as_ref().map_or(session_of, |call| call.cluster);
         loop {
             if first_call.is_none() && self.runtime.now() < ends_at {
                 let chosen = self.cluster(ends_at).await;
                 let chosen = chosen.map_err(|error| maybe_or(maybe.clone(), error))?;
-                // A command that may have taken effect in one cluster is not sent to another one.
+                // A request of a session must stay in its cluster, and so must a command that may have
+                // taken effect there.
                 let is_bound =
                     session_of.is_some() || (maybe.is_some() && required == RequiredNode::Leader);
-                if std::mem::replace(&mut cluster, chosen) != chosen && is_bound {
+                if is_bound && chosen != cluster {
                     return Err(maybe_or(maybe, ClientError::SessionExpired));
                 }
+                cluster = chosen;
             }
             let now = self.runtime.now();
             let left = ends_at.saturating_sub(now);
@@ -224,10 +239,11 @@ impl Router {
                 if let Some(refusal) = refusal.filter(|refusal| *refusal != last) {
                     last = format!("{last}; earlier, {refusal}");
                 }
-                if !route.was_attempted
-                    && let Some(disagreement) = self.start_over()
-                {
-                    last = format!("{last}; {disagreement}");
+                if !route.was_attempted {
+                    let disagreement = self.start_over();
+                    if let Some(disagreement) = disagreement {
+                        last = format!("{last}; {disagreement}");
+                    }
                 }
                 return Err(maybe_or(maybe, ClientError::Unavailable { reason: last }));
             }
@@ -239,6 +255,7 @@ impl Router {
                 self.note_if_tls_refusal(Some(node), reason);
             }
             if matches!(tried, Outcome::Elsewhere(_) | Outcome::Retry(Obstacle::NoLeader, _)) {
+                // The node has answered, so its earlier refusal by TLS no longer explains a failure.
                 lock(&self.cache).tls_refusal.take_if(|(by, _)| by.is_none_or(|by| by == node));
             }
             if !matches!(tried, Outcome::Retry(Obstacle::Denied | Obstacle::Unreachable, _)) {
@@ -249,6 +266,7 @@ impl Router {
                     return Ok(Answered { response: answer, resent: maybe.is_some() });
                 }
                 Outcome::Elsewhere(hint) => {
+                    // The leader cannot read the request, so calls to other nodes are of no use.
                     if let Some(error) = incompatible.remove(&hint) {
                         return Err(maybe_or(maybe, error));
                     }
@@ -273,18 +291,20 @@ impl Router {
                 Outcome::Retry(Obstacle::Denied, reason) => {
                     let now = self.runtime.now();
                     let (since, by) = denied_since.get_or_insert((now, BTreeSet::new()));
-                    if !by.insert(node)
-                        && now.saturating_sub(*since) >= REFUSED_FOR_MAX
-                        && by.len() * 2 > nodes.len()
-                    {
+                    let has_denied_before = !by.insert(node);
+                    let has_lasted = now.saturating_sub(*since) >= REFUSED_FOR_MAX;
+                    let most_nodes_deny = by.len() * 2 > nodes.len();
+                    if has_denied_before && has_lasted && most_nodes_deny {
                         return Err(maybe_or(maybe, ClientError::Unavailable { reason }));
                     }
-                    last = refusal.insert(reason).clone();
+                    last.clone_from(&reason);
+                    refusal = Some(reason);
                     lock(&self.cache).forget(node, &nodes);
                     route.next(&mut node, &nodes)
                 }
                 Outcome::Retry(Obstacle::TooManyConnections, reason) => {
-                    last = refusal.insert(reason).clone();
+                    last.clone_from(&reason);
+                    refusal = Some(reason);
                     route.was_attempted = true;
                     route.next(&mut node, &nodes)
                 }
@@ -332,8 +352,9 @@ impl Router {
                 // An earlier call may have taken effect, although this one failed.
                 Outcome::Fatal(error) => return Err(maybe_or(maybe, error)),
             };
-            let cannot = |node| incompatible.contains_key(node) || unreachable.contains(node);
-            if nodes.iter().all(cannot)
+            // If no reachable node can read the request, the client does not wait for the deadline.
+            let cannot_serve = |node| incompatible.contains_key(node) || unreachable.contains(node);
+            if nodes.iter().all(cannot_serve)
                 && let Some((_, error)) = incompatible.pop_last()
             {
                 return Err(maybe_or(maybe, error));
@@ -359,8 +380,10 @@ impl Router {
     /// Returns `false` if the operation should try another node.
     async fn await_room(&self, node: NodeId, plan: &Plan, left: Duration) -> bool {
         let Some(room) = self.connector.await_room(node) else { return false };
-        // Under a lasting overload, each operation waits nearly until its deadline. If it were sent then, the
-        // cluster would work only for callers that have given up.
+        // Under a lasting overload, each operation waits nearly until its deadline. If the client sent the
+        // request that late, the answer would arrive after the deadline, and the cluster's work would be
+        // wasted. So the wait ends while there is still time for an answer. An operation that has found no
+        // room by then sleeps until its deadline, and fails without sending.
         let for_answer = plan.call_timeout.min(plan.deadline / 2);
         let wait = left.saturating_sub(for_answer);
         if let Some(has_room) = within(&*self.runtime, wait, room).await {
@@ -414,8 +437,8 @@ impl Router {
         cache.tls_refusal = None;
         let begins_to_stay = required != RequiredNode::AnyNode && !cache.stays;
         cache.stays |= begins_to_stay;
-        // Asks for the members in the background, so that the client knows live nodes when `node`
-        // fails. It does so only once it is restricted to one cluster. Before that, `node` may
+        // The client asks for the members in the background, so that it knows other nodes when `node`
+        // fails. It asks only once it is restricted to one cluster, because until then `node` may
         // belong to a cluster that the client will not use.
         let learns = cache.stays && wants_to_learn && cache.should_learn(node, now);
         drop(cache);
@@ -451,7 +474,8 @@ pub(super) fn store_members(
     // given only followers keeps sending its queries to them.
     let leader = status.leader.filter(|leader| connector.nodes().contains(leader));
     lock(cache).prefer(leader);
-    if lock(cache).learn(status, now) {
+    let is_stored = lock(cache).learn(status, now);
+    if is_stored {
         let members = status.configuration.members().into_iter();
         let members = members.map(|member| (member.id, member.address.clone()));
         connector.learn(&members.collect::<Vec<_>>());

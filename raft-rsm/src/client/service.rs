@@ -13,12 +13,14 @@ use crate::sync::lock;
 use crate::transport::request::call_any_release;
 use crate::transport::{CallError, Connector};
 
-/// Wraps a connector for single calls.
+/// Makes single calls through a connector, and adds the name of the service to each command and query. If a
+/// node cannot read such a request, the call is repeated without the name. This is safe, because a request
+/// that the node cannot read has no effect.
 pub(super) struct ServiceCalls {
     connector: Arc<dyn Connector>,
     service: Option<&'static str>,
     /// The nodes of earlier releases, which cannot read a request that names a service.
-    released: Mutex<BTreeSet<NodeId>>,
+    old_nodes: Mutex<BTreeSet<NodeId>>,
 }
 
 impl ServiceCalls {
@@ -26,12 +28,12 @@ impl ServiceCalls {
         connector: Arc<dyn Connector>,
         service: Option<&'static str>,
     ) -> ServiceCalls {
-        ServiceCalls { connector, service, released: Mutex::default() }
+        ServiceCalls { connector, service, old_nodes: Mutex::default() }
     }
 
-    /// Names the service to all nodes again, because other processes may have their ids now.
+    /// Forgets which nodes run an earlier release, because other processes may have their ids now.
     pub(super) fn start_over(&self) {
-        lock(&self.released).clear();
+        lock(&self.old_nodes).clear();
     }
 
     /// Calls `node` once, and no other node.
@@ -44,8 +46,8 @@ impl ServiceCalls {
         let Some(service) = self.service.filter(|_| protocol::is_for_machine(&request)) else {
             return self.connector.call(to, request, wait).await;
         };
-        let is_released = lock(&self.released).contains(&to);
-        if !is_released {
+        let is_old = lock(&self.old_nodes).contains(&to);
+        if !is_old {
             let named = protocol::for_service(service, &request);
             let answer = self.connector.call(to, named, wait).await?;
             if !protocol::is_unreadable(&answer) {
@@ -53,8 +55,8 @@ impl ServiceCalls {
             }
         }
         let answer = self.connector.call(to, protocol::without_service(request), wait).await?;
-        if !is_released && !protocol::is_unreadable(&answer) {
-            lock(&self.released).insert(to);
+        if !is_old && !protocol::is_unreadable(&answer) {
+            lock(&self.old_nodes).insert(to);
         }
         Ok(answer)
     }

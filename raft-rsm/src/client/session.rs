@@ -1,5 +1,11 @@
 //! Sessions, which apply each command exactly once (Raft dissertation, §6.3). This file is the
 //! client's part. The replicated table of sessions is in `replica/sessions.rs`.
+//!
+//! **Invariant: all copies of a command that may take effect have the same session id and sequence number.**
+//! The replicas recognize a repetition only by these two numbers. Suppose that the leader applies a command,
+//! the answer is lost, and the session expires. If the client then sent the command in a new session, the
+//! replicas would apply it again. So a command moves to a new session only after
+//! [`ClientError::SessionExpired`], which the router returns only if no copy can have taken effect.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -47,6 +53,7 @@ struct State {
     cluster: Option<ClusterId>,
     /// The sequence number of the next command.
     next: u64,
+    /// The sequence numbers of the commands whose callers still wait for a response.
     in_flight: BTreeSet<u64>,
     /// The commands that wait until fewer commands are in flight, the oldest first. Each command is
     /// represented by the sender that wakes it.
@@ -54,23 +61,27 @@ struct State {
 }
 
 impl State {
+    /// Returns the lowest sequence number whose response the client may still need.
     fn answered_below(&self) -> u64 {
         self.in_flight.first().copied().unwrap_or(self.next)
     }
 
-    /// Returns how many more commands may be in flight.
+    /// Returns how many more commands may begin. The limit counts from the oldest command in flight, so
+    /// only the end of that command makes room.
     fn room(&self) -> u64 {
         IN_FLIGHT_MAX.saturating_sub(self.next - self.answered_below())
     }
 
     fn wake(&mut self) {
         let mut room = self.room();
-        // `send` fails if the waiting command was dropped. Then there is still room for the next
-        // one.
         while room > 0
             && let Some(next) = self.waiting.pop_front()
         {
-            room -= u64::from(next.send(()).is_ok());
+            // `send` fails if the waiting command was dropped. Its room then goes to the next command.
+            let is_woken = next.send(()).is_ok();
+            if is_woken {
+                room -= 1;
+            }
         }
     }
 }
@@ -95,6 +106,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
+/// A command that waits until fewer commands are in flight.
 struct Waiting<'s> {
     state: &'s Mutex<State>,
     turn: oneshot::Receiver<()>,

@@ -24,7 +24,7 @@ struct Requests {
     poll: Bytes,
     /// The same query for a node that knows no subscriptions.
     when_ready: Bytes,
-    /// That query without a wait.
+    /// Like `when_ready`, but the node answers at once. It measures how long the query itself takes.
     at_once: Bytes,
 }
 
@@ -63,8 +63,9 @@ impl Router {
         }
     }
 
-    /// Polls with requests that all releases know. Their answers name no index. But a linearizable query
-    /// reflects at least the entries that were committed before it began.
+    /// Polls with requests that all releases know. The answer to such a query names no index, so the client
+    /// first asks for the commit index, and uses that. This is safe, because a linearizable query reflects
+    /// at least the entries that were committed before it began.
     async fn poll_earlier_release<A: DeserializeOwned>(
         &self,
         requests: &Requests,
@@ -75,12 +76,14 @@ impl Router {
         let (answer, took) = self.timed(&requests.when_ready).await?;
         let body = protocol::decode_response(&answer).ok().and_then(Result::ok);
         let digest = body.map(|(_, body)| digest(body));
-        if digest != seen.digest && self.was_ready(requests, took).await? {
+        let has_changed = digest != seen.digest;
+        if has_changed && self.was_ready(requests, took).await? {
             if index > seen.index {
                 return Ok((Position { index, digest }, Some(decode(&answer)?)));
             }
             if index < seen.index {
-                // In a restored cluster, the commit index never reaches the indexes of newer nodes.
+                // In a restored cluster, nodes of newer releases report indexes that skip far ahead of the
+                // log. The commit index of this old node never reaches them, so the client moves on.
                 let members = self.members();
                 lock(&self.cache).forget(node, &members);
                 let reason = format!(
@@ -94,9 +97,11 @@ impl Router {
         Ok((seen, None))
     }
 
-    /// Returns whether the machine was ready for a query whose answer `took` this long. At the end of
-    /// the wait, a node answers in any case. So a late answer counts only if the query is about as slow
-    /// without a wait. One query may be slow by chance, so two must be.
+    /// Returns whether the state machine was ready for a query whose answer `took` this long.
+    ///
+    /// An old node does not say so: at the end of the wait, it answers even if the machine is not ready. An
+    /// answer before that time shows readiness. A later answer shows it only if the query is about as slow
+    /// without a wait. The client measures this twice, because one query may be slow by chance.
     async fn was_ready(&self, requests: &Requests, took: Duration) -> Result<bool, ClientError> {
         let wait = self.ready_wait();
         if took >= wait {

@@ -36,7 +36,7 @@ static TURN: Mutex<()> = Mutex::new(());
 /// The least size of an allocation.
 const ALLOCATION_BYTES: usize = 16;
 
-/// The items for which the first allocation of a `Vec` and of a `BTreeMap` has room.
+/// How many items fit into the first allocation of a `Vec`, and into that of a `BTreeMap`.
 const SEQUENCE_ITEMS_MIN: u8 = 4;
 const MAP_ITEMS_MIN: u8 = 11;
 
@@ -44,8 +44,8 @@ const MAP_ITEMS_MIN: u8 = 11;
 const IGNORED_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 200;
 
-/// Collections reserve memory by the length that the input claims. Below this depth, they learn no length,
-/// because each level could claim the whole input again.
+/// A collection reserves memory for as many items as the input announces. Collections that are nested deeper
+/// than this are not told their length. Otherwise each level could reserve memory for the whole input again.
 const HINTS_DEPTH_MAX: usize = 8;
 
 /// The limit that a value has exceeded.
@@ -63,18 +63,21 @@ pub enum Exceeded {
     Memory(usize),
 }
 
-/// The limits for decoding one value. A thread must drop one budget before it uses the next.
+/// The limits for decoding one value. A thread must drop one budget before it uses the next, because the budget
+/// of a large value holds a process-wide lock, and a second one would wait for that lock forever.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
-    /// An estimate of the value's memory so far. Texts count only with their allocation, because their bytes
-    /// are as long as in the input.
+    /// An estimate of the value's memory so far. A text counts only as [`ALLOCATION_BYTES`], because the
+    /// length of the input already limits its contents.
     bytes: Cell<usize>,
     /// The lock of [`TURN`], once the value is large.
     turn: OnceCell<MutexGuard<'static, ()>>,
     depth: Cell<usize>,
-    /// The size of the field or item that is being decoded. A larger value in it must be in a box.
+    /// The size of the field or item that is being decoded. If a larger value is decoded within it, that value
+    /// must be in a box, so its size counts as an allocation.
     place_bytes: Cell<usize>,
+    /// The position of the stack when the budget was created.
     stack_start: usize,
     exceeded: Cell<Option<Exceeded>>,
     /// The name of the latest field, in a format that has names.
@@ -90,7 +93,8 @@ impl Budget {
         Budget::new(VALUE_BYTES_MAX.saturating_add(bytes))
     }
 
-    /// An answer comes from the state, so a client accepts more.
+    /// Returns the limits for an answer that has `bytes` in postcard. They are wider than those for a request,
+    /// because an answer can be as large as the state.
     pub(crate) fn for_answer(bytes: usize) -> Budget {
         Budget::new(VALUE_BYTES_MAX.saturating_add(bytes.saturating_mul(64)))
     }
@@ -118,7 +122,7 @@ impl Budget {
         self.wrap(inner, Items::Inline)
     }
 
-    /// Returns the limit at which decoding has failed. The error of a format may not contain it.
+    /// Returns the limit at which decoding has failed. Some formats, such as postcard, drop the text of an error.
     #[must_use]
     pub fn exceeded(&self) -> Option<Exceeded> {
         self.exceeded.get()
@@ -185,9 +189,8 @@ impl Budget {
     /// Begins to decode the parts of a value with this size.
     #[inline]
     fn enter<E: Error>(&self, value_bytes: usize) -> Result<(), E> {
-        if self.depth.get() >= DEPTH_MAX
-            || self.stack_start.abs_diff(stack_position()) > STACK_BYTES_MAX
-        {
+        let stack_bytes = self.stack_start.abs_diff(stack_position());
+        if self.depth.get() >= DEPTH_MAX || stack_bytes > STACK_BYTES_MAX {
             return Err(self.fail(Exceeded::Depth));
         }
         self.depth.set(self.depth.get() + 1);
@@ -217,7 +220,8 @@ enum Items {
     Inline,
     /// In an allocation that grows.
     Collected,
-    /// The same, for the first item. It counts as often as the first allocation has room for items.
+    /// Like `Collected`, for the first item. The first allocation has room for this many items, so the first
+    /// item counts this many times.
     First(u8),
     /// Nowhere: the value is the name of a field.
     Name,
@@ -290,7 +294,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
     }
 }
 
-/// Defines methods of a visitor for values that take `$bytes` beyond their place.
+/// Defines methods of a visitor for values without parts, which allocate `$bytes` each.
 macro_rules! visit_plain {
     ($bytes:expr; $($method:ident($($value:ident: $type:ty)?))*) => {
         $(
@@ -386,8 +390,8 @@ impl<T> Limited<'_, T> {
         }
     }
 
-    /// Fails if a large value has no room for the `count` further items of this collection. This saves the time to
-    /// decode them. It assumes that they all have the type `Item`.
+    /// Fails early if the value is already large, and the `count` remaining items of this collection would exceed
+    /// the budget. This saves the time to decode them. The estimate assumes that all items have the type `Item`.
     #[inline]
     fn check_rest<Item, E: Error>(&self, count: impl FnOnce() -> Option<usize>) -> Result<(), E> {
         let Budget { bytes, bytes_max, .. } = self.budget;

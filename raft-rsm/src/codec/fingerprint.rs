@@ -21,7 +21,8 @@ pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
         let mut sum = Sum::default();
         command.serialize(&mut sum).ok().map(|()| sum)
     };
-    let Sum { hasher, is_unordered } = versions::write_in_lowest(sum).0?;
+    let (summed, _) = versions::write_in_lowest(sum);
+    let Sum { hasher, is_unordered } = summed?;
     is_unordered.then(|| hasher.finalize())
 }
 
@@ -29,7 +30,7 @@ pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
 #[derive(Default)]
 struct Sum {
     hasher: crc32fast::Hasher,
-    /// Whether it has met a map or a hash set with several items.
+    /// Whether the value so far contains a map or a hash set with several items.
     is_unordered: bool,
 }
 
@@ -68,7 +69,7 @@ impl Sum {
 }
 
 impl Unordered<'_> {
-    /// Adds the last part of an item.
+    /// Completes the current item with `part`, which is the value of a map entry or the whole item of a set.
     fn end_item(&mut self, part: &(impl Serialize + ?Sized)) -> Done {
         part.serialize(&mut self.item)?;
         let Sum { hasher, is_unordered } = std::mem::take(&mut self.item);
@@ -171,7 +172,8 @@ impl<'s> Serializer for &'s mut Sum {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
-        // Serde has no other way to tell a set from a list. A set with another name counts as a list.
+        // Serde passes a set like a list, so only the name of the type tells them apart. A hash set whose type
+        // has another name counts as a list.
         let is_set =
             type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"));
         let mut items = items.into_iter();

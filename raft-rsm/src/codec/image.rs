@@ -4,11 +4,12 @@
 //! [6: u8][version of the state machine: u32 LE][skipped indexes: u64 LE][log time: u64 LE, nanoseconds][has a checksum: u8][running checksum: u32 LE]
 //! ```
 //!
-//! While the version and the skipped indexes are both 0, the image has format 5, which lacks these
-//! two fields. So older programs that know only format 5 can still read it.
+//! The first byte is the format. While the version and the skipped indexes are both 0, the image has format 5,
+//! which lacks these two fields. So older programs that know only format 5 can still read it.
 //!
 //! Once a version of the library is in force, the image has format 7, in which this version (u32 LE) follows
-//! the first byte. From version 2 on, the offset of the date (u64 LE, nanoseconds) follows it.
+//! the first byte. If the version of the library is 2 or later, the offset of the date (u64 LE, nanoseconds)
+//! comes next.
 //!
 //! The table of sessions (`sessions/image.rs`) follows the header.
 //!
@@ -36,9 +37,9 @@ pub(crate) struct ImageHeader {
     /// The version of the state machine that is in force at the last entry of the snapshot, or
     /// [`versions::UNKNOWN`].
     pub(crate) version: u32,
-    /// The version of the library that is in force there, or 0.
+    /// The version of the library that is in force at that entry, or 0.
     pub(crate) library: u32,
-    /// The value of [`versions::Rules::date_offset`] there.
+    /// The value of [`versions::Rules::date_offset`] at that entry.
     pub(crate) date_offset: u64,
     /// The difference between [`crate::Context::index`] and the index in the log.
     pub(crate) skipped: u64,
@@ -78,7 +79,8 @@ impl ImageHeader {
         let format = read_array(image)?;
         let has_library = format == [FORMAT_WITH_LIBRARY];
         let library = if has_library { u32::from_le_bytes(read_array(image)?) } else { 0 };
-        // The caller refuses a later version, whose fields are unknown.
+        // The fields of a later version of the library are unknown. The result is then meaningless, but the
+        // caller refuses such an image because of its version.
         let has_date = (versions::LIBRARY_WITH_DATES..=versions::LIBRARY).contains(&library);
         let date_offset = if has_date { read_number(image)? } else { 0 };
         let (version, skipped) = match format {
@@ -128,7 +130,7 @@ pub(crate) struct Counting<W> {
     pub(crate) bytes_max: u64,
     /// Whether a write has found the disk full. A state machine may replace this error by its own.
     pub(crate) is_full: bool,
-    /// Whether `bytes_max` was the cause.
+    /// Whether `is_full` was set because of `bytes_max`, and not because of the disk.
     pub(crate) is_at_limit: bool,
 }
 

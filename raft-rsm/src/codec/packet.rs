@@ -112,8 +112,8 @@ pub enum SnapshotStatus {
     },
 }
 
-/// A checksum of a replica's state, or one of five other short messages. `index` tells them apart.
-/// No log reaches the five reserved indexes.
+/// A checksum of a replica's state, or another short message. `index` tells them apart.
+/// No log reaches the reserved indexes.
 ///
 /// | `index` | meaning of `checksum` | answer of the receiver |
 /// |---|---|---|

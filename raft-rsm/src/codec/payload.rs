@@ -61,7 +61,7 @@ const NAMED_UNORDERED: u8 = 11;
 
 /// This bit of the kind says that the payload names the version of its command.
 const HAS_VERSION: u8 = 0x80;
-/// This bit says that it has a date.
+/// This bit of the kind says that the payload has a date.
 const HAS_DATE: u8 = 0x40;
 
 /// How replicas recognize a command that arrives twice.
@@ -78,6 +78,7 @@ pub(crate) enum Deduplicated<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct Draft {
     bytes: BytesMut,
+    /// The offset of the command in `bytes`.
     command_at: usize,
     /// The version of the state machine that must be in force before the entry is created.
     needs: u32,
@@ -183,7 +184,8 @@ impl Draft {
         Draft { needs: self.needs.max(version), ..self }
     }
 
-    /// Keeps the fingerprint of a named command. Only the leader knows whether the entry may contain it.
+    /// Keeps the fingerprint of a named command. It is not written into the payload yet, because only the leader
+    /// knows whether all members can read an entry with a fingerprint.
     pub(crate) fn with_fingerprint(self, fingerprint: Option<u32>) -> Draft {
         Draft { fingerprint, ..self }
     }
@@ -203,7 +205,7 @@ impl Draft {
     }
 
     /// Returns the version of the state machine that must be in force before the entry is created.
-    /// Without a later [`Draft::since`], it is the version in whose form the command is encoded.
+    /// This is the version in whose form the command is encoded, unless [`Draft::since`] has raised it.
     pub(crate) fn needs(&self) -> u32 {
         self.needs
     }
@@ -253,7 +255,8 @@ pub(crate) struct Payload<'a> {
     /// The log time when the entry was proposed. It is zero if the leader did not know the log time
     /// yet.
     pub(crate) time: Duration,
-    /// The leader's wall clock, in nanoseconds since 1970, if it corrects the date of the replicas.
+    /// The leader's wall clock, in nanoseconds since 1970. Only an entry by which the leader corrects the date
+    /// of the replicas has one.
     pub(crate) date: Option<u64>,
     /// The version of the state machine with which the command was serialized.
     pub(crate) version: u32,
@@ -380,6 +383,7 @@ impl<'a> Payload<'a> {
 
 /// The part of a payload that is not read yet.
 struct Fields<'a> {
+    /// The length of the whole payload in bytes, for errors.
     all: usize,
     rest: &'a [u8],
 }
@@ -429,7 +433,8 @@ pub(crate) fn decode_limited<C: DeserializeOwned>(
 }
 
 /// Decodes a command, query or response in the form of `version`. The value must use all bytes of
-/// `body`. There are no limits, because earlier releases have logged commands without them.
+/// `body`. No [`Budget`] applies, because the log may hold commands that an earlier release has admitted
+/// without one, and these must still be applied.
 pub(crate) fn decode_body<C: DeserializeOwned>(
     version: u32,
     body: &[u8],

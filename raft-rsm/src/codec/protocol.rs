@@ -13,6 +13,11 @@
 //!
 //! If the answer has a later form than that of version 1, its kind is 3, and its version (u32 LE)
 //! comes before the body.
+//!
+//! **Invariant: a client of every release must be able to decode each refusal that it can receive.** A client
+//! that cannot decode an answer must assume the worst about its command. If a full disk were a new variant of
+//! [`Failure`], for example, an old client would report *maybe* for a command that definitely had no effect.
+//! So such refusals travel as a text in an old variant, and `refusal.rs` recognizes them.
 
 mod backup;
 mod forward;
@@ -128,7 +133,8 @@ impl Kind {
             | Kind::OpenSession
             | Kind::CloseSession => Access::Write,
             Kind::Change | Kind::Transfer | Kind::Snapshot | Kind::Backup => Access::Operator,
-            // This is the role of a node. The server checks the role of the origin too.
+            // The sender is a node, which has this role. The server also checks the role of the client
+            // from which the proposal comes.
             Kind::Forward => Access::Read,
         }
     }
@@ -196,9 +202,10 @@ pub(crate) enum Failure {
     SessionBusy,
     ResponseForgotten,
     NameTaken,
-    // Only a client that has named its service gets this variant, so released clients never do.
+    // Only a client that has named its service gets this variant, and clients that do not know it name none.
     OtherService { own: String, wanted: String },
-    // The request was carried out. Released clients cannot read this variant, and conclude the same.
+    // The request was carried out. An older client cannot decode this variant, and therefore assumes, correctly,
+    // that the request may have taken effect.
     NoResponse { problem: String },
 }
 
@@ -236,7 +243,7 @@ impl From<QueryError> for Failure {
             QueryError::Superseded => Failure::Superseded,
             QueryError::TimedOut => Failure::TimedOut,
             QueryError::Stopped => Failure::Stopped,
-            // The clients of all releases end their operation at this failure.
+            // The query would fail at each node, and no release of the client retries after `NotAdmitted`.
             QueryError::Failed { problem } => Failure::NotAdmitted { problem },
         }
     }
@@ -455,7 +462,8 @@ pub(crate) fn decode_request(request: &[u8]) -> Result<(Kind, &[u8]), ProtocolEr
 pub(crate) fn decode_versioned(
     request: &[u8],
 ) -> Result<(Kind, RequestVersions, &[u8]), ProtocolError> {
-    let (kind, mut body) = split(split_service(request)?.1)?;
+    let (_, request) = split_service(request)?;
+    let (kind, mut body) = split(request)?;
     let mut versions = RequestVersions { client: FIRST, body: FIRST };
     if kind & HAS_VERSIONS != 0 {
         (versions.client, body) = split_version(body)?;
@@ -497,7 +505,8 @@ pub(crate) fn try_encode_response<T: Encode>(
             failure
         }
     };
-    versions::write_in(version, || body.append_to(&mut buffer)).0.map(|()| Bytes::from(buffer))
+    let (written, _) = versions::write_in(version, || body.append_to(&mut buffer));
+    written.map(|()| Bytes::from(buffer))
 }
 
 /// Encodes the answer to a request that was carried out, but whose result cannot be sent.

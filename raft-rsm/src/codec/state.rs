@@ -107,10 +107,11 @@ impl ser_flavors::Flavor for &mut Writer<'_> {
     }
 }
 
-/// `postcard::from_io` needs a buffer for all strings of the state, whose size is not known.
+/// Lets postcard read from an image. `postcard::from_io` cannot be used, because it needs one buffer for all
+/// strings of the state, and their total size is not known in advance.
 struct Reader<'de> {
     image: &'de mut dyn BufRead,
-    /// Why reading has failed, unless the image has ended.
+    /// The I/O error at which reading has failed. It stays `None` if the image only ends too early.
     error: &'de mut Option<io::Error>,
     /// The bytes of the latest string or number.
     value: Vec<u8>,

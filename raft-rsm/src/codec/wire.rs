@@ -31,7 +31,8 @@ pub fn encode_packet(packet: &Packet) -> Bytes {
 /// # Errors
 /// The `Serialize` implementation of the command has failed.
 pub fn encode_command<C: Serialize>(command: &C) -> Result<Vec<u8>, postcard::Error> {
-    versions::write_in_lowest(|_| postcard::to_allocvec(command)).0
+    let (encoded, _) = versions::write_in_lowest(|_| postcard::to_allocvec(command));
+    encoded
 }
 
 /// Returns a response or an answer as a client receives it while `version` of the state machine is
@@ -43,7 +44,8 @@ pub fn received_in<T>(version: u32, value: &T) -> Result<T, postcard::Error>
 where
     T: Serialize + DeserializeOwned,
 {
-    let sent = versions::write_in(version, || postcard::to_allocvec(value)).0?;
+    let (sent, _) = versions::write_in(version, || postcard::to_allocvec(value));
+    let sent = sent?;
     versions::read_in(version, || postcard::from_bytes(&sent))
 }
 
@@ -113,8 +115,14 @@ pub fn read_request(request: &[u8]) -> Option<Request<'_>> {
         }
         Kind::OpenSession | Kind::CloseSession => Request::Session,
         Kind::Query(_) => Request::Query(body),
-        Kind::QueryWhenReady => Request::Query(protocol::read_first::<Duration>(body).ok()?.1),
-        Kind::Subscribe => Request::Query(protocol::split_position(body).ok()?.0),
+        Kind::QueryWhenReady => {
+            let (_wait, query) = protocol::read_first::<Duration>(body).ok()?;
+            Request::Query(query)
+        }
+        Kind::Subscribe => {
+            let (query, _position) = protocol::split_position(body).ok()?;
+            Request::Query(query)
+        }
         Kind::Status | Kind::IsEmpty => Request::Status,
         Kind::Forward => Request::Forwarded,
         Kind::Change | Kind::Rejoin | Kind::Transfer | Kind::Snapshot | Kind::Backup => {

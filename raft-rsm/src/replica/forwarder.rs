@@ -1,9 +1,14 @@
 //! Takes a proposal to the leader: to this node's driver if it leads, and otherwise through a
 //! connector, as a client of the leader.
 //!
-//! A connector sends a request at most once, and says if it has not sent it. So the node knows after
-//! each attempt whether the proposal may take effect. The receiver never forwards a proposal again,
-//! so there are no loops. All work happens in the caller's future, and none in the driver.
+//! **Invariant: after an attempt that may have taken effect, the node sends a proposal again only if a second
+//! copy does no harm, and it never reports a definite failure.** Suppose that the leader commits a forwarded
+//! command, and crashes before it answers. If this node sent a plain command to the next leader, the cluster
+//! would apply it twice. If it returned `NotLeader`, the caller would send the command again, with the same result.
+//!
+//! The node knows after each attempt whether the proposal may take effect, because a connector sends a request
+//! at most once, and says if it has not sent it. The receiver never forwards a proposal again, so there are no
+//! loops. All work happens in the caller's future, and none in the driver.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -31,10 +36,10 @@ use crate::status::Status;
 use crate::sync::{OnDrop, Watcher, lock};
 use crate::transport::{CallError, Connector};
 
-/// How often a node that shuts down looks whether its proposals have ended.
+/// The interval at which a node that shuts down checks whether its forwarded proposals have ended.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
-/// A leader that has not answered after this time is not waited for, however long the election timeout is.
+/// The longest time that a shutdown waits for the leader's answers, however long the election timeout is.
 const FINISH_MAX: Duration = Duration::from_secs(2);
 
 /// The settings and the load that all forwarded proposals of a replica share.
@@ -64,8 +69,10 @@ impl Forwarder {
         }
     }
 
-    /// Returns whether the replicas recognize all copies of a command that one call sends. The last
-    /// copy leaves within one request timeout, and may wait as long again at the leader.
+    /// Returns whether the replicas would recognize every copy of a command that one proposal sends.
+    ///
+    /// The node sends the last copy within one request timeout, and this copy may wait as long again at the
+    /// leader. So the replicas must remember the name of a command for two request timeouts.
     pub(crate) fn may_repeat(&self, known: Deduplicated<'_>) -> bool {
         match known {
             Deduplicated::Not => false,
@@ -93,8 +100,8 @@ impl Forwarder {
         lock(&self.load).count > 0
     }
 
-    /// Waits for the proposals in progress, because a stop would leave them in doubt. Waits at most one election
-    /// timeout, and [`FINISH_MAX`].
+    /// Waits for the proposals in progress, because their outcome would stay unknown if the node stopped now.
+    /// Waits for at most one election timeout, or [`FINISH_MAX`] if that is shorter.
     pub(crate) async fn finish(&self, runtime: &dyn Runtime) {
         let until = runtime.now().saturating_add(self.election_timeout.min(FINISH_MAX));
         while self.is_busy() && runtime.now() < until {
@@ -102,7 +109,8 @@ impl Forwarder {
         }
     }
 
-    /// Counts a proposal until the result is dropped. Returns `None` if it would exceed `max`.
+    /// Adds a proposal to the load until the returned guard is dropped. Returns `None` if the load would
+    /// exceed `max`.
     fn reserve(&self, bytes: usize, max: Load) -> Option<impl Send + Sync + use<'_>> {
         let mut load = lock(&self.load);
         if load.is_full(bytes, max) {
@@ -180,7 +188,8 @@ impl<T> Forward<'_, T> {
             intake.count_refused_request();
             return Err(ProposeError::Busy);
         };
-        // The proposal is counted by now, so a later shutdown waits for it.
+        // This check must follow the reservation. A shutdown that begins after the check then finds the
+        // proposal in the load, and waits for it.
         if forwarder.is_closed.load(Ordering::Relaxed) {
             return Err(ProposeError::Stopped);
         }
@@ -211,7 +220,7 @@ impl<T> Forward<'_, T> {
             }
             let attempt = match view.leader {
                 _ if !view.is_running => return Err(ProposeError::Stopped),
-                // No leader contacts a node that was removed.
+                // A removed node fails at once. No leader contacts it, so it would wait for one in vain.
                 leader if timeout.is_zero() || view.is_removed => {
                     let leader = leader.filter(|leader| *leader != view.own);
                     return Err(ProposeError::NotLeader { leader });
@@ -233,10 +242,11 @@ impl<T> Forward<'_, T> {
                 Err(Miss::Unreadable) => return Err(ProposeError::Maybe(Uncertain::NoAnswer)),
             }
             // The first retry needs no pause, because the connector may only lack an address.
-            if std::mem::replace(&mut is_retry, true) {
+            if is_retry {
                 let pause = forwarder.heartbeat_interval.min(left());
                 within(runtime, pause, self.until(|now| now != view)).await;
             }
+            is_retry = true;
         }
     }
 
@@ -314,15 +324,22 @@ impl<T> Forward<'_, T> {
         }
     }
 
-    /// Completes when the node should no longer wait for the leader of `term`. A former leader that
-    /// runs learns the outcome from its successor, so it gets one more election timeout.
+    /// Completes when this node should no longer wait for the answer of the leader of `term`.
+    ///
+    /// A former leader that still runs learns the outcome from its successor, and can then answer. So this node
+    /// waits one more election timeout after it has seen a leader of another term.
     async fn give_up(&self, runtime: &dyn Runtime, term: Term) -> Uncertain {
         let is_replaced = self.until(|now| now.term != term && now.leader.is_some()).await;
         let grace = self.handle.forwarder.election_timeout;
-        if is_replaced && within(runtime, grace, self.until(|_| false)).await.is_none() {
-            return Uncertain::NoAnswer;
+        if !is_replaced {
+            return Uncertain::Stopped;
         }
-        Uncertain::Stopped
+        // No view is accepted, so this future completes only if the node stops.
+        let stopped = self.until(|_| false);
+        match within(runtime, grace, stopped).await {
+            Some(_) => Uncertain::Stopped,
+            None => Uncertain::NoAnswer,
+        }
     }
 
     fn connector(&self) -> Option<Arc<dyn Connector>> {
@@ -373,7 +390,7 @@ fn error_of(failure: Failure) -> ProposeError {
         Failure::ResponseForgotten => ProposeError::ResponseForgotten,
         Failure::NameTaken => ProposeError::NameTaken,
         Failure::NoResponse { problem } => ProposeError::NoResponse { problem },
-        // These are no answers to a proposal.
+        // A leader never answers a proposal with these failures, so the outcome is unknown.
         Failure::TimedOut
         | Failure::OtherService { .. }
         | Failure::Membership(_)

@@ -106,15 +106,17 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
         }
         return stopped_host::backup(&host, args.group.as_ref(), to, args.json).await;
     }
+    // A plain file and an object store both get the backup from a temporary directory.
     let plain = args.plain.then(|| prepare_export(to, tools.as_ref())).transpose()?;
     let bucket = bucket_at(to)?;
-    let staged =
-        bucket.as_ref().map(|(_, staged)| staged).or(plain.as_ref().map(|(_, staged)| staged));
-    let dir = staged.map_or(&**to, TempDir::path);
+    let for_bucket = bucket.as_ref().map(|(_, staged)| staged);
+    let for_plain_file = plain.as_ref().map(|(_, staged)| staged);
+    let dir = for_bucket.or(for_plain_file).map_or(&**to, TempDir::path);
     let is_verified = tools.is_some();
     let back_up =
         tools.map_or_else(|| Box::new(Inspection::back_up) as VerifiedCopy, |it| it.back_up);
-    // Ask the nodes before the copy begins. Otherwise writes during the copy would cause a warning.
+    // Both functions ask the nodes for their status before the copy begins. Otherwise the entries that are
+    // committed during the copy would make the backup look outdated.
     let (copy, Answers { statuses, tls_refusal }) = match (&args.data, &args.cluster) {
         (Some(data), _) => from_directory(args, data, dir, back_up).await?,
         (None, Some(list)) => over_network(args, list, dir).await?,
@@ -246,7 +248,9 @@ pub(super) async fn download(
         bar.set_position(done);
     };
     client.back_up(node, dir, progress).await.map_err(|error| {
-        match matches!(error, BackupError::Node { source: ClientError::NotAdmitted { .. }, .. }) {
+        let is_refused =
+            matches!(error, BackupError::Node { source: ClientError::NotAdmitted { .. }, .. });
+        match is_refused {
             true => Failure::refused(with_causes(&error)),
             false => Failure::caused(error),
         }
@@ -268,6 +272,7 @@ async fn from_directory(
     mut back_up: impl FnMut(&Path, &Path) -> Result<Inspection, StorageError>,
 ) -> Result<(Inspection, Answers), Failure> {
     let source = Inspection::of(data).map_err(Failure::caused)?;
+    // If the directory has no configuration, or the command knows no addresses, no node can be asked.
     let members = || source.configuration().and_then(addresses).map(Addresses::from);
     let Some(cluster) = source.configuration().and(args.cluster.clone()).or_else(members) else {
         return Ok((back_up(data, dir).map_err(Failure::caused)?, Answers::default()));
@@ -324,7 +329,8 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
         leader.configuration.member(node).is_some_and(|own| own.is(node, copy.identity.incarnation))
     };
     let mut warnings = Vec::new();
-    if !leader.map_or_else(|| copy.is_member(), is_listed) {
+    let is_member = leader.map_or_else(|| copy.is_member(), is_listed);
+    if !is_member {
         warnings.push(format!(
             "node {node} is not a member: it was removed, or is not added yet; back up the leader instead"
         ));
@@ -332,7 +338,8 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
     // Compare the terms too. Even a long log is outdated if its last term is old, because a later
     // leader may have replaced its last entries.
     let is_ahead = |other: &&Status| other.commit > last.index || other.last.term > last.term;
-    // A leader with a slow disk is ahead of its own directory, so another node is the better advice.
+    // The copied node itself can be ahead of its directory, if it leads and has a slow disk. A second backup of
+    // that node could be outdated too, so the warning prefers to name another node.
     let rank = |other: &&Status| (other.id != node, other.commit, other.role == Role::Leader);
     if let Some(ahead) = statuses.iter().filter(is_ahead).max_by_key(rank) {
         warnings.push(format!(

@@ -46,9 +46,8 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     let disagreements = survey.warnings();
     let is_host =
         |row: &Row<'_>| row.status.as_ref().is_err_and(|it| Symptom::ManyGroups.is_in(&reason(it)));
-    if let Some(Row { address, .. }) = rows.iter().find(|row| is_host(row))
-        && rows.iter().all(|row| row.status.is_err())
-    {
+    let has_no_status = rows.iter().all(|row| row.status.is_err());
+    if has_no_status && let Some(Row { address, .. }) = rows.iter().find(|row| is_host(row)) {
         return Err(Failure::environment(format!("{address} is a {}", Symptom::MANY_GROUPS_TEXT)));
     }
     if json {
@@ -79,7 +78,7 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     }
     let problems = rows.iter().filter_map(|row| row.status.as_ref().err()).map(reason);
     let problems = problems.chain(survey.silent().map(reason));
-    if rows.iter().all(|row| row.status.is_err()) {
+    if has_no_status {
         let problems = problems.collect::<Vec<_>>().join("; ");
         let errors = rows.iter().filter_map(|row| row.status.as_ref().err());
         let is_any_refused =
@@ -143,6 +142,7 @@ fn row_cells(row: &Row<'_>) -> [String; 16] {
         Err(error) => {
             let mut cells = std::array::from_fn(|_| none());
             let reachable = Reachable::after(error).cell().to_owned();
+            // These are the columns `node`, `address`, `reachable` and `cluster`.
             [cells[0], cells[1], cells[2], cells[13]] = [id, address, reachable, cluster];
             return cells;
         }

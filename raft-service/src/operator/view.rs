@@ -117,10 +117,11 @@ impl View {
             Some(Ok(status)) if member.is(member.id, status.incarnation) => Reachable::Yes,
             Some(Ok(_)) => Reachable::OtherIncarnation,
         };
-        let led = self.leader.and_then(|leader| self.status(leader)).map(|s| s.last.index.0);
+        let leader_last =
+            self.leader.and_then(|leader| self.status(leader)).map(|s| s.last.index.0);
         let last = status.map(|s| s.last);
         let durable = status.map(|s| s.durable.0);
-        let lag = durable.zip(led).map(|(durable, led)| led.saturating_sub(durable));
+        let lag = durable.zip(leader_last).map(|(durable, end)| end.saturating_sub(durable));
         let role = role(&self.configuration, member.id);
         MemberRow { member, role, reachable, last, durable, lag }
     }
@@ -152,14 +153,15 @@ impl View {
     }
 }
 
-/// Returns the failure of a command whose questions for the members have ended with `errors`.
+/// Returns the failure of a command that has asked the nodes for the members, and got only `errors`. The message
+/// names one error. It prefers a refusal by TLS, because that tells the operator what to correct.
 pub(super) fn no_members(errors: impl IntoIterator<Item = ClientError>) -> Failure {
     let problem = errors.into_iter().min_by_key(|error| !error.is_tls_refusal());
     let problem = problem.map_or_else(String::new, |error| format!(": {}", reason(&error)));
     Failure::environment(format!("no node has reported the members{problem}"))
 }
 
-/// Returns the members as a list.
+/// Returns the ids and addresses of the members, or `None` if they do not form a valid list.
 pub(super) fn addresses(members: &Configuration) -> Option<Cluster> {
     Cluster::new(members.members().into_iter().map(|member| (member.id, &member.address))).ok()
 }
@@ -242,6 +244,7 @@ fn foundings(statuses: &Statuses) -> Vec<Vec<&Status>> {
             continue;
         }
         known.insert(status.incarnation);
+        // Merges this node with all groups that share an incarnation with it.
         let related: Vec<_>;
         (related, groups) = groups.into_iter().partition(|(other, _)| !other.is_disjoint(&known));
         let mut nodes = Vec::new();

@@ -14,8 +14,8 @@ pub(in crate::client) struct Tally {
     asked: Vec<Asked>,
     /// The cluster that the client has used so far, and the number of its last known members.
     current: Option<(ClusterId, usize)>,
-    /// Other clusters that the client has seen. It chooses one of them only if a majority answers
-    /// for it.
+    /// The clusters that the client has seen and rejected in an earlier round. The client chooses such a
+    /// cluster only if a majority of the addresses belongs to it.
     pub(super) foreign: Vec<ClusterId>,
 }
 
@@ -28,6 +28,13 @@ struct Asked {
     answer: Option<Result<Identity, String>>,
     /// A cluster that lists this address as a member, according to a node that knows a leader.
     member_of: Option<ClusterId>,
+}
+
+/// Why an address has not answered.
+struct NoAnswer {
+    obstacle: Obstacle,
+    /// A sentence that names the node, or the address if no node is expected there.
+    text: String,
 }
 
 impl Tally {
@@ -73,9 +80,10 @@ impl Tally {
             return;
         }
         for asked in &mut self.asked {
-            if status.configuration.members().iter().any(|member| {
+            let is_member = status.configuration.members().iter().any(|member| {
                 member.address == asked.address && asked.node.is_none_or(|id| id == member.id)
-            }) {
+            });
+            if is_member {
                 asked.member_of = Some(of.cluster);
             }
         }
@@ -112,7 +120,8 @@ impl Tally {
         self.failures(Obstacle::TooManyConnections) > 0
     }
 
-    /// Returns whether further rounds will probably fail too.
+    /// Returns whether further rounds will probably fail too, until an operator corrects the addresses or
+    /// the certificates.
     pub(super) fn needs_operator(&self) -> bool {
         self.clusters().len() > 1 || self.is_majority(self.failures(Obstacle::Denied))
     }
@@ -142,7 +151,7 @@ impl Tally {
             let failed = || self.asked.iter().filter(|asked| asked.cluster().is_none());
             let node = node.filter(|node| failed().any(|asked| asked.node == Some(*node)));
             let failed = failed().filter(|asked| node.is_none() || node == asked.node);
-            failed.map(|asked| asked.failure().1).collect::<Vec<_>>().join("; ")
+            failed.map(|asked| asked.failure().text).collect::<Vec<_>>().join("; ")
         })
     }
 
@@ -171,7 +180,7 @@ impl Tally {
 
     /// Returns the number of addresses that have not answered because of `obstacle`.
     fn failures(&self, obstacle: Obstacle) -> usize {
-        self.asked.iter().filter(|asked| asked.failure().0 == obstacle).count()
+        self.asked.iter().filter(|asked| asked.failure().obstacle == obstacle).count()
     }
 }
 
@@ -185,14 +194,15 @@ impl Asked {
     }
 
     /// Describes why this address has not answered, with the same text as for a failed call.
-    fn failure(&self) -> (Obstacle, String) {
+    fn failure(&self) -> NoAnswer {
         let reason = self.answer.as_ref().and_then(|answer| answer.as_ref().err());
         let reason = reason.map_or("no answer within the deadline", String::as_str);
         let (obstacle, text) = not_sent(self.node.unwrap_or(NodeId(0)), reason);
-        match self.node {
-            Some(_) => (obstacle, text),
-            None if reason.contains(&self.address) => (obstacle, reason.to_owned()),
-            None => (obstacle, format!("{}: {reason}", self.address)),
-        }
+        let text = match self.node {
+            Some(_) => text,
+            None if reason.contains(&self.address) => reason.to_owned(),
+            None => format!("{}: {reason}", self.address),
+        };
+        NoAnswer { obstacle, text }
     }
 }

@@ -1,4 +1,4 @@
-//! Short payloads share buffers, so the log reads and frees many of them in one piece.
+//! Short payloads share buffers, so that they lie next to each other in memory, and are freed together.
 
 use bytes::BytesMut;
 
@@ -6,12 +6,13 @@ use super::{Draft, SHORT_BYTES};
 
 /// The length of a buffer that short payloads share.
 const SHARED_BYTES: usize = 16 * 1024;
-/// The length of a new buffer for a proposal that arrives alone. So a replica with little load holds
-/// little memory.
+/// The length of a new buffer for a proposal that arrives alone. It is small, so that a replica with little
+/// load holds little memory.
 const ALONE_BYTES: usize = 512;
 
 impl Draft {
-    /// Moves a short payload into `shared`, behind the previous one. Returns the former buffer.
+    /// Moves a short payload into `shared`, behind the previous one. Returns the payload's former buffer, or
+    /// `None` if the payload has not moved.
     pub(crate) fn move_into(&mut self, shared: &mut BytesMut, is_alone: bool) -> Option<BytesMut> {
         if self.bytes.len() >= SHORT_BYTES {
             return None;

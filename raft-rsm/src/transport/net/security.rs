@@ -20,6 +20,7 @@ pub(crate) type MaybeTls = Option<Arc<dyn Security>>;
 
 /// The TLS of one node or client.
 pub(crate) trait Security: Send + Sync {
+    /// Returns whether the node also accepts connections without TLS.
     fn accepts_plain(&self) -> bool;
 
     /// Creates the cipher of a new connection. `dialled` is its address, or `None` if it was accepted.
@@ -34,6 +35,7 @@ pub(crate) trait Security: Send + Sync {
     /// Records that `node` uses this certificate at `address`. Fails if its peers will refuse it.
     fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial>;
 
+    /// Counts a denial without logging it.
     fn count(&self, cause: Cause);
 
     /// Counts a denial, and logs it unless it was logged a moment ago.
@@ -82,7 +84,8 @@ impl From<Denial> for io::Error {
     }
 }
 
-/// Escapes the control characters in a text of the other side, so that it cannot forge lines of a log.
+/// Shortens a text that the other side of a connection has sent, and escapes its control characters. Otherwise
+/// that side could forge lines in this node's log output.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line = String::new();
     for c in text.chars().take(REASON_CHARS_MAX) {
@@ -91,6 +94,7 @@ pub(crate) fn one_line(text: &str) -> String {
     line
 }
 
+/// The kind of a [`Denial`]. The status counts the denials of each kind.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     Plain,
