@@ -124,6 +124,7 @@ pub enum SnapshotStatus {
 /// | `u64::MAX - 3` | the sender's priority, as an offer to take over the leadership | none |
 /// | `u64::MAX - 4` | 0; an operator has chosen the receiver as the next leader | none |
 /// | `u64::MAX - 5` | 0; the sender has dropped entries, and now has room for them | the entries |
+/// | 2^33 indexes from `u64::MAX - 2^34` on | like `u64::MAX - 1`; the index also encodes the sender's version of the library | none |
 ///
 /// The receiver of a state's checksum compares it with its own at that index, to notice if the two
 /// replicas differ. An answer is another packet of this type. So a transport must carry these packets

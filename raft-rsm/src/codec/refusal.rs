@@ -1,6 +1,6 @@
 //! The texts of refusals that decide what a program does next.
 //!
-//! **Invariant: types decide behaviour, and only this file reads the text of an error.** It holds the
+//! **Invariant: types decide behaviour, and only this file classifies the text of an error.** It holds the
 //! constants from which such texts are made, and the functions that classify them. All other code works
 //! with the enums below.
 //!
