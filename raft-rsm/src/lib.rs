@@ -5,15 +5,15 @@
 //! also runs on tokio. The [`guide`] explains the rules. The crate `raft-service` adds a command line
 //! and HTTP.
 //!
-//! This is a complete replicated counter. Its three replicas share a process here. In a real
-//! service, each replica runs in its own process, with the same call of [`serve`].
+//! This is a complete replicated counter. Its three nodes share a process here. In a real service,
+//! each node runs in its own process, and makes the same call with its own id. The counter is
+//! durable: the program prints 5 at its first run, and 10 at its second.
 //!
 //! ```
 //! use std::io::{self, Read};
 //!
-//! use raft_rsm::{
-//!     Begin, Cluster, Context, NodeId, SnapshotView, StateMachine, block_on, connect, serve,
-//! };
+//! use raft_rsm::runtime::block_on;
+//! use raft_rsm::{Cluster, ConnectOptions, Context, NodeId, ServeOptions, SnapshotView, StateMachine};
 //!
 //! struct Counter(u64);
 //!
@@ -23,11 +23,8 @@
 //!     type Query = ();
 //!     type Answer = u64;
 //!
-//!     fn never_blocks(&self) -> bool {
-//!         true
-//!     }
 //!     fn apply(&mut self, _: &Context, add: u64) -> u64 {
-//!         self.0 += add;
+//!         self.0 = self.0.saturating_add(add);
 //!         self.0
 //!     }
 //!     fn query(&self, (): ()) -> u64 {
@@ -42,7 +39,7 @@
 //! }
 //!
 //! fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let data = "/var/lib/counter";
+//!     let data = "counter-data";
 //!     let cluster = "1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103";
 //! #   let data = tempfile::tempdir()?;
 //! #   let data = data.path().display();
@@ -52,38 +49,65 @@
 //! #   let cluster = format!("1={},2={},3={}", a?, b?, c?);
 //! #   drop(free);
 //!     let cluster: Cluster = cluster.parse()?;
+//!
+//!     let mut nodes = Vec::new();
 //!     for id in 1..=3 {
-//!         block_on(serve(&cluster, NodeId(id), format!("{data}/{id}"), Begin::Anew, Counter(0)))?;
+//!         // Each node needs a data directory of its own.
+//!         let directory = format!("{data}/{id}");
+//!         std::fs::create_dir_all(&directory)?;
+//!         let options = ServeOptions::auto(&cluster, NodeId(id), directory);
+//!         nodes.push(block_on(options.serve(Counter(0)))?);
 //!     }
-//!     let client = connect::<Counter>(&cluster);
-//!     println!("the counter is {}", block_on(client.propose(&5))?);
-//!     assert_eq!(block_on(client.query(&()))?, 5);
+//!
+//!     let client = ConnectOptions::new(&cluster).connect::<Counter>();
+//!     let session = client.session();
+//!     let total = block_on(session.propose(&5))?;
+//!     println!("the counter is {total}");
+//!     assert_eq!(block_on(client.query(&()))?, total);
+//!
+//!     for node in nodes {
+//!         block_on(node.shutdown());
+//!     }
 //!     Ok(())
 //! }
 //! ```
 //!
-//! Each replica has its own data directory. [`Begin::Anew`] creates this directory, so it is only
-//! for the first start of a node. Every later start uses [`Begin::Again`]. With
-//! [`ServeOptions::auto`], all starts use the same call, also the start after the loss of a disk.
+//! # The names that most programs need
 //!
-//! # Where to start
+//! **Write a state machine.** Implement [`StateMachine`]. Each command comes with a [`Context`], which
+//! holds its index and its time. The node writes each snapshot from a [`SnapshotView`]. If your state has
+//! the traits of `serde`, [`snapshot_of`] creates this view, and [`restore_into`] reads the snapshot back.
+//!
+//! **Start a node** with [`ServeOptions::auto`] and [`ServeOptions::serve`]. A [`Cluster`] lists the
+//! [`NodeId`] and the address of each node. The same call serves the first start, a restart, and the
+//! start after the loss of a disk. It returns a [`Raft`], the handle of the node in its own process.
+//!
+//! **Connect to the cluster** with [`ConnectOptions::new`] and [`ConnectOptions::connect`]. The result
+//! is a [`Client`], which finds the leader. Send commands through a [`Session`], which repeats a command
+//! after a failure and still applies it only once.
+//!
+//! The other names are grouped in modules, mainly in [`machine`], [`node`] and [`request`]. The names in
+//! these three modules are also available at the root, so `raft_rsm::Options` and
+//! `raft_rsm::node::Options` are the same type.
+//!
+//! # Find the right item
 //!
 //! | Task | Items |
 //! |---|---|
 //! | Write a state machine | [`StateMachine`], [`snapshot_of`], [`restore_into`], [`guide::state_machine`] |
 //! | Keep a large state in a database | the crate `raft-sqlite`, [`Database`], [`guide::databases`] |
-//! | Run a replica | [`serve`], or [`ServeOptions`] for other options or tokio |
-//! | Use the replica in its own process | [`Raft::propose`], [`Raft::query`], [`Raft::status`], [`Raft::shutdown`] |
+//! | Run a node | [`ServeOptions::auto`]; [`ServeOptions::new`] with [`Begin`] if your program decides whether to found, to restart or to join |
+//! | Use the node in its own process | [`Raft::propose`], [`Raft::query`], [`Raft::status`], [`Raft::shutdown`] |
 //! | Accept commands at any node | [`Raft::forwarding`] |
 //! | Run work only on the leader, or prefer a node as the leader | [`Raft::while_leading`], [`Options::priority`] |
-//! | Monitor a replica | [`Raft::status_changes`], [`Raft::followers`], [`Raft::metrics`]; the crate `raft-dashboard` serves a live page and metrics |
+//! | Monitor a node | [`Raft::status_changes`], [`Raft::followers`], [`Raft::metrics`]; the crate `raft-dashboard` serves a live page and metrics |
 //! | Change the machine in a later release | [`StateMachine::version`], [`Since`], [`StateMachine::migrate`], [`guide::upgrades`] |
-//! | Use the cluster from another process | [`connect`] or [`ConnectOptions`], [`Client`] |
+//! | Use the cluster from another process | [`ConnectOptions`], [`Client`] |
 //! | Follow the answers to a query | [`Client::subscribe`], [`Raft::subscribe`] |
 //! | Run each command exactly once | [`Client::session`], [`Client::propose_once`] |
 //! | Choose between fresh and fast answers | [`Consistency`], [`guide::consistency`] |
 //! | Find out whether a failed command may take effect | [`ProposeError::may_take_effect`], [`ClientError::may_take_effect`], [`guide::client_and_errors`] |
-//! | Add, replace or remove nodes | [`Begin::Join`], [`MembershipChange`], [`Client::change_membership`] |
+//! | Add, replace or remove nodes | [`Client::change_membership`], [`MembershipChange`] |
 //! | Run many groups in one process | [`host`], [`guide::hosts`] |
 //! | Back up a node | [`Client::back_up`], [`storage::Inspection::back_up`] |
 //! | Continue after the loss of a majority | [`storage::Recovery`] |
@@ -94,12 +118,24 @@
 //! | Test these parts | [`testing`], with a conformance suite for each |
 //! | Test a state machine with crashes and partitions | [`testing::TestCluster`], the crate `raft-sim` |
 //!
+//! # Superseded calls
+//!
+//! The calls on the left remain supported, and cause no warning. New programs do not need them.
+//!
+//! | Instead of | Use | Because it also |
+//! |---|---|---|
+//! | [`serve`] | [`ServeOptions::auto`] | finds out whether the node has run before, and takes options |
+//! | [`Raft::start`], [`Raft::start_with_connector`] | [`ServeOptions::own_storage`], [`ServeOptions::own_transport`] | gives your parts automatic starts and backups |
+//! | [`cluster_to_join`] | [`ServeOptions::auto`] | creates the data directory, and starts the node |
+//! | [`connect`], `connect_with_tls` | [`ConnectOptions`] | takes addresses without ids, and options |
+//! | [`StateMachine::saved_bookmark`], [`StateMachine::save_with_bookmark`] | [`StateMachine::database`] | commits between two saves, and keeps the database in the data directory |
+//!
 //! # Features
 //!
 //! | Feature | Default | Effect |
 //! |---|---|---|
 //! | `tokio` | off | adds the tokio runtime `runtime::TokioRuntime`, the TCP transport `transport::TokioTransport`, the client connector `transport::TokioConnector`, and `ServeOptions::tokio` |
-//! | `tls` | off | adds mutual TLS on rustls: `transport::Tls`, `ServeOptions::tls` and `connect_with_tls` |
+//! | `tls` | off | adds mutual TLS on rustls: `transport::Tls`, `ServeOptions::tls` and `ConnectOptions::tls` |
 //! | `redb` | off | adds `storage::RedbStorage`, a [`Storage`] in a redb database |
 
 // On docs.rs, each item shows the feature that it needs.
@@ -146,60 +182,152 @@ pub mod transport;
 mod trouble;
 mod versions;
 
-pub use access::{Access, Principal};
+// The names that most programs need. Only these have their documentation at the root.
+pub use client::{Client, Session};
+pub use codec::state::{restore_into, snapshot_of};
+pub use identity::Cluster;
+pub use raft_core::NodeId;
+pub use replica::raft::Raft;
+pub use start::connect::ConnectOptions;
+pub use start::serve::ServeOptions;
+pub use state_machine::{Context, SnapshotView, StateMachine};
+
+// The next three modules contain no code. They only group names for the user.
+
+/// Further parts of a [`StateMachine`]: checks of commands, a state in a database, and versions.
+///
+/// | Task | Items |
+/// |---|---|
+/// | Check a command or its sender before the command enters the log | [`Admission`], [`Authorization`], [`Principal`], [`Access`] |
+/// | Keep the state in a database | [`Database`], [`Reader`] |
+/// | Add fields in a later release | [`Since`], [`encode_row`], [`decode_row`] |
+pub mod machine {
+    #[doc(inline)]
+    pub use crate::access::{Access, Principal};
+    #[doc(inline)]
+    pub use crate::database::{Database, Reader};
+    #[doc(inline)]
+    pub use crate::state_machine::{Admission, Authorization};
+    #[doc(inline)]
+    pub use crate::versions::{Since, decode_row, encode_row};
+}
+
+/// The options, the identity and the status of a node, and the errors of its start and its stop.
+///
+/// A node is started with [`ServeOptions`], and its handle is a [`Raft`].
+///
+/// | Task | Items |
+/// |---|---|
+/// | Configure the node | [`Options`], [`Begin`] |
+/// | Find out why it has not started, or has stopped | [`ServeError`], [`StopReason`] |
+/// | Identify it | [`Identity`], [`ClusterId`], [`Incarnation`] |
+/// | Monitor it | [`Status`], [`StatusChanges`], [`FollowerStatus`], [`Metrics`] |
+/// | Run work only while it leads | [`Leadership`] |
+pub mod node {
+    #[doc(inline)]
+    pub use raft_core::{Configuration, LogIndex, Role, Term};
+
+    #[doc(inline)]
+    pub use crate::error::{ConfirmError, StartError, StopReason};
+    #[doc(inline)]
+    pub use crate::identity::{
+        ClusterId, Identity, Incarnation, ParseClusterError, ParseClusterIdError, check_address,
+    };
+    #[doc(inline)]
+    pub use crate::options::Options;
+    #[doc(inline)]
+    pub use crate::replica::handle::StatusChanges;
+    #[doc(inline)]
+    pub use crate::replica::leadership::Leadership;
+    #[doc(inline)]
+    pub use crate::replica::metrics::{Latencies, Metrics};
+    #[doc(inline)]
+    pub use crate::start::begin::{Begin, ServeError};
+    #[doc(inline)]
+    pub use crate::start::join::{JoinError, cluster_to_join};
+    #[doc(inline)]
+    pub use crate::start::serve::serve;
+    #[doc(inline)]
+    pub use crate::status::{
+        CatchUp, Divergence, FollowerStatus, Refused, Remembered, Status, TableStatus, TlsStatus,
+    };
+}
+
+/// The arguments, results and errors of the requests that a [`Client`] or a [`Raft`] sends.
+///
+/// | Task | Items |
+/// |---|---|
+/// | Configure a client | [`Addresses`], [`ClientOptions`] |
+/// | Send commands from a node that may not lead | [`Forwarding`] |
+/// | Choose how recent an answer is, or follow the answers | [`Consistency`], [`Subscription`] |
+/// | Change the members | [`MembershipChange`] |
+/// | Handle errors | [`ClientError`] from a client, [`ProposeError`] and [`QueryError`] from a node, [`with_causes`] to print them |
+pub mod request {
+    #[doc(inline)]
+    pub use crate::addresses::{Addresses, ParseAddressesError};
+    #[doc(inline)]
+    pub use crate::client::{Answered, BackupError, ClientError, ClientOptions};
+    #[doc(inline)]
+    pub use crate::consistency::Consistency;
+    #[doc(inline)]
+    pub use crate::deduplication::{IN_FLIGHT_MAX, ONCE_KEY_BYTES_MAX, SessionId, SessionRequest};
+    #[doc(inline)]
+    pub use crate::error::{
+        MembershipError, ProposeError, QueryError, SnapshotError, TransferError, Uncertain,
+        with_causes,
+    };
+    #[doc(inline)]
+    pub use crate::membership::MembershipChange;
+    #[doc(inline)]
+    pub use crate::replica::raft::Forwarding;
+    #[doc(inline)]
+    pub use crate::start::connect::connect;
+    #[cfg(feature = "tls")]
+    #[doc(inline)]
+    pub use crate::start::connect::connect_with_tls;
+    #[doc(inline)]
+    pub use crate::subscription::{Subscription, SubscriptionError, Update};
+}
+
+pub use codec::wire;
+pub use raft_core;
+
+// Released programs use these names at the root, so the paths must stay. With `no_inline`, the root page
+// shows one line for each `use`. They must not be `hidden`, because `cargo semver-checks` counts a hidden
+// item as removed.
+#[doc(no_inline)]
+pub use machine::*;
+#[doc(no_inline)]
+pub use node::*;
+#[doc(no_inline)]
+pub use request::*;
+#[doc(no_inline)]
+pub use runtime::{Runtime, block_on};
+#[doc(no_inline)]
+pub use storage::Storage;
+#[doc(no_inline)]
+pub use transport::Transport;
+
+// These names are for the other crates of this workspace. They are not part of the public interface.
 #[doc(hidden)]
 pub use addresses::host_in;
-pub use addresses::{Addresses, ParseAddressesError};
-pub use client::{Answered, BackupError, Client, ClientError, ClientOptions, Session};
 #[doc(hidden)]
 pub use codec::budget::{Budget, Exceeded};
 #[doc(hidden)]
 pub use codec::refusal::{Advice, Symptom};
-pub use codec::state::{restore_into, snapshot_of};
-pub use codec::wire;
-pub use consistency::Consistency;
-pub use database::{Database, Reader};
-pub use deduplication::{IN_FLIGHT_MAX, ONCE_KEY_BYTES_MAX, SessionId, SessionRequest};
-pub use error::{
-    ConfirmError, MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,
-    TransferError, Uncertain, with_causes,
-};
-/// Runs a future on the calling thread. It is for programs without an async runtime.
-pub use futures::executor::block_on;
-pub use identity::{
-    Cluster, ClusterId, Identity, Incarnation, ParseClusterError, ParseClusterIdError,
-    check_address,
-};
-pub use membership::MembershipChange;
-pub use options::Options;
+#[doc(hidden)]
+pub use database::PlainFiles;
 #[doc(hidden)]
 pub use quoted::Quoted;
-pub use raft_core;
-pub use raft_core::{Configuration, LogIndex, NodeId, Role, Term};
-pub use replica::handle::StatusChanges;
-pub use replica::leadership::Leadership;
-pub use replica::metrics::{Latencies, Metrics};
-pub use replica::raft::{Forwarding, Raft};
-pub use runtime::Runtime;
+#[doc(hidden)]
+pub use replica::read_scope::ReadScope;
 #[doc(hidden)]
 pub use start::auto::Automatic;
-pub use start::begin::{Begin, ServeError};
-#[cfg(feature = "tls")]
-pub use start::connect::connect_with_tls;
-pub use start::connect::{ConnectOptions, connect};
-pub use start::join::{JoinError, cluster_to_join};
 #[doc(hidden)]
 pub use start::own_storage::OwnStart;
-pub use start::serve::{ServeOptions, serve};
-pub use state_machine::{Admission, Authorization, Context, SnapshotView, StateMachine};
-pub use status::{
-    CatchUp, Divergence, FollowerStatus, Refused, Remembered, Status, TableStatus, TlsStatus,
-};
-pub use storage::Storage;
-pub use subscription::{Subscription, SubscriptionError, Update};
-pub use transport::Transport;
 #[doc(hidden)]
 pub use transport::TransportFactory as Ports;
-pub use versions::{Since, decode_row, encode_row};
 #[doc(hidden)]
-pub use {database::PlainFiles, replica::read_scope::ReadScope, trouble::Trouble, versions::Rules};
+pub use trouble::Trouble;
+#[doc(hidden)]
+pub use versions::Rules;

@@ -1,9 +1,11 @@
 //! The trait [`Runtime`], by which a node runs tasks and blocking work, reads the time, and draws
-//! random numbers.
-//!
-//! `threads.rs` and `tokio.rs` implement it. Both use `pool.rs` for blocking work, `random.rs`, and
-//! `suspension.rs` for their clock. `timer.rs` serves the sleeps of [`ThreadRuntime`].
-//! `event_loop.rs` is a private runtime, on which the sockets and the driver of a node share a thread.
+//! random numbers. [`ThreadRuntime`] implements it on plain threads. With [`block_on`], a program without
+//! an async runtime waits for the result of a call.
+
+// `threads.rs` and `tokio.rs` implement the trait. Both use `pool.rs` for blocking work, `random.rs` for
+// random numbers, and `suspension.rs` for their clock. `timer.rs` serves the sleeps of `ThreadRuntime`.
+// `event_loop.rs` is a private runtime, on which the sockets and the driver of a node share a thread.
+// `job.rs` names the kinds of blocking work.
 
 pub(crate) mod event_loop;
 mod job;
@@ -20,6 +22,9 @@ use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use futures::channel::oneshot;
+/// Runs a future on the calling thread. It is for programs without an async runtime.
+#[doc(inline)]
+pub use futures::executor::block_on;
 use futures::future::{BoxFuture, Either, select};
 
 pub(crate) use self::job::Job;
@@ -28,8 +33,9 @@ pub use self::threads::ThreadRuntime;
 pub use self::tokio::TokioRuntime;
 
 /// Runs tasks and blocking work, and provides time and random numbers. Replicas, clients and
-/// storages get all of these only through this trait, so a simulator can control them. TLS does not:
-/// it starts a thread that watches its files, and uses the clocks and random numbers of the system.
+/// storages get all of these only through this trait, so a simulator can control them. TLS is the
+/// exception: it starts a thread that watches its files, and uses the clocks and random numbers of the
+/// system.
 ///
 /// The conformance suite [`crate::testing::runtime`] tests each sentence of the methods below.
 pub trait Runtime: Send + Sync + 'static {
@@ -73,7 +79,8 @@ pub trait Runtime: Send + Sync + 'static {
         SystemTime::now()
     }
 
-    /// Returns whether a replica must check each round that skips its duties. Only the simulator does this.
+    /// Returns whether the driver must verify, whenever a round skips the duties, that the duties really had
+    /// no work. Only the simulator returns `true`.
     #[doc(hidden)]
     fn audits_steps(&self) -> bool {
         false

@@ -21,6 +21,20 @@ use crate::{Database, Principal, versions};
 /// self-describing. A new version of the machine may add fields that are marked with
 /// [`Since`](crate::Since), and enum variants at the end. It must not remove, reorder or retype
 /// anything. It declares its number in [`StateMachine::version`].
+///
+/// Only four methods are required. Each of the others has a default.
+///
+/// | Purpose | Methods |
+/// |---|---|
+/// | Required | [`apply`](StateMachine::apply), [`query`](StateMachine::query), [`snapshot`](StateMachine::snapshot), [`restore`](StateMachine::restore) |
+/// | Time: let things expire | [`advance`](StateMachine::advance), [`due`](StateMachine::due), [`query_with_time`](StateMachine::query_with_time) |
+/// | Access: refuse requests | [`service_name`](StateMachine::service_name), [`admission`](StateMachine::admission), [`authorization`](StateMachine::authorization) |
+/// | Versions: change the machine in a later release | [`version`](StateMachine::version), [`since`](StateMachine::since), [`migrate`](StateMachine::migrate) |
+/// | Databases: keep the state on disk | [`database`](StateMachine::database) |
+/// | Let a query wait for a change | [`is_ready`](StateMachine::is_ready) |
+/// | Save switches of threads | [`never_blocks`](StateMachine::never_blocks) |
+/// | Notice that the states of nodes differ | [`digest`](StateMachine::digest) |
+/// | Learn of a restore or a recovery | [`recovered`](StateMachine::recovered) |
 pub trait StateMachine: Send + 'static {
     /// A command that changes the state.
     ///
@@ -42,6 +56,77 @@ pub trait StateMachine: Send + 'static {
     #[doc(alias = "query result")]
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
+    // Required methods
+
+    /// Applies one committed command.
+    ///
+    /// Every node calls this for every command, and again after a restart for commands that are not
+    /// in its snapshot. A panic stops the node, and every other node at the same command. Return
+    /// errors in the response instead.
+    fn apply(&mut self, context: &Context, command: Self::Command) -> Self::Response;
+
+    /// Answers a query from the current state.
+    fn query(&self, query: Self::Query) -> Self::Answer;
+
+    /// Returns a frozen view of the state.
+    ///
+    /// Commands wait until this method returns, so it must be cheap: use a persistent map or
+    /// reference counts. The node writes the view to disk while it applies further commands.
+    /// [`crate::snapshot_of`] and [`crate::restore_into`] implement this method and
+    /// [`StateMachine::restore`] for a state with the traits of `serde`.
+    fn snapshot(&self) -> Box<dyn SnapshotView>;
+
+    /// Replaces the whole state with the state in the image of a snapshot. Nothing of the previous
+    /// state may remain.
+    ///
+    /// The image may come from another version of the program: the node may have been upgraded
+    /// since the snapshot, or the leader that sent the image may run another version. Fields that
+    /// are marked with [`Since`](crate::Since) are read as they were written, if `postcard` reads
+    /// the image within this method. For other changes, an image should begin with a version
+    /// number.
+    ///
+    /// # Errors
+    /// The image cannot be read or is invalid. The node stops.
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
+
+    // Time
+
+    /// Ends everything in the state that has expired, which means that its deadline is at or before
+    /// [`Context::time`].
+    ///
+    /// The node calls this method before each command. It also calls the method when a deadline has
+    /// passed ([`StateMachine::due`]) and no command arrives. The method must be as deterministic
+    /// as [`StateMachine::apply`]. By default, nothing expires.
+    fn advance(&mut self, context: &Context) {
+        let _ = context;
+    }
+
+    /// Returns the earliest deadline in the state, in log time ([`Context::time`]).
+    ///
+    /// If no command arrives by then, the leader writes a tick entry, which holds only the time. It
+    /// also writes such entries while it waits: one every 1 to 5 seconds, and up to ten per second
+    /// after a change of leader or the return of a follower.
+    ///
+    /// A deadline never passes early. It passes late by the time without a leader. If all nodes
+    /// restart, or the new leader was down or cut off, the time since the last entry is lost too.
+    fn due(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Answers a query whose answer depends on the time, such as the time that remains until a
+    /// deadline. The node calls this method for each query. By default, it calls
+    /// [`StateMachine::query`].
+    ///
+    /// `time` is this node's estimate of the current log time. It is at least the [`Context::time`]
+    /// of the last entry, and advances between entries. It differs between nodes and can go back. So
+    /// use it only to show times, and leave it to [`StateMachine::advance`] to end things.
+    fn query_with_time(&self, query: Self::Query, time: Duration) -> Self::Answer {
+        let _ = time;
+        self.query(query)
+    }
+
+    // Access
+
     /// Returns the name of the service, such as `"inventory"`. Default: `None`. Never change the name.
     ///
     /// A client names its service in each command and query. A node of a service with another name
@@ -55,6 +140,34 @@ pub trait StateMachine: Send + 'static {
     {
         None
     }
+
+    /// Returns a function that checks each command before the command enters the log. For example,
+    /// it can check the size.
+    ///
+    /// The node that receives a command calls the function. A refused command is never applied.
+    /// The function takes no part in [`StateMachine::apply`], so nodes may use different rules
+    /// without diverging. The node calls this method once, when it starts. By default, every
+    /// command is admitted.
+    ///
+    /// Keep the function short. It may share its thread with other connections and with the protocol loop.
+    fn admission(&self) -> Admission<Self::Command> {
+        Arc::new(|_| Ok(()))
+    }
+
+    /// Returns a function that checks whether a client may send a command, before the command enters
+    /// the log. The function gets `None` for an anonymous client: one without a certificate, whose
+    /// connection did not come through [`Streams::accept_as`](crate::transport::Streams::accept_as).
+    ///
+    /// The node calls the function after it has checked the client's role, and before
+    /// [`StateMachine::admission`], whose rules apply here too. Commands from the node's own process
+    /// ([`crate::Raft::propose`]) have no client and skip this check. For a command that a node
+    /// [forwards](crate::Forwarding::for_client), the function gets the original client, on that node
+    /// and on the leader. By default, the function accepts every command, so only the role is checked.
+    fn authorization(&self) -> Authorization<Self::Command> {
+        Arc::new(|_, _| Ok(()))
+    }
+
+    // Versions
 
     /// Returns the version of this machine's commands. Default: 1.
     ///
@@ -89,6 +202,77 @@ pub trait StateMachine: Send + 'static {
         versions::FIRST
     }
 
+    /// Changes the state for a new version of the machine, for example the schema of its database.
+    /// By default, it does nothing.
+    ///
+    /// Every node calls this method at the entry that puts the version in force, before
+    /// [`StateMachine::advance`]. It does so once for each version from 2 on, in ascending order, and
+    /// [`Context::version`] returns that version. A new cluster also begins with version 1. The method
+    /// must be as deterministic as [`StateMachine::apply`], and commands wait until it returns.
+    fn migrate(&mut self, context: &Context) {
+        let _ = context;
+    }
+
+    // Databases
+
+    /// Returns the embedded database that holds the state: `Some(self)`, if the machine implements
+    /// [`Database`]. The default is `None`. The result must not change.
+    ///
+    /// With a database, the node calls neither [`StateMachine::saved_bookmark`] nor
+    /// [`StateMachine::save_with_bookmark`].
+    fn database(&mut self) -> Option<&mut dyn Database<Self::Query, Self::Answer>> {
+        None
+    }
+
+    /// Returns the bookmark (checkpoint) of the last [`StateMachine::save_with_bookmark`], or no bytes if
+    /// the database is new. By default, the method returns `None`, which means that the state is only in
+    /// memory.
+    ///
+    /// [`StateMachine::database`] supersedes both methods. They remain for a machine that opens a database
+    /// by itself, outside of the data directory. The node never asks such a machine to commit between two
+    /// saves.
+    ///
+    /// A *bookmark* names the last entry that the saved state contains, and holds the sessions at
+    /// that entry. The node calls this method once, when it starts. It then applies only the entries
+    /// after the bookmark. [`crate::testing::check_database`] tests the rules of both methods.
+    #[doc(alias = "checkpoint")]
+    fn saved_bookmark(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// For a machine with a database of its own: makes the state durable, in one atomic step with
+    /// `bookmark`. After a restart, the database must have exactly the state of the last save,
+    /// without any later change. Only if [`StateMachine::restore`] was called since, the database may
+    /// be new instead. [`StateMachine::database`] supersedes this method.
+    ///
+    /// The node calls this method instead of taking a snapshot
+    /// ([`crate::Options::snapshot_log_bytes`]), and then compacts its log. It takes a snapshot only
+    /// for a follower, for [`crate::Raft::snapshot`], or during the upgrade that adds the database.
+    /// It always does so directly after a save, so a read transaction of the database can serve as
+    /// the [`SnapshotView`]. Further saves may happen while the node writes the view.
+    ///
+    /// # Errors
+    /// The database has failed. The node stops. The default implementation always fails.
+    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        let _ = bookmark;
+        Err(io::Error::other("`save_with_bookmark` is not implemented"))
+    }
+
+    // Other methods
+
+    /// Returns whether there is an answer to `query` yet. [`crate::Raft::query_when_ready`] waits
+    /// until this method returns `true`, and so does each item of a [`crate::Subscription`].
+    ///
+    /// The node calls this method after each batch of commands for each waiting query, so it must
+    /// be cheap. The entries up to index `since` did not make the query ready, so only later
+    /// changes matter. In the first call, `since` is zero. After the first item of a subscription,
+    /// `since` is at least the index of the latest item. Treat [`StateMachine::recovered`] as a
+    /// change, because a subscriber may have seen a state that the recovery has lost.
+    fn is_ready(&self, query: &Self::Query, since: LogIndex) -> bool {
+        let (_, _) = (query, since);
+        true
+    }
+
     /// Returns whether each single command and query is short, and never waits for a disk, a channel, a
     /// future or a lock that is held for long. Default: `false`. The node calls this method once, when it
     /// starts.
@@ -104,180 +288,28 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Applies one committed command.
-    ///
-    /// Every node calls this for every command, and again after a restart for commands that are not
-    /// in its snapshot. A panic stops the node, and every other node at the same command. Return
-    /// errors in the response instead.
-    fn apply(&mut self, context: &Context, command: Self::Command) -> Self::Response;
-
-    /// Ends everything in the state that has expired, which means that its deadline is at or before
-    /// [`Context::time`].
-    ///
-    /// The node calls this method before each command. It also calls the method when a deadline has
-    /// passed ([`StateMachine::due`]) and no command arrives. The method must be as deterministic
-    /// as [`StateMachine::apply`]. By default, nothing expires.
-    fn advance(&mut self, context: &Context) {
-        let _ = context;
-    }
-
-    /// Changes the state for a new version of the machine, for example the schema of its database.
-    /// By default, it does nothing.
-    ///
-    /// Every node calls this method at the entry that puts the version in force, before
-    /// [`StateMachine::advance`]. It does so once for each version from 2 on, in ascending order, and
-    /// [`Context::version`] returns that version. A new cluster also begins with version 1. The method
-    /// must be as deterministic as [`StateMachine::apply`], and commands wait until it returns.
-    fn migrate(&mut self, context: &Context) {
-        let _ = context;
-    }
-
     /// Returns a digest of the state or of a part of it. The nodes compare it together with their
     /// responses ([`crate::Options::divergence_check_entries`]), and so find a difference that no response
     /// shows. Default: `None`.
     ///
     /// Commands wait until this method returns. So keep a running sum, or choose a part by
-    /// [`Context::index`]. If you add or change a digest, do so from a new [version](Context::version)
-    /// on. Otherwise the nodes differ during the upgrade, and one of them stops.
+    /// [`Context::index`]. If you add or change a digest, use the new one only once a new
+    /// [version](Context::version) is in force. Otherwise the nodes differ during the upgrade, and one of
+    /// them stops.
     fn digest(&self, context: &Context) -> Option<u64> {
         let _ = context;
         None
     }
 
     /// Tells the machine that a new cluster begins here, from a backup or from one surviving node
-    /// ([`crate::storage::Recovery`]). Clients may have seen changes that the state lacks. Their
-    /// positions, such as those of watches, are below [`Context::index`], and should get an error.
+    /// ([`crate::storage::Recovery`]). Clients may have seen changes that the recovered state lacks. So if a
+    /// client asks to continue from an index below [`Context::index`], as a watch does, the machine should
+    /// answer with an error.
     ///
     /// Every node calls this method at the same entry. Nodes with release 0.1.1 or older do not call
     /// it, so responses must not depend on it while such nodes are members. By default, it does nothing.
     fn recovered(&mut self, context: &Context) {
         let _ = context;
-    }
-
-    /// Returns the earliest deadline in the state, in log time ([`Context::time`]).
-    ///
-    /// If no command arrives by then, the leader writes a tick entry, which holds only the time. It
-    /// also writes such entries while it waits: one every 1 to 5 seconds, and up to ten per second
-    /// after a change of leader or the return of a follower.
-    ///
-    /// A deadline never passes early. It passes late by the time without a leader. If all nodes
-    /// restart, or the new leader was down or cut off, the time since the last entry is lost too.
-    fn due(&self) -> Option<Duration> {
-        None
-    }
-
-    /// Returns a function that checks each command before the command enters the log. For example,
-    /// it can check the size.
-    ///
-    /// The node that receives a command calls the function. A refused command is never applied.
-    /// The function takes no part in [`StateMachine::apply`], so nodes may use different rules
-    /// without diverging. The node calls this method once, when it starts. By default, every
-    /// command is admitted.
-    ///
-    /// Keep the function short. It may share its thread with other connections and with the protocol loop.
-    fn admission(&self) -> Admission<Self::Command> {
-        Arc::new(|_| Ok(()))
-    }
-
-    /// Returns a function that checks whether a client may send a command, before the command enters
-    /// the log. The function gets `None` for a client that neither a certificate nor
-    /// [`Streams::accept_as`](crate::transport::Streams::accept_as) names.
-    ///
-    /// The node calls the function after it has checked the client's role, and before
-    /// [`StateMachine::admission`], whose rules apply here too. Commands from the node's own process
-    /// ([`crate::Raft::propose`]) have no client and skip this check. For a command that a node
-    /// [forwards](crate::Forwarding::for_client), the function gets the original client, on that node
-    /// and on the leader. By default, the role suffices.
-    fn authorization(&self) -> Authorization<Self::Command> {
-        Arc::new(|_, _| Ok(()))
-    }
-
-    /// Answers a query from the current state.
-    fn query(&self, query: Self::Query) -> Self::Answer;
-
-    /// Answers a query whose answer depends on the time, such as the time that remains until a
-    /// deadline. The node calls this method for each query. By default, it calls
-    /// [`StateMachine::query`].
-    ///
-    /// `time` is this node's estimate of the current log time. It is at least the [`Context::time`]
-    /// of the last entry, and advances between entries. It differs between nodes and can go back. So
-    /// use it only to show times, and leave it to [`StateMachine::advance`] to end things.
-    fn query_with_time(&self, query: Self::Query, time: Duration) -> Self::Answer {
-        let _ = time;
-        self.query(query)
-    }
-
-    /// Returns whether there is an answer to `query` yet. [`crate::Raft::query_when_ready`] waits
-    /// until this method returns `true`, and so does each item of a [`crate::Subscription`].
-    ///
-    /// The node calls this method after each batch of commands for each waiting query, so it must
-    /// be cheap. The entries up to index `since` did not make the query ready, so only later
-    /// changes matter. In the first call, `since` is zero. After the first item of a subscription,
-    /// `since` is at least the index of the latest item. Treat [`StateMachine::recovered`] as a
-    /// change, because a subscriber may have seen a state that the recovery has lost.
-    fn is_ready(&self, query: &Self::Query, since: LogIndex) -> bool {
-        let (_, _) = (query, since);
-        true
-    }
-
-    /// Returns a frozen view of the state.
-    ///
-    /// Commands wait until this method returns, so it must be cheap: use a persistent map or
-    /// reference counts. The node writes the view to disk while it applies further commands.
-    /// [`crate::snapshot_of`] and [`crate::restore_into`] implement this method and the next one for a
-    /// state with the traits of `serde`.
-    fn snapshot(&self) -> Box<dyn SnapshotView>;
-
-    /// Replaces the whole state with the state in the image of a snapshot. Nothing of the previous
-    /// state may remain.
-    ///
-    /// The image may come from another version of the program: the node may have been upgraded
-    /// since the snapshot, or the leader that sent the image may run another version. Fields that
-    /// are marked with [`Since`](crate::Since) are read as they were written, if `postcard` reads
-    /// the image within this method. For other changes, an image should begin with a version
-    /// number.
-    ///
-    /// # Errors
-    /// The image cannot be read or is invalid. The node stops.
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
-
-    /// Returns the embedded database that holds the state: `Some(self)`, if the machine implements
-    /// [`Database`]. The default is `None`. The result must not change.
-    ///
-    /// With a database, the node does not call the next two methods.
-    fn database(&mut self) -> Option<&mut dyn Database<Self::Query, Self::Answer>> {
-        None
-    }
-
-    /// For a machine that opens a database by itself, outside of the data directory. Such a machine gets
-    /// no commits, so prefer [`StateMachine::database`]. Returns the bookmark (checkpoint) of the last
-    /// [`StateMachine::save_with_bookmark`], or no bytes if the database is new. By default, the
-    /// method returns `None`, which means that the state is only in memory.
-    ///
-    /// A *bookmark* names the last entry that the saved state contains, and holds the sessions at
-    /// that entry. The node calls this method once, when it starts. It then applies only the entries
-    /// after the bookmark. [`crate::testing::check_database`] tests the rules of both methods.
-    #[doc(alias = "checkpoint")]
-    fn saved_bookmark(&self) -> Option<Vec<u8>> {
-        None
-    }
-
-    /// For a machine with a database of its own: makes the state durable, in one atomic step with
-    /// `bookmark`. After a restart, the database must have exactly the state of the last save,
-    /// without any later change. Only if [`StateMachine::restore`] was called since, the database may
-    /// be new instead.
-    ///
-    /// The node calls this method instead of taking a snapshot
-    /// ([`crate::Options::snapshot_log_bytes`]), and then compacts its log. It takes a snapshot only
-    /// for a follower, for [`crate::Raft::snapshot`], or during the upgrade that brings the database.
-    /// It always does so directly after a save, so a read transaction of the database can serve as
-    /// the [`SnapshotView`]. Further saves may happen while the node writes the view.
-    ///
-    /// # Errors
-    /// The database has failed. The node stops. The default implementation always fails.
-    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
-        let _ = bookmark;
-        Err(io::Error::other("`save_with_bookmark` is not implemented"))
     }
 }
 
@@ -364,12 +396,12 @@ impl Context {
 
     /// Returns the date of this entry, by the wall clock of the leader. It is the same on every node.
     ///
-    /// The date can go back, because the next leader replaces it by that of its own clock. So one wrong clock does
-    /// not spoil it for ever, but deadlines must use [`Context::time`].
+    /// The date can go back, because each new leader takes it from its own clock. A wrong clock therefore
+    /// affects the date only while its node leads. For deadlines, use [`Context::time`], which never goes back.
     ///
     /// The result is `None` until version 2 of the library is in force ([`crate::Status::library_version`]). This is
     /// the case in a new cluster until all members have started, and during an upgrade from release 0.1.2. Outside
-    /// of a node, and on other threads, the result is [`Context::time`] after the beginning of 2025.
+    /// of a node, and on other threads, the result is the beginning of 2025 plus [`Context::time`].
     #[must_use]
     #[doc(alias = "wall clock", alias = "now")]
     pub fn date(&self) -> Option<SystemTime> {

@@ -18,6 +18,10 @@ const LAYERS: [&str; 7] = [
     "fuzz guide testing",
 ];
 
+/// The public modules that only re-export names. Code must not import through them, because such a path
+/// would hide the layer that a name comes from.
+const MODULES_OF_REEXPORTS: [&str; 3] = ["machine", "node", "request"];
+
 /// The words by which a name belongs to hosts. `Host` matches `Host`, `HostLink` and `OnHost`, but not `Hosting`,
 /// which is the driver's one interface to a host.
 const WORDS_OF_HOSTS: [&str; 6] = ["Host", "Hosts", "Beat", "Contacts", "Sleeper", "SharedLog"];
@@ -28,7 +32,7 @@ const NAMES_OF_ADDRESSES: [&str; 1] = ["HostName"];
 /// A word, a `::` or another single character, with the number of its line.
 type Token<'s> = (&'s str, usize);
 
-/// An item of the crate root that some source file names.
+/// A name that a source file uses, with the number of its line.
 #[derive(Debug, PartialEq)]
 struct Use {
     name: String,
@@ -58,7 +62,8 @@ fn modules_use_only_lower_layers() {
             for Use { name, line } in source.uses {
                 let origin = origins.get(name.as_str()).copied().unwrap_or(&name);
                 let is_too_high = layer(origin).is_some_and(|used| used > 0 && used >= own);
-                if name == "*" || (is_too_high && origin != top) {
+                let hides_origin = name == "*" || MODULES_OF_REEXPORTS.contains(&name.as_str());
+                if hides_origin || (is_too_high && origin != top) {
                     problems.push(format!("src/{module}.rs:{line}: `{top}` uses `{origin}`"));
                 }
             }
@@ -78,6 +83,16 @@ fn layers_below_hosts_have_no_types_of_hosts() {
     }
     assert!(problems.is_empty(), "move this code to `src/host`:\n{}", problems.join("\n"));
     assert!(sources("host").iter().any(|(_, source)| !source.names_of_hosts.is_empty()));
+}
+
+#[test]
+fn parser_traces_names_through_modules_of_reexports() {
+    let root = "pub use start::One;
+        pub mod node { pub use crate::error::{Two, Three}; pub use crate::replica::raft::Four; }
+        pub use node::*;";
+    let origins = reexports(root);
+    let found = ["One", "Two", "Three", "Four"].map(|name| origins[name]);
+    assert_eq!(found, ["start", "error", "error", "replica"]);
 }
 
 #[test]
@@ -129,13 +144,15 @@ fn read(module: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Maps each name in a `use` of the crate root to the first name of its path.
+/// Maps each name in a `use` of `lib.rs` to the top module that the name comes from. Each `use` must name
+/// only one top module.
 fn reexports(root: &str) -> BTreeMap<&str, &str> {
     let words: Vec<&str> = tokens(root).into_iter().map(|(word, _)| word).collect();
     let mut origins = BTreeMap::new();
     for statement in words.split(|word| *word == ";") {
         let mut path = statement.iter().skip_while(|word| **word != "use").skip(1);
         if let Some(origin) = path.find(|word| !["self", "crate", "::"].contains(word)) {
+            assert_ne!(*origin, "{", "write a separate `use` for each module in `lib.rs`");
             origins.extend(path.map(|name| (*name, *origin)));
         }
     }
