@@ -37,9 +37,31 @@
 //! Requests such as [`Node::propose`] may come at any time between two drains. Each has its own
 //! error type. An error means that the request has no effect, now or later.
 //!
-//! # A driver cannot break safety
+//! # What a driver must do
 //!
-//! The node holds back everything that must wait for the disk:
+//! The node cannot see the disk or the state machine, so it believes what the driver reports. Raft is
+//! safe only if the driver keeps the following rules. Suppose that a driver reports a write before its
+//! sync. The node then acknowledges entries that a power failure can still erase, and the cluster can lose
+//! a committed command.
+//!
+//! - Carry out each [`Write`] atomically. Report [`Input::Persisted`] only when all of it is durable.
+//! - At a restart, pass everything that was reported as durable to [`Node::new`]. If the disk has lost
+//!   entries or may be an old copy, use the calls that the table above names for these cases.
+//! - Report a snapshot with [`Input::SnapshotTaken`] or [`Input::SnapshotReceived`] only when its file is
+//!   durable.
+//! - Restore the state machine from [`Effects::restore`] before you apply later entries, and apply the
+//!   entries in their order. All other effects may be carried out in any order.
+//! - Take snapshots only of applied entries. After [`Node::set_early_apply`], an applied entry may not be
+//!   durable at this node yet, so also check that the snapshot does not end after [`Node::durable`].
+//! - Answer each [`Fetch`] with the stored entries, with [`Fetched::Compacted`] if they were removed by
+//!   compaction, or with [`Fetched::Failed`] if the log cannot be read.
+//! - Pass times from a clock that never goes back and keeps running while the process is paused: see
+//!   [`Input::Tick`]. Otherwise a read by a [`Lease`] can be stale.
+//!
+//! # What the node does for the driver
+//!
+//! The driver never has to delay a message until a write is durable, because the node holds back
+//! everything that must wait for the disk:
 //!
 //! 1. A candidate sends RequestVote, and counts its own vote, only after its new term and vote are
 //!    durable. A node sends a granted vote only after that vote is durable. Pre-votes and heartbeat
@@ -48,23 +70,18 @@
 //!    entries to its followers while its own disk still writes them (diss. §10.2.1). It counts
 //!    itself towards the majority only after [`Input::Persisted`].
 //! 3. At most one [`Write`] is outstanding. The node creates the next write after
-//!    [`Input::Persisted`]. That write contains all changes that were made in the meantime. The
-//!    driver must carry out a write atomically.
-//! 4. [`Effects::applies`] contains an entry only when it is committed and durable at this node.
-//!    The driver takes snapshots of applied entries, so a snapshot never covers an entry that is
-//!    missing from the node's own disk. A driver that calls [`Node::set_early_apply`] must ensure
-//!    this itself.
-//! 5. The driver reports a received snapshot with [`Input::SnapshotReceived`] when the snapshot's
-//!    file is durable. The next write replaces the log by an empty one that starts after the
-//!    snapshot. When that write is durable, the node acknowledges the snapshot to the leader and
-//!    returns it as [`Effects::restore`]. The driver must restore the state machine before it
-//!    applies later entries. All other effects may be carried out in any order.
+//!    [`Input::Persisted`]. That write contains all changes that were made in the meantime.
+//! 4. Without [`Node::set_early_apply`], [`Effects::applies`] contains an entry only when it is committed
+//!    and durable at this node. So a snapshot of applied entries never covers an entry that is missing
+//!    from the node's own disk.
+//! 5. After [`Input::SnapshotReceived`], the next write replaces the log by an empty one that starts after
+//!    the snapshot. Only when that write is durable does the node acknowledge the snapshot to the leader,
+//!    and return it as [`Effects::restore`].
 //! 6. The node keeps the newest entries of the log in memory. This part of the log is called the
 //!    tail. An entry is removed from the tail only after it is durable. When the tail is full of
 //!    entries that are not durable yet, a follower drops appends and a leader refuses proposals.
-//! 7. A [`Fetch`] asks the driver for log entries that are no longer in memory. The driver answers
-//!    with the entries, with [`Fetched::Compacted`] if they were removed by compaction, or with
-//!    [`Fetched::Failed`] if the log cannot be read. After [`Fetched::Failed`] the node stops.
+//! 7. When the node needs entries that are no longer in the tail, it asks the driver for them with a
+//!    [`Fetch`]. After [`Fetched::Failed`] the node stops.
 //!
 //! # The outcome of a proposal
 //!
