@@ -50,7 +50,7 @@ pub struct Principal {
     pub name: String,
     /// The role of the client.
     pub access: Access,
-    /// The id of the client, if it is a node.
+    /// The id of the node, if this principal is a node or a host. It may take part in Raft only under this id.
     pub(crate) node: Option<NodeId>,
 }
 
@@ -66,7 +66,7 @@ impl Principal {
     /// id, and forward the commands of any client. For other requests, it has the role [`Access::Read`].
     #[must_use]
     pub fn of_node(id: NodeId) -> Principal {
-        // A starting node asks the others for their status, as a client.
+        // A node needs the role `Read`, because at its start it asks the other nodes for their status as a client.
         Principal { name: format!("node {id}"), access: Access::Read, node: Some(id) }
     }
 

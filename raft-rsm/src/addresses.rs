@@ -37,9 +37,9 @@ pub fn host_in(address: &str) -> &str {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
-    /// Empty if the list has no ids.
+    /// The addresses with the ids of their nodes. It is empty if the list has no ids.
     pub(crate) with_ids: Cluster,
-    /// Empty if the list has ids.
+    /// The addresses without ids. It is empty if the list has ids.
     pub(crate) plain: Vec<String>,
 }
 
@@ -52,8 +52,8 @@ pub struct ParseAddressesError {
 }
 
 impl Addresses {
-    /// Returns a list of plain addresses. Like [`Cluster::new`], it takes any text, for
-    /// [`Streams`](crate::transport::Streams).
+    /// Returns a list of plain addresses. Like [`Cluster::new`], it accepts any text as an address,
+    /// because the addresses of [`Streams`](crate::transport::Streams) need not be `HOST:PORT`.
     ///
     /// # Errors
     /// The list is empty, or an address is invalid.
@@ -140,8 +140,8 @@ impl FromStr for Addresses {
     }
 }
 
-/// Checks an address that a person has typed. [`check_address`] accepts any host, so a typing error
-/// would show only as a failed look-up at the deadline.
+/// Checks an address that a person has typed. [`check_address`] accepts any host. Without the stricter
+/// checks here, the user would notice a typing error only at the client's deadline, as a failed DNS look-up.
 fn check_typed(address: &str) -> Result<(), &'static str> {
     if address.contains("://") {
         return Err("an address is no URL, and has no scheme such as http://");

@@ -10,7 +10,7 @@ use std::time::Duration;
 ///
 /// The machine keeps its changes in an open transaction, where [`StateMachine::query`] sees them.
 /// The node ends the transaction with a *commit* or a *save*, as soon as its own log has the
-/// entries on disk. Responses do not wait for that.
+/// entries on disk. A commit needs no sync, whereas a save must be durable. Responses wait for neither.
 ///
 /// Both calls pass bytes for the *bookmark*, which names the cluster and the last applied entry,
 /// and holds the sessions. The state and the bookmark must change in one atomic step. After a crash,
@@ -35,9 +35,9 @@ pub trait Database<Query, Answer> {
     /// subfolders in it, whose names consist of ASCII letters, digits, `-`, `_` and `.`. The backup of a stopped
     /// node leaves out hidden files and empty subfolders.
     ///
-    /// `None` asks for a new database in memory. The node uses it to close the files, and if
-    /// [`crate::Raft::start`] gets a storage without a [data directory](crate::Storage::data_dir). Such a node takes
-    /// whole snapshots.
+    /// `None` asks for a new database in memory. The node passes `None` to make the machine close its files. It
+    /// also does so if [`crate::Raft::start`] gets a storage without a [data directory](crate::Storage::data_dir).
+    /// The snapshots of such a node contain the whole state.
     ///
     /// # Errors
     /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the log or another
@@ -47,7 +47,8 @@ pub trait Database<Query, Answer> {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
 
     /// Commits the changes, and appends `addition` to the bookmark. A commit needs no sync, because
-    /// the log is durable. Its addition grows with the commands, and not with the number of sessions.
+    /// the log is durable. The size of `addition` depends on the commands since the previous commit, and not
+    /// on the number of sessions.
     ///
     /// # Errors
     /// The kind [`io::ErrorKind::StorageFull`] promises that the changes are still there, uncommitted.
@@ -70,8 +71,8 @@ pub trait Database<Query, Answer> {
         Ok(())
     }
 
-    /// Returns whether queries tell a failure of the database from a bug. Default: `false`. The node calls this
-    /// method once, after [`Database::open`].
+    /// Returns whether the machine's queries mark a failure of the database, so that the node can distinguish it
+    /// from a bug. Default: `false`. The node calls this method once, after [`Database::open`].
     ///
     /// With `false`, each panic in a query stops the node, because the database may be damaged. With `true`,
     /// only a panic whose payload is an [`io::Error`] does so: see [`std::panic::panic_any`]. Other panics then
@@ -81,25 +82,25 @@ pub trait Database<Query, Answer> {
     }
 
     /// Returns a function that answers queries on other threads, while the machine applies commands.
-    /// The node calls this method once, after [`Database::open`]. By default, queries and commands
-    /// take turns.
+    /// The node calls this method once, after [`Database::open`]. By default there is no such function, so a
+    /// query never runs at the same time as a command.
     ///
-    /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] take turns
-    /// with the commands, except in `raft-sqlite`. So do all queries while the node cannot commit, because its disk is full
-    /// or stuck.
+    /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] do not use the function, except
+    /// in `raft-sqlite`. They run between the commands. So do all queries while the node cannot commit, because
+    /// its disk is full or stuck.
     fn reader(&self) -> Option<Reader<Query, Answer>> {
         None
     }
 
-    /// Returns whether each query follows its [`crate::ReadScope`], and [`crate::StateMachine::is_ready`] is always
-    /// true. The reader then also answers subscriptions.
+    /// Returns whether each query uses its [`crate::ReadScope`] to record which commit it reads, and
+    /// [`crate::StateMachine::is_ready`] is always true. The reader then also answers subscriptions.
     #[doc(hidden)]
     fn uses_read_scopes(&self) -> bool {
         false
     }
 
-    /// Returns whether the open transaction has become costly. The node asks after each entry, and commits if its
-    /// log allows it.
+    /// Returns whether the open transaction has become costly. The node asks after each entry. It then commits
+    /// early, provided that its own log has the applied entries on disk.
     #[doc(hidden)]
     fn wants_commit(&self) -> bool {
         false
@@ -112,7 +113,8 @@ pub trait Database<Query, Answer> {
         Vec::new()
     }
 
-    /// A host calls this method before [`Database::open`]. The database is then one of thousands in its process.
+    /// A host calls this method before [`Database::open`]. It tells the database that thousands of others may
+    /// share its process, so it should use few resources.
     #[doc(hidden)]
     fn share_process(&mut self) {}
 
@@ -126,9 +128,9 @@ pub trait Database<Query, Answer> {
 /// Converts between a backup and a file that other programs can use. Each function takes its source first.
 #[derive(Copy, Clone, Debug)]
 pub struct PlainFiles {
-    /// Writes a backup with the state in a file.
+    /// Reads the state from a plain file, and writes it as a backup.
     pub import: fn(&Path, &Path) -> io::Result<()>,
-    /// Writes a file with the state in a backup.
+    /// Reads the state from a backup, and writes it as a plain file.
     pub export: fn(&Path, &Path) -> io::Result<()>,
 }
 

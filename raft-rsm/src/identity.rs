@@ -34,14 +34,15 @@ pub struct Identity {
     pub incarnation: Incarnation,
 }
 
-/// Returns the span of a node's log lines. It has the highest level, so that it appears with all of them.
+/// Returns the `tracing` span that adds the node's id to its log lines. The span has the level `ERROR`, so
+/// that it is enabled whichever level the user has chosen.
 pub(crate) fn node_span(id: NodeId) -> tracing::Span {
     tracing::error_span!(parent: None, "node", id = id.0)
 }
 
 impl ClusterId {
-    /// The cluster id of a node that has no data yet, during an automatic start. No client and no joining
-    /// node may take it for a cluster.
+    /// The cluster id of a node that has no data yet, during an automatic start. It is only a
+    /// placeholder: clients and joining nodes must not treat it as the id of a real cluster.
     pub(crate) const NO_DATA: ClusterId = ClusterId(u64::from_be_bytes(*b"no data!"));
 }
 
@@ -93,7 +94,7 @@ pub struct Cluster {
 /// A text or a list that does not describe a [`Cluster`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ParseClusterError {
-    /// `None` for a list of values.
+    /// The whole text that was parsed. `None` if the error comes from [`Cluster::new`].
     text: Option<String>,
     pub(crate) part: String,
     pub(crate) problem: &'static str,
@@ -234,7 +235,8 @@ impl FromStr for Cluster {
     }
 }
 
-/// Checks an address that the application dials. It appears in handshakes and in lines of the log.
+/// Checks an address of any form, such as one that the application dials itself. The address appears in
+/// handshakes and in log lines, so it must be short and have no control characters.
 pub(crate) fn check_any_address(address: &str) -> Result<(), &'static str> {
     if address.is_empty() {
         return Err("the address is empty");

@@ -31,15 +31,16 @@ pub enum MembershipChange {
 
 impl MembershipChange {
     /// Returns the change that puts `member` in the place of its former incarnation, with the same
-    /// role. The change has no effect if `configuration` lacks this id, or has it at another address without
-    /// `may_move`.
+    /// role. The change has no effect if `configuration` lacks this id. Unless `may_move` is set, it also has no
+    /// effect if `configuration` has the id at another address.
     pub(crate) fn rejoin(
         member: Member,
         configuration: &Configuration,
         may_move: bool,
     ) -> MembershipChange {
-        let place = configuration.member(member.id);
-        if place.is_none_or(|place| !may_move && place.address != member.address) {
+        let former = configuration.member(member.id);
+        let may_replace = former.is_some_and(|former| may_move || former.address == member.address);
+        if !may_replace {
             MembershipChange::To(configuration.clone())
         } else if configuration.is_voter(member.id) {
             MembershipChange::AddVoter(member)

@@ -72,7 +72,7 @@ pub struct Options {
     pub apply_stall_max: Duration,
     /// The node applies commands and answers queries in its own task if it expects them to take less
     /// than this time. This saves two switches of threads. Default: 0, which means 1 ms for a machine that
-    /// [never blocks](crate::StateMachine::never_blocks). Other machines then always use another thread.
+    /// [never blocks](crate::StateMachine::never_blocks). With 0, all other machines always run on another thread.
     ///
     /// Any other value applies to every machine. So set it only if your machine does not wait
     /// for a disk, a channel or a future. While the machine runs in the task, the node sends no
@@ -92,7 +92,7 @@ pub struct Options {
     /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
     /// commands enter the log in the order of their arrival.
     ///
-    /// While short commands arrive, the leader takes large ones in turns of about 512 KiB. Short commands
+    /// While short commands arrive, the leader takes large ones in portions of about 512 KiB. Short commands
     /// then wait less, and large ones wait up to 200 ms more.
     pub large_command_bytes: Option<usize>,
     /// The longest time that a caller of [`crate::Raft::snapshot`] waits until the snapshot is
@@ -140,9 +140,9 @@ pub struct Options {
     /// program.
     ///
     /// The cluster puts a version in force as soon as all members offer it. After that, no member
-    /// can return to an earlier program, and a node that offers less stops. To keep the way back
-    /// open after an upgrade, start the new program with the old version here on at least one node.
-    /// 0 keeps the way open to programs that know no versions.
+    /// can return to an earlier program, and a node that offers less stops. To be able to roll an
+    /// upgrade back, set this option to the old version on at least one node that runs the new program.
+    /// The value 0 also allows a return to programs that know no versions.
     ///
     /// Any other value than the default also holds back new versions of the library
     /// ([`crate::Status::library_version`]), which an earlier program may lack too.
@@ -257,6 +257,7 @@ impl Options {
         }
     }
 
+    /// Returns whether the node must not offer new versions of the library: see [`Options::version_max`].
     pub(crate) fn holds_library_back(&self) -> bool {
         self.version_max != u32::MAX
     }

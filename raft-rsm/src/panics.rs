@@ -1,8 +1,9 @@
-//! Catches the panics of the user's code, where they concern only one request.
+//! Catches a panic in the user's code if it concerns only one request, so that only this request fails.
 //!
 //! A panic in a call that changes the replicated state stops the node, because the state may be half changed.
 //! All other calls get at most a shared reference to the state. Suppose that their panics stopped the node
-//! too. A client would then send the same request to the next node, until the majority is gone.
+//! too. A client would then send the same request to the next node and stop it as well, until no majority
+//! is left.
 //! `docs/state-machine.md` lists the calls of both kinds.
 
 use std::any::Any;

@@ -2,7 +2,7 @@
 //!
 //! A subscription is a series of *polls*. A poll is a linearizable query that names the subscriber's
 //! [`Position`], and waits at the node for a later state. The node keeps nothing between two polls, so
-//! any node can answer the next one. `replica/applier/query.rs` has the part of the node.
+//! any node can answer the next one. `replica/applier/query.rs` has the code that answers a poll.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher};
@@ -20,11 +20,13 @@ use serde::{Deserialize, Serialize};
 use crate::Runtime;
 use crate::panics::catch;
 
-/// The longest time that a poll waits at a node. The next poll notices whether the node is cut off.
+/// The longest time that a poll waits at a node. Each new poll needs a confirmation by a majority, so
+/// the subscriber soon notices if its node is cut off.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(2);
 
-/// The pause after a poll without a new answer doubles from the first of these times to the second.
-/// The pause limits the work that commands cause which do not change the answer.
+/// After a poll without a new answer, the subscriber pauses. The pause doubles from `PAUSE_MIN` to
+/// `PAUSE_MAX`. Without it, a busy node would run the query again after each batch of commands, even if
+/// the commands never change the answer.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -65,12 +67,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 ///   most two seconds after it is dropped. Give hundreds of subscriptions a client of their own.
 ///
 /// Nodes of release 0.1.1 and earlier know no subscriptions. A client repeats the query there a few
-/// times a second, and [`Update::index`] may be lower than the index of the answer. In a restored cluster
-/// it is much lower, so a stream that has used a newer node continues only at newer nodes.
+/// times a second, and [`Update::index`] may be lower than the index of the answer. In a restored cluster,
+/// the index from such an old node is much lower. So once a stream has used a newer node of that cluster, it
+/// continues only at newer nodes.
 #[must_use = "a subscription does nothing unless it is polled"]
 pub struct Subscription<A> {
     /// The state after the latest item. `None` once the stream has ended.
     subscriber: Option<Subscriber<A>>,
+    /// The wait for the next item. It works on a copy of `subscriber`, and returns the copy with the item.
     next: Option<BoxFuture<'static, (Subscriber<A>, Item<A>)>>,
 }
 
@@ -142,8 +146,8 @@ pub(crate) struct Position {
 /// The result of a poll: the new position, and the answer if it is new to the subscriber.
 pub(crate) type Polled<A> = (Position, Option<A>);
 
-/// Returns the hash of a serialized answer. Other builds may compute another hash, which costs only the
-/// transmission of an unchanged answer.
+/// Returns the hash of a serialized answer. A node that was built with another Rust version may compute
+/// another hash. That is harmless: the node then only sends an answer that the subscriber already has.
 pub(crate) fn digest(answer: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(answer);
@@ -185,7 +189,8 @@ impl<A: Serialize> Subscriber<A> {
                 Err(error) if error.ends_stream() => return Err(error),
                 Err(error) => Some(error),
             };
-            if self.runtime.now().saturating_sub(began_at) >= POLL_WAIT / 2 {
+            let was_long_poll = self.runtime.now().saturating_sub(began_at) >= POLL_WAIT / 2;
+            if was_long_poll {
                 pause = PAUSE_MIN;
             }
             self.runtime.sleep(pause).await;
@@ -207,8 +212,9 @@ impl<A: Serialize> Subscriber<A> {
         if index < self.position.index {
             return Err(SubscriptionError::Ahead { after: self.position.index, index });
         }
-        // At an unchanged index, a node names the digest of an answer that the subscriber has. So the
-        // index must not advance while the subscriber has no answer.
+        // If the next poll finds the index unchanged, the node assumes that the subscriber has the answer at
+        // that index. So the index must not advance while the subscriber has no answer, which is the case
+        // if the position has no digest.
         if position.digest.is_some() {
             self.position = position;
         }
@@ -216,7 +222,9 @@ impl<A: Serialize> Subscriber<A> {
         let own = catch("encoding the answer", || postcard::to_allocvec(&answer));
         let own = own.map_err(|reason| SubscriptionError::Failed { reason })?;
         let own = own.ok().map(|bytes| digest(&bytes));
-        let is_new = std::mem::replace(&mut self.delivered, own) != own || own.is_none();
+        // An answer that cannot be serialized cannot be compared, so it counts as new.
+        let is_new = own.is_none() || own != self.delivered;
+        self.delivered = own;
         Ok(is_new.then_some(Update { index, answer }))
     }
 }

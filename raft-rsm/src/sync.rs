@@ -12,8 +12,8 @@ pub(crate) use self::pace::Pace;
 pub(crate) use self::permits::{Permit, Permits};
 pub(crate) use self::watch::{Watch, Watcher};
 
-/// Locks a mutex, even if a thread has panicked while it held the lock. Each user must keep its
-/// data valid after a panic.
+/// Locks a mutex, even if a thread has panicked while it held the lock. So code that holds such a lock
+/// must leave the data valid at every point at which it can panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     #[cfg(test)]
     interleavings::await_turn_at(mutex);

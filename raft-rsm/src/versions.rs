@@ -4,7 +4,7 @@
 //! Postcard stores neither the names nor the number of fields, so a reader must know which fields
 //! the writer knew. Each log entry, request, answer and image therefore has a version of the state
 //! machine. This module tells [`Since`] the version in which a value is written or read. The
-//! version is kept in a variable of the thread, because `serde` passes no context to the functions
+//! version is kept in a thread-local variable, because `serde` passes no context to the functions
 //! that serialize a field.
 //!
 //! Reading and writing have separate versions. A machine may read rows of its own state while it
@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The version of a machine that declares none, and of all data without a version.
 pub(crate) const FIRST: u32 = 1;
 
-/// The active version until all members have reported their versions to the leader. Until then,
+/// The version in force until all members have reported their versions to the leader. Until then,
 /// programs without support for versions can be members.
 pub(crate) const UNKNOWN: u32 = 0;
 
@@ -29,13 +29,15 @@ pub(crate) const LIBRARY: u32 = 2;
 /// From this version of the library on, an entry may have the fingerprint of its command.
 pub(crate) const LIBRARY_WITH_FINGERPRINTS: u32 = 1;
 
-/// From this version of the library on, an entry may have a date, and `raft-sqlite` has its second rules.
+/// From this version of the library on, an entry may have a date, and `raft-sqlite` applies commands by the
+/// second version of its own rules.
 pub(crate) const LIBRARY_WITH_DATES: u32 = 2;
 
 /// The date at the log time 0 outside of a node: the beginning of 2025, in nanoseconds since 1970.
 const TEST_DATE_NANOS: u64 = 1_735_689_600_000_000_000;
 
-/// The replicated values of the library that hold for a call of the state machine.
+/// The library's own replicated settings during a call of the state machine. They are the same on every
+/// node at the same entry.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
     /// The version of the library that is in force.
@@ -45,7 +47,8 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// Returns the rules of the call that this thread is in. Outside of a node, these are the latest ones.
+    /// Returns the rules of the call of the state machine that runs on this thread. Outside of such a call,
+    /// returns the rules of the latest version of the library.
     #[must_use]
     pub fn current() -> Rules {
         RULES.get()
@@ -69,6 +72,7 @@ impl Rules {
     }
 }
 
+/// Tells [`Since`] which fields the serialized values on this thread have.
 #[derive(Copy, Clone)]
 struct Form {
     /// The version in which values are written.
@@ -89,7 +93,7 @@ thread_local! {
     static RULES: Cell<Rules> = const { Cell::new(Rules { library: LIBRARY, date_offset: TEST_DATE_NANOS }) };
 }
 
-/// Restores the value of a variable of the thread, also after a panic.
+/// Gives a thread-local variable its previous value when it is dropped, also after a panic.
 struct Restore<T: Copy + 'static>(&'static std::thread::LocalKey<Cell<T>>, T);
 
 impl<T: Copy + 'static> Drop for Restore<T> {

@@ -9,7 +9,8 @@ use super::Cluster;
 
 impl<'de> Deserialize<'de> for Cluster {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Cluster, D::Error> {
-        // A binary format cannot tell a text from a map.
+        // A binary format such as postcard does not store whether a value is a text or a map. So only a
+        // human-readable format can offer both forms.
         match deserializer.is_human_readable() {
             true => deserializer.deserialize_any(Members { has_text_keys: true }),
             false => deserializer.deserialize_map(Members { has_text_keys: false }),

@@ -1,4 +1,5 @@
-//! The names of groups. Frames and backups carry them if a process runs many groups; a single node has none.
+//! The ids and labels of groups. If a process runs many groups, its frames and backups name the group that
+//! they belong to. A single node has no group id.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,7 +15,7 @@ use super::ClusterId;
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId(pub u64);
 
-/// Its hash has no random key, so that a simulated run can be repeated.
+/// A map from group ids to values. Its hash has no random key, so that a simulated run can be repeated.
 pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<GroupHasher>>;
 
 /// Hashes an id by one multiplication, because each write looks up its group many times.
@@ -31,7 +32,8 @@ impl Hasher for GroupHasher {
     fn write_u64(&mut self, id: u64) {
         const GOLDEN_RATIO: u128 = 0x9e37_79b9_7f4a_7c15;
         let product = u128::from(self.0 ^ id) * GOLDEN_RATIO;
-        // With both halves, each bit of the id affects the low bits, which choose the bucket.
+        // The map chooses the bucket by the low bits of the hash. Combining both halves of the product lets
+        // each bit of the id affect these bits.
         self.0 = (product >> 64) as u64 ^ product as u64;
     }
 
@@ -45,7 +47,7 @@ impl Hasher for GroupHasher {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupLabel {
-    /// The cluster of its hosts.
+    /// The cluster id of the hosts that ran the group.
     pub cluster: ClusterId,
     /// The group.
     pub id: GroupId,

@@ -5,7 +5,8 @@
 //! The table is part of the replicated state. Only log entries change it, in the order of the log.
 //! Its only clock is the log time, which leaders write into the entries. Leaders also write the
 //! limits of the table into the entries. All replicas therefore remember and forget the same
-//! sessions and names, even if their options and clocks differ.
+//! sessions and names, even if their options and clocks differ. Suppose that a replica expired a name by its
+//! own clock instead. It would apply a repeated command that the others skip, and its state would diverge.
 //!
 //! A full table refuses new sessions and names, and keeps the old ones until they expire. If a name
 //! were removed earlier, a repeated command would take effect twice. If a session were removed
@@ -61,7 +62,7 @@ impl TableLimits {
         now_nanos.saturating_sub(since_nanos) >= self.age_max_nanos
     }
 
-    /// Returns whether `more` bytes can be stored in addition to `kept` bytes.
+    /// Returns whether another response of `more` bytes, with its overhead, fits beside `kept` bytes.
     fn have_room(&self, kept: u64, more: u64) -> bool {
         kept.saturating_add(KEPT_OVERHEAD_BYTES).saturating_add(more) <= self.bytes_max
     }
@@ -106,7 +107,7 @@ impl Remembered {
     }
 }
 
-/// The decision on a committed command.
+/// The table's decision whether the applier must apply a committed command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Turn {
     /// The command has arrived for the first time. It must be applied, and its response must be
@@ -117,6 +118,7 @@ pub(crate) enum Turn {
     Refused(SessionRefusal),
 }
 
+/// The stored response to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     /// The version of the state machine in whose form the response is serialized.
@@ -167,7 +169,8 @@ pub(crate) struct Sessions {
     /// The size of everything that is stored for names.
     name_size: Size,
     name_limits: TableLimits,
-    /// `None` unless the machine commits.
+    /// The sessions and names that have changed since the last commit of the machine's database. `None` if
+    /// the machine has no [`crate::Database`].
     changes: Option<Box<Changes>>,
 }
 
@@ -203,8 +206,12 @@ impl SubAssign for Size {
 /// An open session. It is kept small, because there may be a hundred thousand of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Open {
+    /// The log time of the last command, or of the opening if there was no command yet.
     active_at_nanos: u64,
+    /// The greatest [`SessionRequest::answered_below`] so far. Commands below it are refused, because their
+    /// responses are gone, so the table cannot tell whether they were applied.
     answered_below: u64,
+    /// One record for each applied command whose sequence number is at least `answered_below`.
     kept: SmallVec<[Kept; 1]>,
 }
 
@@ -220,7 +227,10 @@ struct Kept {
 /// them: with an [`Answer`] as a field, it would need padding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Named {
+    /// The log time at which the name was first used. A repetition does not change it.
     came_at_nanos: u64,
+    /// The fingerprint of the command, or the CRC of its bytes if its entry had no fingerprint. It shows
+    /// whether a later command with this name is the same command.
     command_crc: u32,
     answer_version: u32,
     answer_bytes: Option<ResponseBytes>,
@@ -242,6 +252,7 @@ impl Named {
 /// The place in the table for the response to the command that is being applied.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum AnswerKey<'a> {
+    /// The session, and the sequence number of the command.
     Session(SessionId, u64),
     Name(&'a [u8]),
 }
@@ -256,6 +267,8 @@ impl Sessions {
         self.version = version;
     }
 
+    /// Opens a session, whose id is the `index` of the entry that opens it. The `limits` of that entry apply to
+    /// all sessions from now on.
     pub(crate) fn open(
         &mut self,
         index: LogIndex,
@@ -312,8 +325,8 @@ impl Sessions {
         self.open.len() > CACHED_SESSIONS
     }
 
-    /// Loads these sessions into the processor's cache. The processor can overlap these cache misses.
-    /// It cannot overlap them while it applies commands.
+    /// Loads these sessions into the processor's cache before their commands are applied. In this short loop,
+    /// the processor waits for many cache misses at once. Between two commands, it would wait for each one alone.
     pub(crate) fn warm(&self, ids: &[SessionId]) {
         for open in ids.iter().filter_map(|id| self.open.get(id)) {
             std::hint::black_box((
@@ -336,10 +349,11 @@ impl Sessions {
         open.answered_below = open.answered_below.max(answered_below);
         let below = open.answered_below;
         open.kept.retain(|kept| {
-            if kept.sequence < below {
+            let is_needed = kept.sequence >= below;
+            if !is_needed {
                 self.session_size -= cost(kept.answer.as_ref());
             }
-            kept.sequence >= below
+            is_needed
         });
         open.give_back_room();
         if was_unused || open.is_unused() {
@@ -373,7 +387,7 @@ impl Sessions {
         let crc = crc32fast::hash(command);
         let command_crc = fingerprint.unwrap_or(crc);
         match self.named.get(name) {
-            // The name may have been stored before entries had fingerprints.
+            // A name that was stored before entries had fingerprints has the plain CRC, so accept both.
             Some(named) if ![command_crc, crc].contains(&named.command_crc) => {
                 return Turn::Refused(SessionRefusal::NameTaken);
             }
@@ -381,15 +395,13 @@ impl Sessions {
                 let forgotten = Turn::Refused(SessionRefusal::Forgotten);
                 return named.answer().map_or(forgotten, Turn::Again);
             }
-            None if self.named.len() as u64 >= limits.count_max
-                || !limits.have_room(
-                    decisive(self.version, self.name_size),
-                    NAME_OVERHEAD_BYTES + name.len() as u64,
-                ) =>
-            {
-                return Turn::Refused(SessionRefusal::Full);
-            }
             None => {}
+        }
+        let name_bytes = NAME_OVERHEAD_BYTES + name.len() as u64;
+        let has_room = (self.named.len() as u64) < limits.count_max
+            && limits.have_room(decisive(self.version, self.name_size), name_bytes);
+        if !has_room {
+            return Turn::Refused(SessionRefusal::Full);
         }
         self.take_in_name(Arc::from(name), Named::new(nanos(time), command_crc, None));
         Turn::First
@@ -419,6 +431,7 @@ impl Sessions {
             }
             AnswerKey::Name(name) => {
                 let Some(named) = self.named.get_mut(name) else { return };
+                // `Sessions::named` has already counted the name without a response.
                 self.name_size += cost(answer.as_ref());
                 self.name_size -= cost(None);
                 *named = Named::new(named.came_at_nanos, named.command_crc, answer);
@@ -452,13 +465,16 @@ impl Open {
     fn give_back_room(&mut self) {
         const SPARE: usize = 2;
         if self.kept.capacity() > 2 * (self.kept.len() + SPARE) {
+            // Despite its name, `grow` also shrinks the capacity.
             self.kept.grow(self.kept.len() + SPARE);
         }
     }
 
     fn cost(&self) -> Size {
         let mut size = Size::default();
-        self.kept.iter().for_each(|kept| size += cost(kept.answer.as_ref()));
+        for kept in &self.kept {
+            size += cost(kept.answer.as_ref());
+        }
         size
     }
 }

@@ -8,6 +8,10 @@
 //! must not stop the heartbeats. So a *standby* thread takes the loop over if a round lasts too long.
 //! It then gives each ready task a thread of its own for a while.
 //!
+//! Only the thread of the current *generation* may run the loop. A takeover increases the generation, and the
+//! old thread checks it after each task. Without this check, the old thread would continue the loop when its
+//! task returns, and two threads would wait for the same sockets.
+//!
 //! `poller.rs` waits for the sockets, and `task.rs` polls one task.
 
 mod poller;
@@ -69,12 +73,15 @@ struct State {
     last_id: u64,
     ready: VecDeque<Arc<Task>>,
     phase: Phase,
-    /// Identifies the thread that runs the loop. A thread with another number must leave the loop.
+    /// Identifies the thread that runs the loop. A thread that was started for an earlier generation must
+    /// leave the loop.
     generation: u64,
-    /// Grows with each round, and with each task that moves to another thread.
+    /// Grows with each round, and with each task that moves to another thread. The standby thread takes over
+    /// if this number stands still during a round.
     progress: u64,
     /// Whether the standby thread sleeps until the next round begins.
     is_standby_parked: bool,
+    /// Set by [`EventLoop::expect_long_rounds`].
     has_long_rounds: bool,
 }
 
@@ -85,20 +92,22 @@ enum Phase {
     Stopped,
     /// The thread waits for sockets and timers, and must be interrupted for any other work.
     Waiting,
-    /// The thread begins a round without a wait.
+    /// The thread will begin a round without waiting, so it needs no interruption.
     Awake,
+    /// The thread runs tasks.
     Round,
 }
 
 impl EventLoop {
-    /// Creates a loop that runs on blocking work of `threads`.
+    /// Creates a loop. It gets its threads from [`Runtime::spawn_blocking`] of `threads`.
     ///
     /// # Errors
     /// The process cannot open three more descriptors.
     pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<EventLoop> {
         let timer = Timer::new();
         let poller = Poller::new()?;
-        let (state, changed) = Default::default();
+        let state = Mutex::default();
+        let changed = Condvar::new();
         Ok(EventLoop(Arc::new(Shared { threads, timer, poller, state, changed })))
     }
 
@@ -200,14 +209,16 @@ impl Shared {
             self.poller.wake(&events);
             self.timer.wake_due();
             uses_threads = uses_threads && self.timer.now() < threads_until;
-            if standby.strong_count() == 0 && self.timer.now() >= standby_at {
+            let lacks_standby = standby.strong_count() == 0;
+            if lacks_standby && self.timer.now() >= standby_at {
                 standby_at = self.timer.now() + STANDBY_AGAIN;
                 standby = self.start_standby(generation);
             }
         }
     }
 
-    /// Returns a reference that ends with the standby thread, or at once if no thread can start.
+    /// Starts the standby thread. The strong count of the result drops to 0 when that thread ends, or at once
+    /// if the thread cannot start.
     fn start_standby(self: &Arc<Self>, generation: u64) -> Weak<()> {
         let shared = Arc::clone(self);
         let alive = Arc::new(());
@@ -229,12 +240,13 @@ impl Shared {
             self.changed.notify_all();
         }
         for _ in 0..PASSES_MAX {
-            // The other tasks stay in the queue, where the standby thread finds them.
+            // Take only one task at a time. If it blocks, the standby thread finds the others in the queue.
             for _ in 0..state.ready.len() {
                 let Some(task) = state.ready.pop_front() else { break };
                 drop(state);
                 if uses_threads {
-                    // If no thread can start, the runtime drops the work, and the task runs here.
+                    // Dropping `run` runs the task. So if no thread can start and the runtime drops the work,
+                    // the task still runs, on this thread.
                     let run = OnDrop(move || task.run());
                     self.threads.spawn_blocking("task", Box::new(move || drop(run)));
                 } else {
@@ -244,8 +256,11 @@ impl Shared {
                 if state.generation != generation {
                     return None;
                 }
-                // Starting many threads takes long. That must not cause the next takeover.
-                state.progress += u64::from(uses_threads);
+                if uses_threads {
+                    // Starting many threads takes long. Count each start as progress, so that the standby
+                    // thread does not take over again.
+                    state.progress += 1;
+                }
             }
         }
         Some(state)

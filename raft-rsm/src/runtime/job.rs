@@ -1,13 +1,14 @@
 //! The kinds of blocking work that a replica starts, apart from the I/O of its log.
 //!
-//! A runtime of the user sees only their names. A runtime with a limited number of threads chooses a pool by the
-//! kind, so that a slow snapshot, for example, cannot take the threads that commands need.
+//! A runtime of the user sees only the name of each kind. A runtime with a limited number of threads chooses
+//! a pool by the kind, so that a slow snapshot, for example, cannot take the threads that commands need.
 
 use futures::channel::oneshot;
 
 use super::{Runtime, WorkLost, with_result};
 
-/// Users cannot name this type.
+/// A kind of blocking work. The type is `pub` because a hidden method of [`Runtime`] takes it. It is not
+/// exported, so users cannot override that method.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Job {
     Apply,

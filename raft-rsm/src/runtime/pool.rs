@@ -28,10 +28,11 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// The idle threads. The last one gets the next work, because its data is still in the processor's
-    /// cache. The first ones then end if the pool has too many.
+    /// cache. So if the pool has more threads than it needs, the first ones stay idle and end.
     idle: Vec<Thread>,
     /// The work for each thread that was woken.
     assigned: Vec<(ThreadId, Work)>,
+    /// Whether the pool was dropped. Idle threads then end at once.
     closed: bool,
 }
 

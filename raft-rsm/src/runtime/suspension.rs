@@ -1,4 +1,8 @@
 //! The time for which the machine was suspended.
+//!
+//! A leader may trust its lease only if its clock includes this time. Suppose that the leader's machine is
+//! suspended for a minute, and its clock stands still. The other nodes elect a new leader meanwhile. When the
+//! old leader resumes, its lease still looks valid, and it answers queries from an outdated state.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,6 +1,11 @@
 //! The timer of [`ThreadRuntime`](super::ThreadRuntime). One thread serves all sleeps. It starts
 //! with the first sleep, and ends some time after the last one. An event loop can serve the sleeps
 //! instead.
+//!
+//! Each pending sleep must have its waker in `State::sleepers`, where a thread serves it. To save work, a
+//! sleep remembers that it has registered, and does not register at each poll. So code that removes pending
+//! wakers, or leaves them without a thread, must increase `Timer::generation` and wake them. Otherwise, for
+//! example, a sleep that outlives its event loop would never end.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,9 +30,10 @@ pub(super) struct Timer {
     origin: Instant,
     suspension: Suspension,
     state: Mutex<State>,
+    /// Interrupts the wait of the timer's thread.
     changed: Condvar,
     /// Grows whenever the sleeps must register again.
-    epoch: AtomicU64,
+    generation: AtomicU64,
 }
 
 #[derive(Default)]
@@ -38,6 +44,7 @@ struct State {
     last_id: u64,
     /// When the current wait ends. Only a sleep that ends earlier has to interrupt the wait.
     waits_until: Duration,
+    /// Whether the timer's thread runs.
     running: bool,
     /// Wakes the event loop, while it serves the sleeps.
     event_loop: Option<Waker>,
@@ -50,7 +57,7 @@ impl Timer {
             suspension: Suspension::new(),
             state: Mutex::new(State::default()),
             changed: Condvar::new(),
-            epoch: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
         })
     }
 
@@ -78,13 +85,16 @@ impl Timer {
             state.last_id
         });
         state.sleepers.insert((wake_at, id), waker.clone());
-        // After a suspension of the machine, the current wait lasts beyond `waits_until`.
+        // The system's wait does not count the time in which the machine is suspended. So if `waits_until` has
+        // passed, the current wait may still last long, and must be interrupted too.
         let must_interrupt = wake_at < state.waits_until || state.waits_until <= now;
         state.waits_until = state.waits_until.min(wake_at);
         if let Some(event_loop) = &state.event_loop {
             let event_loop = must_interrupt.then(|| event_loop.clone());
             drop(state);
-            event_loop.into_iter().for_each(Waker::wake);
+            if let Some(event_loop) = event_loop {
+                event_loop.wake();
+            }
         } else if !state.running {
             let timer = Arc::clone(self);
             let started =
@@ -96,7 +106,7 @@ impl Timer {
                 // complete late.
                 Err(error) => {
                     tracing::error!(%error, "cannot start the timer thread");
-                    self.epoch.fetch_add(1, Ordering::SeqCst);
+                    self.generation.fetch_add(1, Ordering::SeqCst);
                     drop(state);
                     waker.wake_by_ref();
                 }
@@ -144,8 +154,8 @@ impl Timer {
 }
 
 impl Timer {
-    /// Lets the caller serve the sleeps instead of the timer's thread. The timer wakes `event_loop` when
-    /// the result of [`Timer::next_wait`] has become too long.
+    /// Lets the caller serve the sleeps instead of the timer's thread. The timer wakes `event_loop` when a
+    /// new sleep ends before the wait that [`Timer::next_wait`] has returned.
     pub(super) fn attach(&self, event_loop: Waker) {
         lock(&self.state).event_loop = Some(event_loop);
         self.changed.notify_one();
@@ -156,13 +166,13 @@ impl Timer {
         lock(&self.state).begin_wait(self.now()).unwrap_or(WAIT_MAX)
     }
 
-    /// Undoes [`Timer::attach`]. The caller must wake the result, so that the remaining sleeps start the timer's
-    /// thread.
+    /// Undoes [`Timer::attach`]. The caller must wake the returned wakers. The remaining sleeps then register
+    /// again, which starts the timer's thread.
     pub(super) fn detach(&self) -> impl Iterator<Item = Waker> + use<> {
         let mut state = lock(&self.state);
         state.event_loop = None;
         state.waits_until = Duration::MAX;
-        self.epoch.fetch_add(1, Ordering::SeqCst);
+        self.generation.fetch_add(1, Ordering::SeqCst);
         std::mem::take(&mut state.sleepers).into_values()
     }
 }
@@ -181,8 +191,8 @@ pub(super) struct Sleep {
     timer: Arc<Timer>,
     wake_at: Duration,
     id: Option<u64>,
-    /// The epoch and the waker of the last registration. A host has thousands of sleeps, so a search for
-    /// this one at each poll would be slow.
+    /// The timer's generation and the waker at the last registration. While both stay the same, a poll does
+    /// not register again. That saves a search in the timer's map, which may hold thousands of sleeps.
     registered: Option<(u64, Waker)>,
 }
 
@@ -194,11 +204,15 @@ impl Future for Sleep {
         if now >= self.wake_at {
             return Poll::Ready(());
         }
-        let epoch = self.timer.epoch.load(Ordering::SeqCst);
+        let generation = self.timer.generation.load(Ordering::SeqCst);
         let waker = context.waker();
-        if !self.registered.as_ref().is_some_and(|it| it.0 == epoch && it.1.will_wake(waker)) {
+        let is_registered =
+            self.registered.as_ref().is_some_and(|(known_generation, known_waker)| {
+                *known_generation == generation && known_waker.will_wake(waker)
+            });
+        if !is_registered {
             self.id = Some(self.timer.register(now, self.wake_at, self.id, waker));
-            self.registered = Some((epoch, waker.clone()));
+            self.registered = Some((generation, waker.clone()));
         }
         Poll::Pending
     }

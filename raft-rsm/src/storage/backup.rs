@@ -1,6 +1,15 @@
 //! Copies a data directory without its lock, so the node may run meanwhile. The copy goes from a
 //! [`Source`] to a [`Target`], which may be on different machines.
 //!
+//! Two rules keep a backup from doing harm:
+//!
+//! - No node may start from it. A backup lacks the later votes of its node, so a node that started from it
+//!   could vote twice in one term. The copy's file `identity` therefore marks it as unfinished.
+//! - An interrupted copy must not look like a backup, or a restore would silently lose entries. The directory
+//!   is therefore marked as incomplete (`incomplete.rs`) until the copy has been read back and verified.
+//!
+//! The submodules:
+//!
 //! - `file_list.rs`: the list of files, which shows whether a backup is still whole.
 //! - `label.rs`: names the group of a backup from a host.
 //! - `modes.rs`: keeps a backup as private as its source.
@@ -30,10 +39,10 @@ use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
 use crate::codec::refusal::IN_DATABASE;
 use crate::identity::GroupLabel;
+use crate::sync::OnDrop;
 
 /// A function that opens the files of a backup. It blocks.
 pub(crate) type OpenSource = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
-use crate::sync::OnDrop;
 
 impl Inspection {
     /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns the
@@ -111,7 +120,7 @@ pub(crate) struct Source {
     dir: PathBuf,
     /// Keeps the node from starting while the files of its database are copied.
     _lock: Option<Box<dyn Lock>>,
-    /// Removes a temporary `dir`. This field is last, so that the files are closed before.
+    /// Removes a temporary `dir`. This field is last, so that the files are closed before the removal.
     removal: Option<OnDrop<Box<dyn FnMut() + Send + Sync>>>,
 }
 
@@ -121,13 +130,16 @@ impl Source {
         let mut lock = None;
         for _ in 0..ATTEMPTS_MAX {
             let found = Inspection::within(fs, dir)?.restorable(&**fs, dir)?;
-            // No node can run on a backup.
             let has_stub = found.has_stub(&**fs, dir);
             let is_backup = found.owner.is_unfinished;
-            if has_stub && !is_backup && lock.is_none() {
+            // With a stub, the state is in the files of a database, which a running node changes in place.
+            // So they are copied under the node's lock. A backup needs no lock, because no node runs on it.
+            let needs_lock = has_stub && !is_backup;
+            if needs_lock && lock.is_none() {
                 match fs.lock(&dir.join(LOCK)) {
                     Ok(None) => return Err(StorageError::refused(dir, IN_DATABASE)),
-                    // The node may have changed the files before it stopped.
+                    // The node may have changed the files between the inspection and its stop, so
+                    // inspect them again.
                     Ok(taken) => {
                         lock = taken;
                         continue;
@@ -175,7 +187,8 @@ impl Source {
     /// Reads a chunk for a remote client. The caller limits its length.
     pub(crate) fn read(&self, chunk: Chunk) -> Result<Vec<u8>, StorageError> {
         let mut data = vec![0; chunk.bytes];
-        self.fill(chunk.file, chunk.offset, &mut data).map(|()| data)
+        self.fill(chunk.file, chunk.offset, &mut data)?;
+        Ok(data)
     }
 
     fn fill(&self, file: usize, offset: u64, piece: &mut [u8]) -> Result<(), StorageError> {
@@ -196,10 +209,11 @@ pub(crate) struct Target {
     label: Option<GroupLabel>,
 }
 
-/// Fills a piece of a file. It gets the position of the file in the manifest, and the offset.
+/// A function that fills a buffer with bytes of a source file. Its arguments are the position of the file in
+/// the manifest, the offset in the file, and the buffer.
 pub(crate) type Fill<'f> = dyn FnMut(usize, u64, &mut [u8]) -> Result<(), StorageError> + 'f;
 
-/// Verifies the copy of a database. It may change the files, as any use of a database does.
+/// A function that verifies the copy of a database. It may change the files, as any use of a database does.
 pub(crate) type Verify<'f> = dyn FnMut(&StateFolder) -> Result<(), StorageError> + 'f;
 
 impl Target {
@@ -229,17 +243,19 @@ impl Target {
         self.label = self.label.or_else(|| source.label.clone());
         let fill = &mut |file, offset, piece: &mut [u8]| source.fill(file, offset, piece);
         let (copy, _lock) = self.write_marked(&source.manifest, fill, verify)?;
-        incomplete::unmark(&*self.fs, &self.dir).map(|()| copy)
+        incomplete::unmark(&*self.fs, &self.dir)?;
+        Ok(copy)
     }
 
-    /// Writes and verifies the backup. `fill` gets all pieces of all files, in order.
+    /// Writes and verifies the backup. `fill` is called for all bytes of all files, in order.
     pub(crate) fn write(
         &self,
         manifest: &Manifest,
         fill: &mut Fill<'_>,
     ) -> Result<Inspection, StorageError> {
         let (copy, _lock) = self.write_marked(manifest, fill, None)?;
-        incomplete::unmark(&*self.fs, &self.dir).map(|()| copy)
+        incomplete::unmark(&*self.fs, &self.dir)?;
+        Ok(copy)
     }
 
     /// Like [`Target::write`], but leaves the directory locked and marked as incomplete.
@@ -287,7 +303,8 @@ impl Target {
             }
             file_list::write(&**fs, dir, &list)
         })?;
-        Ok((Inspection::read_files(fs, dir)?.restorable(&**fs, dir)?, lock))
+        let copy = Inspection::read_files(fs, dir)?.restorable(&**fs, dir)?;
+        Ok((copy, lock))
     }
 
     fn write_short_file(&self, name: &str, mut contents: &[u8]) -> Result<Listed, StorageError> {

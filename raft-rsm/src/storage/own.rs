@@ -2,15 +2,17 @@
 //! [`crate::Database`] with its repair, and backups.
 //!
 //! ```text
-//! own-storage      the owner, in the format of the file `identity`
-//! own-storage.tmp  there while the storage is being created or imported
+//! own-storage      the owner: the node that the data belongs to, in the format of the file `identity`
+//! own-storage.tmp  exists while the storage is being created or imported
 //! storage/         belongs to the user's storage
 //! state/           the files of a `Database`
 //! backup-NUMBER/   the copy that a client is fetching
 //! ```
 //!
-//! A node must never run with its old incarnation but without its votes or entries. So each step that
-//! replaces the user's data is recorded first, and the next start repeats an interrupted step:
+//! A node must never run with its old incarnation but without its votes or entries. Suppose that a node
+//! crashes after it has emptied its storage, and then starts as if nothing had happened. It could vote a second
+//! time in the same term, and so elect a second leader. Therefore each step that replaces the user's data is
+//! recorded first, and the next start repeats an interrupted step:
 //!
 //! | step | recorded by | ends when |
 //! |---|---|---|
@@ -53,10 +55,11 @@ use crate::{ClusterId, Identity, Runtime};
 ///
 /// Both methods get `folder`, which lies in the locked data directory and belongs to the storage. Keep
 /// the data there if you can, so that an operator can move or delete all data of a node at once. If the data
-/// is elsewhere, the node refuses to start when only one of both is gone.
+/// is elsewhere, and either the data or the data directory is lost, the node refuses to start.
 ///
-/// To continue with a storage that has run through [`crate::Raft::start`], put its files into `folder`. If it has no
-/// files, put any file there.
+/// To continue with a storage that has run through [`crate::Raft::start`], put its files into `folder`. If the
+/// storage has no files, put any file there. The node takes an empty `folder` as a sign that the data directory
+/// was lost.
 #[async_trait]
 pub trait StorageFactory: Send + Sync + 'static {
     /// Opens the storage of `node`, and returns it with the identity that [`StorageFactory::create`] got.
@@ -93,17 +96,19 @@ pub trait StorageFactory: Send + Sync + 'static {
 pub struct OwnStorage {
     inner: Arc<dyn Storage>,
     owner: Mutex<Owner>,
-    /// Whether an earlier check has seen files of a database.
+    /// Whether an earlier call of [`Storage::check`] has seen files of a database.
     has_database: Arc<AtomicBool>,
     /// This must stay the last field, so that the lock is released after the storage is closed.
     dir: OwnDir,
 }
 
-/// The snapshot is a stub, and the database does not reach it.
+/// A loss of the state machine's database. The snapshot is a stub, which says that the state is in the
+/// database, but the database ends before the snapshot's last entry. So the node cannot rebuild its state.
 pub(crate) struct Loss {
     pub(crate) error: StorageError,
     /// The last entry of the log.
     pub(crate) last: EntryId,
+    /// The ids and addresses of the members in the snapshot and in the log.
     pub(crate) members: Vec<(NodeId, String)>,
     /// The first term after all terms in which the node voted or acknowledged entries.
     unused_term: Term,
@@ -137,6 +142,7 @@ impl OwnStorage {
     }
 
     /// Checks whether a database that ends with the entry `database` can continue from this storage.
+    /// Returns `None` if it can.
     pub(crate) async fn find_loss(&self, database: LogIndex) -> Result<Option<Loss>, StorageError> {
         let (restored, lost) = self.load_partial().await?;
         let (state, snapshot) = LogState::of(restored);
@@ -175,7 +181,8 @@ impl OwnStorage {
         let env = &self.dir.env;
         let image_bytes = self.image()?.map_or(0, |image| image.len_bytes());
         let bytes = image_bytes.saturating_add(self.log_bytes());
-        if env.fs.available_bytes(self.path()).is_some_and(|room| room / 2 < bytes) {
+        let lacks_room = env.fs.available_bytes(self.path()).is_some_and(|room| room / 2 < bytes);
+        if lacks_room {
             let problem = format!(
                 "a backup needs room for twice its {bytes} bytes on the disk of the node; free some space"
             );
@@ -198,7 +205,8 @@ impl Original for OwnStorage {
 
     fn log(&self) -> Result<(Owner, LogState), StorageError> {
         let owner = lock(&self.owner).clone();
-        Ok((owner, LogState::of(block_on(self.inner.load())?).0))
+        let (state, _snapshot) = LogState::of(block_on(self.inner.load())?);
+        Ok((owner, state))
     }
 
     fn entries(
@@ -281,7 +289,7 @@ impl Storage for OwnStorage {
             folder.check(&has_database)
         };
         match self.dir.env.blocking("check storage", check).await {
-            // The runtime has lost the work. That says nothing about the files.
+            // `Stopped` means that the runtime did not run the check, which says nothing about the files.
             Ok(()) | Err(StorageError::Stopped) => self.inner.check().await,
             Err(error) => Err(error),
         }

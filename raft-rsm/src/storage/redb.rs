@@ -1,5 +1,8 @@
 //! [`RedbStorage`] keeps the data of a node in one redb database. `docs/formats.md` describes its
 //! tables. `redb/snapshots.rs` stores the snapshots, and `redb/file.rs` checks the file.
+//!
+//! Each [`Write`] is one transaction, which changes the entries and the [`Head`] together. If they were changed
+//! separately, a crash could leave a head that describes entries which the database lacks.
 
 mod factory;
 mod file;
@@ -41,7 +44,7 @@ const CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// database. Pass [`RedbStorage::factory`] to [`crate::ServeOptions::own_storage`].
 ///
 /// [`FileStorage`](super::FileStorage) is faster, and only that storage repairs damage and survives
-/// a full disk. With this storage, both stop the node.
+/// a full disk. With this storage, damage or a full disk stops the node.
 pub struct RedbStorage {
     shared: Arc<Shared>,
     written: Arc<Written>,
@@ -55,7 +58,8 @@ struct Shared {
     log_bytes: AtomicU64,
     /// The number of the next image of a snapshot.
     next_image: AtomicU64,
-    /// Set while a write runs, and after it has failed.
+    /// Set while a write runs, and cleared only if the write succeeds. So after a failed or cancelled write,
+    /// the storage refuses all further writes.
     failed: AtomicBool,
 }
 
@@ -262,7 +266,9 @@ impl Shared {
         };
         let mut entries = transaction.open_table(ENTRIES)?;
         let mut log_bytes = head.log_bytes;
-        for range in [0..=log.start.last.index.0, replaced_from..=u64::MAX] {
+        let compacted = 0..=log.start.last.index.0;
+        let replaced = replaced_from..=u64::MAX;
+        for range in [compacted, replaced] {
             let indexes = entries.range(range)?.map(|row| row.map(|(index, _)| index.value()));
             for index in indexes.collect::<Result<Vec<u64>, _>>()? {
                 let removed = entries.remove(index)?.map_or(0, |entry| entry.value().len());
@@ -335,7 +341,7 @@ async fn run<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, StorageError> {
-    // redb may panic on a damaged file.
+    // redb may panic on a damaged file. `blocking` turns the panic into an error.
     let done = blocking(runtime, action, work).await;
     done.unwrap_or_else(|lost| Err(io::Error::other(lost).into())).map_err(failed(action, path))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::sync::lock;
 
 /// Assigns the times at which chunks may be sent, in the order in which senders ask. The transfers
-/// therefore take turns, and none of them starves.
+/// therefore alternate, and none of them starves.
 #[derive(Debug)]
 pub(crate) struct Pace {
     bytes_per_second_max: Option<u64>,

@@ -12,11 +12,12 @@ pub(crate) struct Permits(Mutex<State>);
 
 struct State {
     free: usize,
-    /// Each replica waits for only a few permits, so the number of groups limits this queue.
+    /// The callers that wait for a permit, the oldest first. The queue needs no limit of its own, because
+    /// each replica waits for only a few permits at a time.
     waiting: VecDeque<oneshot::Sender<Permit>>,
 }
 
-/// Passes to the next caller when it is dropped.
+/// The right to do the work. Dropping the permit passes it to the next caller that waits.
 pub(crate) struct Permit(Option<Arc<Permits>>);
 
 impl Permits {
@@ -43,11 +44,15 @@ impl Drop for Permit {
         let Some(permits) = self.0.take() else { return };
         loop {
             let mut state = lock(&permits.0);
-            let Some(next) = state.waiting.pop_front() else { return state.free += 1 };
+            let Some(next) = state.waiting.pop_front() else {
+                state.free += 1;
+                return;
+            };
             drop(state);
             match next.send(Permit(Some(Arc::clone(&permits)))) {
                 Ok(()) => return,
-                // Dropping it unchanged would recurse once for each caller that has left.
+                // This caller has stopped waiting. Empty the returned permit before it is dropped. Otherwise
+                // this function would recurse once for each such caller, and could overflow the stack.
                 Err(mut unwanted) => unwanted.0 = None,
             }
         }

@@ -16,9 +16,11 @@ pub(crate) struct Watch<T> {
 #[derive(Debug, Default)]
 struct Inner<T> {
     value: T,
+    /// Grows with each change of which the watchers are notified.
     version: u64,
     closed: bool,
     next_watcher: u64,
+    /// The watchers that wait for a change, by their keys.
     wakers: BTreeMap<u64, Waker>,
 }
 
@@ -67,6 +69,7 @@ fn wake_all<T>(mut inner: MutexGuard<'_, Inner<T>>) {
 pub(crate) struct Watcher<T> {
     watch: Arc<Watch<T>>,
     key: u64,
+    /// The version that this watcher has returned last.
     seen: Option<u64>,
 }
 

@@ -1,6 +1,8 @@
-//! The changes of the session table between two commits of a database. They have the format of a table
-//! (`image.rs`), in which a byte follows each id and each name. If it is 0, the session or the name has
-//! ended, and its other fields are absent.
+//! The changes of the session table between two commits of a database. A commit stores only these changes, so that
+//! its size does not depend on the number of sessions.
+//!
+//! The changes have the format of a whole table (`image.rs`), except that one more byte follows each id and each
+//! name. If this byte is 0, the session or the name has ended, and its other fields are absent.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -55,19 +57,24 @@ impl Sessions {
             let open = self.open.get(id);
             write_number(to, id.0)?;
             to.write_all(&[open.is_some().into()])?;
-            open.map_or(Ok(()), |open| write_open(to, open, self.version))?;
+            if let Some(open) = open {
+                write_open(to, open, self.version)?;
+            }
         }
         write_number(to, names.len() as u64)?;
         for name in names {
             let named = self.named.get(name);
             write_name(to, name)?;
             to.write_all(&[named.is_some().into()])?;
-            named.map_or(Ok(()), |named| write_named(to, named, self.version))?;
+            if let Some(named) = named {
+                write_named(to, named, self.version)?;
+            }
         }
         Ok(())
     }
 
-    /// Repeats the result of [`Sessions::write_changes`]. `version` was in force at that time.
+    /// Applies changes that [`Sessions::write_changes`] has written. `version` is the version of the state
+    /// machine that was in force when they were written.
     pub(crate) fn read_changes(&mut self, from: &mut dyn Read, version: u32) -> io::Result<()> {
         self.version = version;
         self.session_limits = TableLimits::read(|| read_number(from))?;

@@ -13,7 +13,8 @@ use super::{Open, SessionId, Sessions, nanos};
 #[derive(Debug, Default)]
 pub(super) struct ByActivity {
     /// The sessions with commands, by the log time of one of their commands. A new command does not
-    /// update this time, so that it stays cheap. `expire` updates the time when it looks too old.
+    /// update this time, so that it stays cheap. When the listed time has expired, `expire` looks up the
+    /// real time of the last command. It then either ends the session, or lists it again under that time.
     pub(super) used: BTreeSet<(u64, SessionId)>,
     /// The sessions without commands, by the log time at which they were opened.
     pub(super) unused: BTreeSet<(u64, SessionId)>,

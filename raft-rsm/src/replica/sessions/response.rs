@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 const SHORT_BYTES_MAX: usize = 22;
 
-/// A short response needs no allocation. In a large table, each allocation costs a cache miss.
+/// The bytes of a response. A short response is stored inline, because in a large table, each separate
+/// allocation costs a cache miss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseBytes {
     Short { len: u8, bytes: [u8; SHORT_BYTES_MAX] },

@@ -1,4 +1,4 @@
-//! A map whose copies are cheap, however long it is. A persistent map would do the same, but needs
+//! A map whose copies are cheap, however many items it has. A persistent map would do the same, but needs
 //! another dependency and more memory for each session.
 
 use std::borrow::Borrow;
@@ -91,7 +91,7 @@ impl<K: Key, V: Clone, S: BuildHasher + Clone + Default> Shards<K, V, S> {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.shards.iter().flat_map(|shard| {
-            // All replicas write the same image.
+            // The order of a `HashMap` differs between processes. Sorting lets all replicas write the same image.
             let mut pairs = Vec::from_iter(shard.iter());
             pairs.sort_unstable_by_key(|(key, _)| *key);
             pairs
@@ -118,7 +118,9 @@ impl<K: Key, V: Clone, S: BuildHasher + Clone + Default> Shards<K, V, S> {
         }
         let shard = &mut self.shards[K::shard(key.borrow())];
         let before = Arc::make_mut(shard).insert(key, value);
-        self.len += usize::from(before.is_none());
+        if before.is_none() {
+            self.len += 1;
+        }
         before
     }
 

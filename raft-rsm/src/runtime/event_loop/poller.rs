@@ -1,7 +1,9 @@
 //! Waits for the sockets of an event loop, with mio.
 //!
-//! mio reports only that a socket has become ready. So a task may wait for an event only after a call
-//! on the socket has shown that nothing more can be read or written.
+//! mio is edge-triggered: it reports that a socket has become ready, and not that it still is. So a task may
+//! wait for an event only after a call on the socket has shown that nothing more can be read or written.
+//! Suppose that a task reads half of the received bytes and then waits. No event follows for the other half,
+//! and the connection hangs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,10 +18,10 @@ use mio::{Events, Interest, Registry, Token};
 use super::EventLoop;
 use crate::sync::lock;
 
-/// A round serves at most this many sockets, so that it stays short. The others are next in turn.
+/// A round serves at most this many sockets, so that it stays short. The next round serves the others.
 pub(super) const EVENTS_MAX: usize = 256;
 
-/// The token of the events that only end a wait. The tokens of sockets are greater.
+/// The token of the events by which [`Poller::interrupt`] ends a wait. The tokens of sockets are greater.
 const INTERRUPTION: Token = Token(0);
 
 pub(super) struct Poller {
@@ -50,7 +52,8 @@ pub(crate) enum Side {
 struct Readiness {
     /// The index is a [`Side`].
     sides: [Waiter; 2],
-    /// Whether the connection has ended. No further event follows the last data then.
+    /// Whether the connection has ended. No further event follows then, so a task must not wait even after
+    /// it has read all data. Its next call finds the end.
     has_ended: bool,
 }
 
@@ -92,7 +95,9 @@ impl Poller {
     pub(super) fn wake(&self, events: &Events) {
         for event in events {
             let socket = lock(&self.sockets).get(&event.token()).cloned();
-            socket.inspect(|socket| notify(socket, event));
+            if let Some(socket) = socket {
+                notify(&socket, event);
+            }
         }
     }
 }
@@ -139,7 +144,8 @@ impl EventLoop {
 impl<S: Source> Registered<S> {
     /// Makes `call` if the socket may be ready. If the call would block, the next event wakes the task.
     ///
-    /// `is_drained` tells from a result that the next call would block, which saves that call.
+    /// `is_drained` returns whether a result shows that the next call would block, as a short read does. The
+    /// task then waits for an event without making that call.
     pub(crate) fn poll<T>(
         &self,
         side: Side,
@@ -153,7 +159,9 @@ impl<S: Source> Registered<S> {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => self.assume_ready(side),
                 result => {
                     let mut readiness = lock(&self.readiness);
-                    if readiness.has_ended || !result.as_ref().is_ok_and(&is_drained) {
+                    let may_have_more =
+                        readiness.has_ended || !result.as_ref().is_ok_and(&is_drained);
+                    if may_have_more {
                         readiness.sides[side as usize].must_wait = false;
                     }
                     return Poll::Ready(result);
@@ -163,8 +171,9 @@ impl<S: Source> Registered<S> {
         Poll::Pending
     }
 
-    /// Returns whether the task must wait for an event. Otherwise the task may make one call. The flag
-    /// is set before this call, so that an event during the call is not lost.
+    /// Returns whether the task must wait for an event. Otherwise the task may make one call on the
+    /// socket. The flag `must_wait` is set before that call, and an event clears it. If the flag were set after
+    /// the call, it would overwrite an event that has arrived during the call.
     fn must_wait(&self, side: Side, waker: &Waker) -> bool {
         let waiter = &mut lock(&self.readiness).sides[side as usize];
         if waiter.must_wait {

@@ -1,4 +1,8 @@
 //! One task of an event loop.
+//!
+//! A task is in the queue of ready tasks at most once, and never while a thread polls it. Otherwise a second
+//! thread could take the task from the queue and find no future, and the wake-up would be lost. So a wake-up
+//! during a poll only sets a flag, and the polling thread queues the task afterwards.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -41,7 +45,9 @@ impl Task {
             return self.shared.remove(self.id);
         };
         *lock(&self.future) = Some(future);
-        if self.flags.fetch_and(!TAKEN, Ordering::AcqRel) & WOKEN != 0 {
+        let flags = self.flags.fetch_and(!TAKEN, Ordering::AcqRel);
+        let was_woken_meanwhile = flags & WOKEN != 0;
+        if was_woken_meanwhile {
             self.shared.schedule(Arc::clone(self));
         }
     }
@@ -60,7 +66,9 @@ impl Wake for Task {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.flags.fetch_or(WOKEN, Ordering::AcqRel) == 0 {
+        let flags = self.flags.fetch_or(WOKEN, Ordering::AcqRel);
+        let was_idle = flags == 0;
+        if was_idle {
             self.shared.schedule(Arc::clone(self));
         }
     }

@@ -1,7 +1,8 @@
 //! The list of the files of a backup, with their lengths and checksums.
 //!
-//! A truncated copy of a log looks like a log with a torn last record. Only the list tells them
-//! apart. The file `identity` of a backup says that the list exists, so a lost list is noticed too.
+//! A truncated copy of a log looks like a log with a torn last record. Without the list, a restore would
+//! accept such a copy, and silently lose the entries at its end. The file `identity` of a backup says that the
+//! list exists, so a lost list is noticed too.
 //!
 //! ```text
 //! log/00000000000000000001.log 201844 5f0c11aa
@@ -41,7 +42,8 @@ impl Listed {
         Listed::of_pieces(name, bytes, |piece, offset| read_exact(&*file, &path, piece, offset))
     }
 
-    /// Describes a file of `bytes` bytes. `fill` gets each piece in order, with its offset, and fills it.
+    /// Describes a file of `bytes` bytes. `fill` provides the contents: it gets one buffer after the other,
+    /// with the offset in the file, and must fill the buffer.
     pub(super) fn of_pieces(
         name: &str,
         bytes: u64,
@@ -82,7 +84,8 @@ impl Listed {
     }
 }
 
-/// Syncs the files in the `folder` of the backup `dir`, and replaces their lines in `list`.
+/// Syncs the database files in the `folder` of the backup `dir`, and replaces their lines in `list`. This is
+/// needed because verifying a database may change its files.
 pub(super) fn renew_database(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -107,7 +110,8 @@ pub(super) fn read_exact(
     piece: &mut [u8],
     offset: u64,
 ) -> Result<(), StorageError> {
-    match read_up_to(file, piece, offset).map_err(StorageError::io("read", path))? < piece.len() {
+    let read = read_up_to(file, piece, offset).map_err(StorageError::io("read", path))?;
+    match read < piece.len() {
         true => Err(StorageError::io("read", path)(io::ErrorKind::UnexpectedEof.into())),
         false => Ok(()),
     }
@@ -120,7 +124,7 @@ fn render(list: &[Listed]) -> String {
     format!("{text}checksum {:08x}\n", crc32fast::hash(text.as_bytes()))
 }
 
-/// Writes the list into the backup `dir`, durably. It replaces that of an unfinished copy.
+/// Writes the list into the backup `dir`, durably. It replaces a list that an unfinished copy has left.
 pub(super) fn write(fs: &dyn FileSystem, dir: &Path, list: &[Listed]) -> Result<(), StorageError> {
     remove(fs, dir)?;
     let path = dir.join(FILE_LIST);

@@ -1,4 +1,5 @@
-//! The file that names the group of a backup. The list of files has its checksum.
+//! The file that names the group of a backup. The file has no checksum of its own, because the backup's
+//! list of files has one for it.
 //!
 //! ```text
 //! cluster 6f1c02d49be37a55
@@ -34,7 +35,8 @@ impl GroupLabel {
         })
     }
 
-    /// Returns `None` if the backup in `dir` has no valid label. Its list of files shows whether that is damage.
+    /// Returns `None` if the backup in `dir` has no valid label. The backup of a single node has none. A lost or
+    /// damaged label is found by the check of the backup's list of files.
     pub(crate) fn read(
         fs: &dyn FileSystem,
         dir: &Path,

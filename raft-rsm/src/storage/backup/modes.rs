@@ -1,7 +1,8 @@
 //! Keeps a backup as private as its source.
 //!
-//! A backup may get another group than its source, so the rights of a group are not copied. Either
-//! all users can read the source, or only the owner can read the backup.
+//! If all users can read the source, all users can read the backup. Otherwise only its owner can. The rights of
+//! the Unix group are not copied, because the backup may belong to another group than its source, whose members
+//! could then read the data.
 //!
 //! On Windows, a backup inherits the access rules of its parent folder instead.
 
@@ -12,7 +13,7 @@ use std::{fs, io};
 use super::super::data_dir::{LOG, SNAPSHOTS, STATE};
 use super::super::fs::{File, FileSystem, Lock, StdFileSystem};
 
-/// The file system of the operating system, which limits the modes of new files and directories.
+/// Wraps the file system of the operating system, and limits the Unix modes of new files and directories.
 #[derive(Debug)]
 #[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has modes"))]
 pub(super) struct PrivateFileSystem {
@@ -89,13 +90,14 @@ impl FileSystem for PrivateFileSystem {
         builder.recursive(false).create(dir)
     }
 
-    /// The lock is the first file of a backup. The directory is known to be unused by then, so its
-    /// mode may change.
+    /// Also restricts the mode of the backup's directory, which may have existed before. The lock is the first
+    /// file of a backup, and by then the caller has checked that the directory is unused.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         #[cfg(unix)]
         if let Ok(found) = fs::metadata(&self.to) {
             let mode = mode(&found) & (self.mode | 0o7000);
-            // This fails if the directory belongs to another user. The modes of its contents suffice.
+            // This fails if the directory belongs to another user. The modes of the files in it still
+            // protect the data then.
             let _ =
                 fs::set_permissions(&self.to, std::os::unix::fs::PermissionsExt::from_mode(mode));
         }

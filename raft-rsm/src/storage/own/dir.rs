@@ -20,8 +20,10 @@ use crate::Identity;
 use crate::runtime::Job;
 
 pub(crate) const OWNER: &str = "own-storage";
-/// This file marks the storage as unfinished, so a later change of the owner needs another name.
+/// While this file exists without [`OWNER`], the storage is unfinished, and a start may replace its data.
 const OWNER_TEMPORARY: &str = "own-storage.tmp";
+/// The temporary file for a change of the owner. It needs a name of its own, because [`OWNER_TEMPORARY`] would
+/// mark the storage as unfinished.
 const OWNER_CHANGED: &str = ".own-storage.new";
 pub(in super::super) const FOLDER: &str = "storage";
 
@@ -52,8 +54,9 @@ pub(crate) struct OwnDir {
 }
 
 impl Found {
-    /// Locks the data directory, and completes an interrupted step. Only a first start creates the
-    /// directory, and only a later start imports one.
+    /// Locks the data directory, and completes an interrupted step. Only a first start creates a missing
+    /// directory. If the directory holds the files of a `FileStorage`, a first start fails, and a later start
+    /// imports them.
     pub(crate) async fn open(
         env: &Env,
         factory: Arc<dyn StorageFactory>,
@@ -87,8 +90,10 @@ impl Found {
         let runtime = Arc::clone(&env.runtime);
         match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
             (Some((identity, storage)), owner) => {
-                // Only the owner's file tells that a log was discarded. So a storage without it must have
-                // been moved here, and must not have had a database here.
+                // Only the file `own-storage` records that the log was discarded after the loss of a
+                // database. If that file is lost, the node could vote with a log that is too short. So a
+                // storage without the file is accepted only if the user has just moved it here: it has files
+                // in its folder, and the directory has no database.
                 let has_state = names.iter().any(|name| name == STATE);
                 if owner.is_none() && (has_state || files_in_folder(env).await?.is_empty()) {
                     return Err(StorageError::refused(path, WITHOUT_OWNER));
@@ -99,7 +104,8 @@ impl Found {
             (None, None) => {
                 let others: Vec<_> = names.into_iter().filter(|name| name != FOLDER).collect();
                 refuse_unknown(path, &others, false)?;
-                // The creation would remove files that the factory has not recognised.
+                // Creating a storage empties its folder. So refuse if the folder has files, although the
+                // factory has found no storage in it.
                 refuse_unknown(&folder(env), &files_in_folder(env).await?, false)?;
                 Ok(Found::Empty(dir))
             }
@@ -126,7 +132,8 @@ impl OwnDir {
             return Err(StorageError::refused(&self.env.options.dir, problem));
         }
         if current.lost.is_some() {
-            // The node may have crashed right after the write that has completed its repair.
+            // The node may have crashed after the write that completed its repair, but before it removed
+            // `lost` from the owner.
             let last = inner.load_partial().await?.0.terms.last();
             current.lost.take_if(|lost| *lost <= last);
         }
@@ -217,7 +224,8 @@ async fn mark_unfinished(env: &Env, owner: Owner) -> Result<(), StorageError> {
     env.blocking("create storage", mark).await
 }
 
-/// Allows an import to replace the storage. Fails if it has other data than that of an interrupted import.
+/// Allows an import to replace the storage. Fails if the storage has data, unless an interrupted import
+/// has left that data.
 pub(super) async fn begin_import(
     env: &Env,
     factory: &dyn StorageFactory,
@@ -283,7 +291,8 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
     let names = names(env)?;
     let has_owner = names.iter().any(|name| name == OWNER);
     if !has_owner {
-        // The files of a `FileStorage` without its identity must not pass for leftovers of an import.
+        // Refuse all other files. They may belong to a `FileStorage` that has lost its file `identity`, and
+        // `tidy` would remove them as leftovers of an import.
         let is_ours = |name: &str| [FOLDER, STATE, OWNER_TEMPORARY].contains(&name);
         let others: Vec<_> = names.iter().filter(|name| !is_ours(name)).cloned().collect();
         refuse_unknown(path, &others, false)?;
@@ -296,7 +305,7 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
     Ok(Locked { lock, names, owner })
 }
 
-/// Removes what an automatic start, an import or a backup has left.
+/// Removes the files that an automatic start, an import or a backup has left behind.
 fn tidy(env: &Env) -> Result<(), StorageError> {
     let Env { fs, options, .. } = env;
     for name in names(env)? {

@@ -1,5 +1,5 @@
-//! Moves the data of a [`FileStorage`] into a storage of the user. A restore creates such a directory, so
-//! the same backups and commands serve all storages.
+//! Moves the data of a [`FileStorage`] into a storage of the user. A restore always creates the directory of a
+//! `FileStorage`. With this import, the same backups and commands also serve every other storage.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +12,9 @@ use super::super::{Env, FileStorage, Storage, StorageError};
 use super::dir::{begin_import, no_change, replace};
 use super::{OWNER, StorageFactory};
 
-/// The files stay the node's data until the last step, which renames their identity.
+/// Copies the snapshot, the log and the hard state. The last step renames the file `identity` to `own-storage`.
+/// Until then, the files of the `FileStorage` remain the node's data, so the next start repeats an interrupted
+/// import.
 pub(super) async fn import(env: &Env, factory: &dyn StorageFactory) -> Result<(), StorageError> {
     let Env { options, fs, runtime, .. } = env.clone();
     let files = Arc::new(FileStorage::open(options, fs, runtime).await?);

@@ -30,7 +30,8 @@ pub(super) struct Backend {
 pub(super) struct Written {
     file: Arc<dyn File>,
     path: PathBuf,
-    /// It is locked while redb changes the header or the length.
+    /// This lock is held while redb changes the header or the length, so that a check never sees half of
+    /// such a change.
     expected: Mutex<Expected>,
     /// Whether a check has failed.
     has_changed: AtomicBool,
@@ -53,8 +54,9 @@ impl Backend {
         Ok(Backend { inner, written: Arc::new(written) })
     }
 
-    /// Fails after a failed check. redb commits when it closes the database. That would damage a
-    /// copy that has overwritten the file, and redb may panic on its pages.
+    /// Returns the file, unless a check has found that it was removed or replaced. Suppose that an operator
+    /// has overwritten the file with a copy. redb commits when it closes the database, which would damage
+    /// that copy. redb may also panic when it reads the pages of the copy.
     fn usable(&self) -> io::Result<&FileBackend> {
         match self.written.has_changed.load(Ordering::SeqCst) {
             true => Err(io::Error::other("the file was removed or replaced while the node ran")),

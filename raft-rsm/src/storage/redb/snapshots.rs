@@ -1,5 +1,8 @@
 //! Stores the image of a snapshot in chunks. redb runs one write transaction at a time, so each
-//! chunk has its own, and the log can write in between.
+//! chunk gets a transaction of its own, and writes of the log can run in between.
+//!
+//! An image counts only once the head names it, which happens after its last chunk is stored. So a crash
+//! leaves the previous snapshot in force, and the next start removes the chunks of the unfinished image.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::RangeBounds;
@@ -25,6 +28,7 @@ const CHUNK_BYTES: usize = 1023 * 1024;
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Image {
     pub(super) meta: SnapshotMeta,
+    /// The first part of the keys of its chunks.
     number: u64,
     bytes: u64,
 }
@@ -58,7 +62,9 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     /// The part of the image that is in the database.
     image: Image,
+    /// The bytes that are not in the database yet.
     chunk: Vec<u8>,
+    /// Whether the head may name this image. If not, dropping the writer removes the chunks.
     is_newest: bool,
 }
 
@@ -88,7 +94,7 @@ impl Writer {
             Some(older) => older.remove(&transaction)?,
             None => {}
         }
-        // A failed commit may have taken effect, so the chunks must stay.
+        // Set the flag before the commit. Even a failed commit may have taken effect, so the chunks must stay.
         self.is_newest = true;
         head.commit(transaction)
     }
@@ -116,7 +122,7 @@ impl SnapshotWriter for Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if !self.is_newest {
-            // After an error, the next start removes the chunks.
+            // If this removal fails, the next start removes the chunks.
             let _ = begin(&self.shared.database).and_then(|transaction| {
                 self.image.remove(&transaction)?;
                 Ok(transaction.commit()?)
@@ -164,9 +170,12 @@ impl Read for Reader {
             Some((same, chunk)) if same == offset => chunk,
             Some(_) | None => self.load(offset).map_err(io::Error::other)?,
         };
-        let mut rest = io::Cursor::new(&self.chunk.insert((offset, chunk)).1);
+        let (_, chunk) = self.chunk.insert((offset, chunk));
+        let mut rest = io::Cursor::new(chunk.as_slice());
         rest.set_position(within);
-        rest.read(data).inspect(|read| self.position += *read as u64)
+        let read = rest.read(data)?;
+        self.position += read as u64;
+        Ok(read)
     }
 }
 
