@@ -244,8 +244,7 @@ impl Requests {
     /// its place, if there is one.
     fn within_limit(&self, answer: Bytes) -> Option<Bytes> {
         let bytes_max = self.context.limits.frame_bytes_max;
-        // The frame also contains the id of the call.
-        if answer.len() <= bytes_max.saturating_sub(size_of::<u64>()) {
+        if answer.len() <= answer_bytes_max(bytes_max) {
             return Some(answer);
         }
         let problem = format!(
@@ -304,6 +303,11 @@ impl Requests {
     }
 }
 
+/// Returns the length of the longest answer that fits into a frame beside the id of its call and one flag.
+fn answer_bytes_max(frame_bytes_max: usize) -> usize {
+    frame_bytes_max.saturating_sub(size_of::<u64>() + size_of::<u8>())
+}
+
 fn encode(
     id: u64,
     answer: Option<Bytes>,
@@ -315,4 +319,11 @@ fn encode(
         out.put_u8(u8::from(answer.is_some()));
         answer.as_ref()
     })
+}
+
+#[test]
+fn limit_of_answers_equals_what_a_frame_carries() {
+    let fits = |bytes| encode(1, Some(vec![0; bytes].into()), 1000, &mut WriteBatch::default());
+    assert!(fits(answer_bytes_max(1000)).is_ok());
+    assert!(fits(answer_bytes_max(1000) + 1).is_err());
 }
