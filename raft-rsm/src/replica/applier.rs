@@ -58,11 +58,11 @@ pub(crate) struct Applier {
     own_version: u32,
     /// The active version of the machine at `applied`, or [`versions::UNKNOWN`].
     version: u32,
-    /// The version of the library that is in force at `applied`, and the date there.
+    /// The version of the library that is in force at `applied`, and the offset from the log time to the date.
     rules: Rules,
-    /// How much greater the indexes are that the machine sees than those in the log. Each recovery
-    /// after the loss of a majority makes it greater, so that the machine never sees an index again
-    /// that the lost nodes have used.
+    /// The number that the applier adds to a log index before the machine sees it. Each recovery after the
+    /// loss of a majority raises it, so that the machine never sees an index again that the lost nodes may
+    /// have used, for example as a fencing number.
     skipped: u64,
     /// The last entry that the state contains.
     applied: EntryId,
@@ -86,9 +86,9 @@ pub(crate) struct Applier {
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
-    /// The cluster that a bookmark names.
+    /// The cluster id that the applier writes into each bookmark.
     cluster: Option<ClusterId>,
-    /// Set if that database is a [`crate::Database`].
+    /// The state of the database commits. `None` unless the machine has a [`crate::Database`].
     commits: Option<Box<Commits>>,
     /// The average time that one entry or query took in the latest batch of work.
     pace: Duration,
@@ -96,7 +96,8 @@ pub(crate) struct Applier {
     due: Option<Duration>,
     /// The number of entries and queries in the current work so far.
     items: usize,
-    /// When the applier must leave the driver's task. `None` on another thread.
+    /// When the applier must give back the driver's task, or a thread that it shares with other replicas.
+    /// `None` if it may run until its queue is empty.
     until: Option<Duration>,
     /// A reused buffer for a serialized response.
     response: Vec<u8>,
@@ -149,8 +150,9 @@ impl Applier {
 
     /// Returns how long the machine will probably take for this many entries and queries.
     pub(crate) fn expects(&self, items: usize) -> Duration {
-        // The machine's `advance` may take long when a deadline passes. Thanks to the leader's tick
-        // entries, the log time always comes this close to a deadline before it passes the deadline.
+        // The machine's `advance` may take long when one of its deadlines passes, so that call must not run
+        // in the driver's task. The leader's tick entries bring the log time at least this close to a
+        // deadline before it passes, so the check below sees each deadline in time.
         const SOON: Duration = Duration::from_secs(2);
         if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {
             return Duration::MAX;
@@ -205,7 +207,8 @@ impl Applier {
                 Work::EndWaits => self.end_waits(),
                 Work::Snapshot { after } => self.snapshot(after)?,
                 Work::Stub => self.save_with_stub()?,
-                // The database is ahead of these entries, so it has no changes.
+                // The database was ahead of the entries that the core has handed out, so the applier has
+                // skipped them, and there is nothing to save.
                 Work::Save if self.applied.index > self.handed_out => {}
                 Work::Save => _ = self.save_if_room()?,
                 Work::Commit => self.commit()?,

@@ -27,6 +27,7 @@
 //! | `fetches.rs` | limits the reads of old log entries |
 //! | `peer_message.rs` | the messages between drivers that are not part of Raft |
 //! | `log_clock.rs` | the log time, with which a leader stamps its entries |
+//! | `date_clock.rs` | decides which entries carry the leader's date |
 //! | `meter.rs` | counts requests and measures latencies |
 //! | `node_map.rs` | a small map from nodes to values |
 //! | `hosting.rs` | the calls that a process with many groups gets in each round; a single node makes none |
@@ -115,7 +116,8 @@ pub(crate) struct Stored {
     pub(crate) was_member: bool,
 }
 
-/// The lists of a round. They are empty between two visits, so all drivers of a worker share them.
+/// The lists that a round fills and empties. They are empty between two visits, so all drivers of a worker
+/// can share them.
 #[derive(Default)]
 pub(super) struct Lists {
     pub(super) batch: Box<Batch>,
@@ -140,9 +142,9 @@ pub(crate) struct Driver {
     notices: CommitNotices,
     fetches: Fetches,
     duties: Duties,
-    /// `None` before the first review.
+    /// The state at the last review, which is a round that runs the duties. `None` before the first one.
     reviewed: Option<Reviewed>,
-    /// The result of [`crate::Runtime::audits_steps`].
+    /// Whether each light step checks that the duties have no work: see [`crate::Runtime::audits_steps`].
     audits_steps: bool,
     meter: Meter,
     /// `None` for a single node.
@@ -153,6 +155,7 @@ pub(crate) struct Driver {
     published_leadership: Option<u64>,
     /// Whether the last call of [`Intake::set_pending`] has reported any requests.
     had_pending: bool,
+    /// The earliest time of the next [`Driver::shrink`].
     shrink_at: Duration,
 }
 
@@ -168,7 +171,7 @@ impl Driver {
         mut hosting: Option<Box<dyn Hosting>>,
     ) -> Box<Driver> {
         if machine.commits() {
-            // Any work of the applier may include a commit.
+            // Any work of the applier may include a commit of the database, which must not block the driver.
             options.apply_inline_max = Duration::ZERO;
         } else if machine.never_blocks() && options.apply_inline_max.is_zero() {
             options.apply_inline_max = INLINE_MAX;
@@ -235,7 +238,7 @@ impl Driver {
         } else {
             tracing::error!(%node, %reason, "stopped");
         }
-        // A node that has diverged must still tell its checksum.
+        // A node that stops because it has diverged must still send its checksum to the other nodes.
         self.start_actions();
         for notice in self.notices.take_all() {
             self.io.send(Packet::Raft(notice));
@@ -262,11 +265,12 @@ impl Driver {
         lists: &mut Lists,
     ) -> Result<Visited, StopReason> {
         let has_requests = !lists.batch.requests.is_empty();
-        if alert.is_due && self.review_deadline() <= self.step_deadline() {
+        if alert.is_due && self.review_deadline() <= self.light_step_deadline() {
             self.duties.request_review();
         }
-        // If the machine panics, a completion reports only a lost task. The applier's report names the cause, but
-        // its wake-up may come later.
+        // If the machine panics, two inputs report it. A completion only says that a task was lost. The
+        // applier's report names the cause, but its wake-up may come later. So the driver looks for reports
+        // whenever it has a completion.
         let must_poll = alert.is_woken || !lists.batch.completions.is_empty();
         let has_results = must_poll && self.poll_futures(cx, lists).is_ready();
         let has_work =
@@ -274,7 +278,8 @@ impl Driver {
         if has_work {
             self.round(cx, lists)?;
         }
-        // A visit without a round must not leave these counts to the next replica.
+        // The next replica of the worker gets the same batch. If no round has run, the batch still has this
+        // replica's counts of refusals.
         self.count_refused(&mut lists.batch);
 
         // The callers are answered after the round, so the status usually shows their results.
@@ -282,7 +287,9 @@ impl Driver {
         let answered = self.answer_callers();
         self.duties.leadership.settle(&self.state, &mut self.callers)?;
         self.report_pending(has_requests || answered > 0);
-        if has_reports || self.duties.are_due_at_once() || (has_work && self.has_futures()) {
+        let needs_visit =
+            has_reports || self.duties.are_due_at_once() || (has_work && self.has_futures());
+        if needs_visit {
             cx.waker().wake_by_ref();
         } else if self.hosting.as_ref().is_some_and(|it| it.has_many_replicas()) {
             self.free_lists();
@@ -320,8 +327,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Frees the lists that are empty between two rounds. The next replica of the host then gets memory that
-    /// is in the processor's cache.
+    /// Frees the lists that are empty between two rounds. The allocator can then give this memory to the next
+    /// replica of the host, while it is still in the processor's cache.
     fn free_lists(&mut self) {
         self.state.actions.shrink_to_fit();
         self.applying.free_lists();
@@ -348,8 +355,9 @@ impl Driver {
         self.state.refused.requests += mem::take(&mut batch.refused_requests);
     }
 
-    /// Tells the intake how many requests wait. The intake only estimates this number after it has handed over
-    /// requests or released their places, so `is_estimated` forces the call.
+    /// Tells the intake how many requests wait. The call takes a lock, so an idle driver skips it.
+    /// `is_estimated` forces the call: after the intake has handed over requests, or the driver has answered
+    /// some, the intake has only an estimate.
     fn report_pending(&mut self, is_estimated: bool) {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
@@ -383,7 +391,7 @@ impl Driver {
     }
 
     fn next_deadline(&self) -> Duration {
-        self.review_deadline().min(self.step_deadline())
+        self.review_deadline().min(self.light_step_deadline())
     }
 
     /// Returns the next deadline of the core, the duties and the host.
@@ -394,8 +402,8 @@ impl Driver {
         hosting.next_deadline(&self.state, &self.duties)
     }
 
-    /// Returns the next deadline for which a step suffices.
-    fn step_deadline(&self) -> Duration {
+    /// Returns the next deadline for which a light step suffices, because it concerns no duty.
+    fn light_step_deadline(&self) -> Duration {
         let shrinks = self.hosting.as_ref().is_some_and(|it| it.may_shrink(&self.state));
         let deadlines = [
             if shrinks { self.shrink_at } else { Duration::MAX },
@@ -413,7 +421,8 @@ impl Driver {
         if answers.is_empty() {
             return 0;
         }
-        // A caller may send its next request at once, so its place must be free before.
+        // A caller may send its next request as soon as it has its answer. The intake must not count the old
+        // request any more by then, or it could refuse the new one as `Busy`.
         let queries = answers.iter().filter(|it| matches!(it, Answer::Query(..))).count();
         self.io.handle().intake.release(queries, answers.len() - queries);
         for answer in answers.iter() {
@@ -423,7 +432,11 @@ impl Driver {
                 self.io.handle().failed(problem.clone());
             }
         }
-        answers.drain(..).map(|answer| self.callers.answer(answer)).count()
+        let answered = answers.len();
+        for answer in answers.drain(..) {
+            self.callers.answer(answer);
+        }
+        answered
     }
 
     /// Answers all callers, and refuses new requests. This does not wait for the tasks in progress.
@@ -435,7 +448,9 @@ impl Driver {
         self.callers.stop();
         self.proposals.stop();
         self.duties.stop();
-        self.hosting.iter_mut().for_each(|hosting| hosting.stop());
+        if let Some(hosting) = &mut self.hosting {
+            hosting.stop();
+        }
         self.io.stop();
     }
 }

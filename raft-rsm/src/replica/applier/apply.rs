@@ -1,6 +1,10 @@
 //! Applies log entries. Each entry advances the log time, the clock of the replicated state, which
 //! lets idle sessions expire. The machine then gets the command of the entry, but only once even if
 //! the command is in the log twice (diss. §6.3).
+//!
+//! Invariant: the effect of an entry depends only on the log up to that entry, and never on this node's clock
+//! or options, or on whether a caller waits here. Suppose that sessions expired by the local clock. One
+//! replica could then refuse a command that another one applies, and their states would differ for ever.
 
 use std::collections::VecDeque;
 
@@ -38,6 +42,7 @@ enum Outcome {
     Nothing,
 }
 
+/// What the applier does with an entry, after it has consulted the sessions.
 enum Step<'a> {
     /// The machine gets this command. With a key, the response is stored for repetitions.
     Apply(&'a [u8], Option<AnswerKey<'a>>),
@@ -45,13 +50,15 @@ enum Step<'a> {
 }
 
 impl Applier {
-    /// Applies entries. Returns the remaining work if the time in the driver's task is over.
+    /// Applies entries. Returns the remaining work if the time `until` passes first.
     pub(super) fn apply(
         &mut self,
         Applies { entries, configuration }: Applies,
         mut callers: VecDeque<(LogIndex, Form)>,
     ) -> Result<Option<Work>, StopReason> {
-        // The bookmark has the configuration, which is known only for the end of the batch.
+        // A commit writes a bookmark, which contains the configuration at its entry. The applier knows only
+        // the configuration at the end of the batch. So it may commit within the batch only if the batch
+        // changes no configuration.
         let is_configuration = |entry: &Entry| matches!(entry.payload, Payload::Configuration(_));
         let may_commit = self.commits.is_some()
             && self.configuration == configuration
@@ -61,7 +68,8 @@ impl Applier {
                 let entries = entries.slice(at..entries.len());
                 return Ok(Some(Work::Apply(Applies { entries, configuration }, callers)));
             }
-            if self.sessions.is_large() && at.is_multiple_of(WARM_ENTRIES) && entries.len() > 1 {
+            let begins_group = at.is_multiple_of(WARM_ENTRIES) && entries.len() > 1;
+            if self.sessions.is_large() && begins_group {
                 self.warm_sessions(&entries[at..]);
             }
             let index = entry.id.index;
@@ -84,12 +92,15 @@ impl Applier {
                 let problem = format!("entry {} follows {}", entry.id, self.applied);
                 return Err(StopReason::Internal { problem });
             } else if index == self.applied.index && entry.id != self.applied {
-                // The start could not see this, because the log was under repair.
+                // The database belongs to another history than the log. The start usually finds this, but it
+                // cannot compare entries that a log under repair still lacks.
                 let own = self.applied;
                 let id = entry.id;
                 let problem = format!("its database has entry {own}, but the cluster has {id}");
                 return Err(StopReason::Machine { problem });
             } else if caller.is_some() {
+                // The state contains this entry already, through a snapshot or the database, so its response
+                // is not known.
                 let error = ProposeError::Maybe(Uncertain::SnapshotPassed);
                 self.answer(Answer::Entry(index, Err(error)));
             }
@@ -107,7 +118,8 @@ impl Applier {
         Ok(None)
     }
 
-    /// The digest stays out of the running checksum, because the nodes may have different points.
+    /// Reports a checksum point, combined with the machine's own digest of its state. The digest does not
+    /// enter the running checksum, because the nodes may make their points at different indexes.
     #[cold]
     fn report_checksum(&self, mut point: ChecksumPoint) {
         let index = self.machine_index(point.index);
@@ -118,6 +130,7 @@ impl Applier {
         self.shared.queue.report(Report::Checksum(point));
     }
 
+    /// Puts `version` of the machine in force, and runs the migration of each version on the way.
     #[cold]
     fn activate(&mut self, context: &Context, version: u32) {
         for next in (self.version.max(versions::FIRST)..version).map(|before| before + 1) {
@@ -127,6 +140,7 @@ impl Applier {
         self.sessions.activate_version(version);
     }
 
+    /// Loads the sessions of the next entries into the processor's cache.
     fn warm_sessions(&self, next: &[Entry]) {
         let session = |entry: &Entry| {
             let Payload::Command(bytes) = &entry.payload else { return None };
@@ -201,8 +215,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Updates the running checksum for an entry that skips the machine. A refusal depends on the
-    /// table of sessions, so the checksum also shows whether these tables are the same on all replicas.
+    /// Updates the running checksum for an entry that gives the machine no command. A refusal depends on the
+    /// table of sessions, so the checksum also shows whether this table is the same on all replicas.
     fn add_to_checksum(&mut self, context: &Context, body: &[u8], outcome: &Outcome) {
         let response: &dyn Encode = match outcome {
             Outcome::Again(answer) => &&*answer.bytes,
@@ -249,8 +263,8 @@ impl Applier {
         }
     }
 
-    /// Applies a command, and adds it to the running checksum. The response counts in the form of the
-    /// active version. So replicas with different versions of the program have equal checksums.
+    /// Applies a command, and adds it to the running checksum. The checksum gets the response in the form of
+    /// the version in force, so replicas with different versions of the program have equal checksums.
     #[inline(always)]
     fn apply_command(
         &mut self,

@@ -1,7 +1,12 @@
 //! Saves and commits the state of a machine that has a database.
 //!
-//! The database must never be ahead of the log on disk. The driver queues a save only when that holds.
-//! The applier also commits by itself and saves after a restore, so it checks [`super::Queue::durable`] first.
+//! Invariant: the database never contains an entry that the log on disk lacks. A leader applies an entry as
+//! soon as a majority has it, perhaps before its own disk has. Suppose that it committed this entry in its
+//! database, and then lost power. At its next start, the database would name an entry that the log does not
+//! have, and the node would refuse to run.
+//!
+//! The driver queues a save only when the log on disk has all queued entries. But the applier also commits by
+//! itself, and saves after a restore. In these cases it checks [`super::Queue::durable`] first.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,7 +29,8 @@ use crate::versions::Rules;
 /// A database that has asked for a commit is expected to ask again within this many entries.
 const EAGER_ENTRIES: u64 = 1000;
 
-/// After this time without a commit, the applier answers a query itself.
+/// The longest time for which a query waits for a commit. The applier then answers the query from the
+/// machine, instead of passing it to the database's reader.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The database of a machine, as a starting node has found it.
@@ -34,14 +40,16 @@ pub(crate) struct Opened {
     pub(crate) cluster: Option<ClusterId>,
 }
 
-/// The state of a machine that has a [`crate::Database`].
+/// What the applier knows about the commits of a [`crate::Database`].
 pub(super) struct Commits {
-    /// The last entry and the configuration in the bookmark.
+    /// The last entry that the database has committed.
     committed: LogIndex,
+    /// The configuration in the bookmark.
     configuration: Configuration,
     /// `None` until the bookmark has a form to which a commit can be appended.
     frames: Option<Frames>,
-    /// A save replaces a commit once the changes in the bookmark exceed both this size and its base.
+    /// Each commit appends a change to the bookmark, and a save rewrites it. The applier saves instead of
+    /// committing once the changes exceed both this size, in bytes, and the size of the bookmark's base.
     change_bytes_max: u64,
     /// The result of [`crate::Database::marks_failures`].
     marks_failures: bool,
@@ -125,7 +133,7 @@ impl Applier {
         (SnapshotMeta::new(self.applied, self.configuration.clone()), header)
     }
 
-    /// Makes the state durable, if the machine has a database. Even a full disk stops the node.
+    /// Makes the state durable, if the machine has a database. Any error stops the node, also a full disk.
     pub(super) fn save(&mut self) -> Result<(), StopReason> {
         self.write_bookmark(None).map_err(|error| self.failure(&error))
     }
@@ -143,8 +151,10 @@ impl Applier {
         }
         let is_short = |it: &Frames| it.change_bytes <= it.base_bytes.max(commits.change_bytes_max);
         let frames = commits.frames.filter(is_short);
-        Ok(self.applied.index <= self.shared.queue.durable()
-            && self.write_bookmark_if_room(frames)?)
+        if self.applied.index > self.shared.queue.durable() {
+            return Ok(false);
+        }
+        self.write_bookmark_if_room(frames)
     }
 
     fn write_bookmark_if_room(&mut self, after: Option<Frames>) -> Result<bool, StopReason> {
@@ -157,7 +167,8 @@ impl Applier {
         }
     }
 
-    /// Commits a change that follows the frames `after`, or else saves.
+    /// Ends the transaction of the database. If `after` has the frames of the bookmark so far, this is a
+    /// commit, which appends a change to them. Otherwise it is a save, which writes a whole bookmark.
     fn write_bookmark(&mut self, after: Option<Frames>) -> io::Result<()> {
         if !self.has_database {
             return Ok(());
@@ -168,23 +179,26 @@ impl Applier {
         let Some(commits) = &mut self.commits else {
             return self.machine.save_with_bookmark(&bookmark::plain(&base()?));
         };
-        // The readers must know these values before they can see the state.
+        // The reader threads must know the version and the log time before they can see the new state.
         self.shared.queue.set_committed(self.version, self.time);
         let mut latest = lock(self.shared.queue.latest_commit());
         let frames = if let Some(frames) = after {
             let change =
                 bookmark::encode_change(&position, &mut self.sessions, &commits.configuration)?;
             let (frames, addition) = frames.append(&change)?;
-            self.machine.commit(&addition).map(|()| frames)?
+            self.machine.commit(&addition)?;
+            frames
         } else {
             let (frames, first) = Frames::begin(&base()?)?;
-            self.machine.save_with_bookmark(&first).map(|()| frames)?
+            self.machine.save_with_bookmark(&first)?;
+            frames
         };
         *latest = index;
         drop(latest);
         commits.committed = self.applied.index;
         commits.frames = Some(frames);
-        commits.configuration = position.0.configuration;
+        let (meta, _) = position;
+        commits.configuration = meta.configuration;
         self.sessions.begin_changes();
         self.set_full(false);
         Ok(())
@@ -219,8 +233,8 @@ impl Applier {
         self.commits.as_ref().is_some_and(|commits| commits.uses_read_scopes)
     }
 
-    /// Lets the reader answer a query that has waited. It shares the next commit with the other ones, and does not
-    /// hasten that commit. So subscriptions do not slow the commands down.
+    /// Passes a query that could wait, such as the poll of a subscription, to the reader after the next
+    /// commit. The query does not cause an earlier commit, so subscriptions do not slow the commands down.
     pub(super) fn after_next_commit(&mut self, query: Query) {
         let until = self.shared.tasks.runtime.now().saturating_add(COMMIT_WAIT_MAX);
         let Some(commits) = &mut self.commits else { return };
@@ -244,7 +258,7 @@ impl Applier {
         let until = self.shared.tasks.runtime.now().saturating_add(COMMIT_WAIT_MAX);
         let Some(commits) = &mut self.commits else { return Ok(()) };
         commits.waiting.push_back((read, until));
-        // On a full disk, only the driver decides when the machine tries again.
+        // After a commit has found the disk full, only the driver's `Work::Commit` tries again.
         let is_committed = !commits.is_full && self.commit_if_durable()?;
         self.end_commit_waits(is_committed);
         Ok(())
@@ -256,6 +270,8 @@ impl Applier {
         Ok(())
     }
 
+    /// Does the work that has waited for a commit, if the commit has happened, the disk is full, or the wait
+    /// has lasted too long. Then tells the driver whether the applier needs another commit soon.
     fn end_commit_waits(&mut self, is_committed: bool) {
         let now = self.shared.tasks.runtime.now();
         while let Some(commits) = &mut self.commits
@@ -271,7 +287,7 @@ impl Applier {
                 }
                 (Read::Query(query) | Read::Waited(query), None) => self.answer_here(query),
                 (Read::Freeze(sender), _) if is_committed => drop(sender.send(self.freeze())),
-                // The transfer fails, and the core begins another one.
+                // Dropping the sender lets the snapshot transfer fail. The core then begins another one.
                 (Read::Freeze(_), _) => {}
             }
         }

@@ -1,7 +1,8 @@
-//! Answers queries. A query may wait until the machine is ready for it
-//! ([`crate::StateMachine::is_ready`]). The poll of a subscription also waits for a state that its
-//! subscriber has not seen: see `subscription.rs`. Other queries go to the [`crate::Reader`] of a
-//! database, if there is one. If it uses a [`crate::ReadScope`], all queries do.
+//! Answers queries. A query may wait until the machine is ready for it ([`crate::StateMachine::is_ready`]).
+//! The poll of a subscription also waits for a state that its subscriber has not seen: see `subscription.rs`.
+//!
+//! If the machine's database has a [`crate::Reader`], that reader answers the queries that cannot wait, on
+//! other threads. If the database also uses a [`crate::ReadScope`], the reader answers the other queries too.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -37,19 +38,23 @@ impl Encode for PollResult {
 #[derive(Copy, Clone)]
 pub(super) enum PanicRule {
     NoDatabase,
-    /// The database has failed if the payload is an [`io::Error`].
+    /// The database has failed if the payload of the panic is an [`io::Error`].
     Marked,
     /// Each panic may mean that the database has failed.
     Unmarked,
 }
 
-/// Ends a query after a panic, and stops the node if its database may have failed. The client gets a final error,
-/// unless that failure is certain: it then learns that the node has stopped, and tries a healthy one.
+/// Ends a query after a panic, and stops the node if its database may have failed.
+///
+/// The client usually gets a final error, because the same query could make every node panic. But if the
+/// database has certainly failed, the query is not to blame. The client then only learns that the node has
+/// stopped, and tries another node.
 #[cold]
 fn fail(queue: &Queue, id: QueryId, panic: Panic, rule: PanicRule) {
     let (is_final, stops) = match rule {
         PanicRule::NoDatabase => (true, false),
-        PanicRule::Marked => (!panic.is::<io::Error>(), panic.is::<io::Error>()),
+        PanicRule::Marked if panic.is::<io::Error>() => (false, true),
+        PanicRule::Marked => (true, false),
         PanicRule::Unmarked => (true, true),
     };
     if is_final {
@@ -85,7 +90,8 @@ impl Applier {
         catch_unwind(AssertUnwindSafe(call)).map_err(failed).ok()
     }
 
-    /// Answers a query on another thread. The database must have all entries that it must reflect.
+    /// Answers a query on another thread. The database must have committed all entries that the answer must
+    /// reflect.
     pub(super) fn pass_to_reader(&self, query: Query, reader: Reader) {
         if !self.shared.queue.push_read(query) {
             return;
@@ -102,7 +108,8 @@ impl Applier {
                     };
                     let version = queue.committed_version();
                     let answer = match seen {
-                        // Without a view, the answer is an error of this node. The poll then times out.
+                        // If the query has opened no read view, it has no index, and its answer describes a
+                        // failure of this node. The subscriber does not get that answer: its poll times out.
                         Some(seen) => Value::new(compare(answer?, index?, seen, form, version)),
                         None => answer?,
                     };
@@ -122,6 +129,8 @@ impl Applier {
         let since = mem::replace(&mut self.waited_for, self.applied.index);
         let since = self.machine_index(since);
         let mut waiting = mem::take(&mut self.waiting);
+        // A query that has panicked leaves the list too, but it has got its error already. The iterator is
+        // lazy, so `has_failed` describes the query that the filter sees.
         let has_failed = Cell::new(false);
         let ends_wait = |query: &mut Query| {
             let is_ready = self.guarded(query.id, || self.is_ready(query, since));
@@ -129,7 +138,9 @@ impl Applier {
             is_ready != Some(false)
         };
         let ready = Vec::from_iter(waiting.extract_if(.., ends_wait).filter(|_| !has_failed.get()));
-        ready.into_iter().for_each(|query| self.answer_query(query));
+        for query in ready {
+            self.answer_query(query);
+        }
         self.waiting = waiting;
     }
 
@@ -151,9 +162,11 @@ impl Applier {
     fn is_ready(&self, query: &Query, since: LogIndex) -> bool {
         let Some(seen) = query.seen else { return self.machine.is_ready(&query.value, since) };
         match self.machine_index(self.applied.index).cmp(&seen.index) {
-            // The subscriber learns at once that its index is not from this cluster.
+            // The subscriber has seen a later index than this state has. The answer tells it at once that its
+            // index is not from this cluster.
             Ordering::Less => true,
-            // A resumed subscription learns the digest of the answer that it has.
+            // The subscriber has seen this state. If it has resumed without a digest, it gets the digest at
+            // once.
             Ordering::Equal => seen.digest.is_none(),
             Ordering::Greater => self.machine.is_ready(&query.value, since.max(seen.index)),
         }
@@ -162,7 +175,7 @@ impl Applier {
     fn answer_query(&mut self, query: Query) {
         let has_reader =
             self.uses_read_scopes() && self.has_reader() && self.machine.knows(&query.value);
-        // A poll that has waited in vain does not read the database.
+        // If the machine is still not ready, a poll has no new answer, so it needs no reader.
         match has_reader && self.is_ready(&query, LogIndex::ZERO) {
             true => self.after_next_commit(query),
             false => self.answer_here(query),

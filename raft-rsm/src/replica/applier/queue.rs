@@ -82,11 +82,11 @@ pub(crate) enum Answer {
     Query(QueryId, Result<Output, String>),
 }
 
-/// News of the applier for the driver itself.
+/// Something that the applier tells the driver, apart from the answers for callers.
 #[derive(Debug)]
 pub(crate) enum Report {
-    /// The machine has applied all entries up to `last`. The driver frees the batch `entries`, because
-    /// the applier is the busier side while a node replays its log.
+    /// The machine has applied all entries up to `last`. The report carries the batch `entries` so that the
+    /// driver frees its memory, because the applier is the busier of the two while a node replays its log.
     Applied { last: EntryId, summary: Summary, entries: Entries },
     /// The running checksum at an index at which the replicas compare their states.
     Checksum(ChecksumPoint),
@@ -120,7 +120,7 @@ pub(crate) struct Summary {
     /// The active version of the machine.
     pub(crate) version: u32,
     pub(crate) library_version: u32,
-    /// How much greater the indexes are that the machine sees than those in the log.
+    /// The number that the applier adds to a log index before the machine sees it.
     pub(crate) skipped: u64,
 }
 
@@ -138,11 +138,12 @@ pub(crate) struct Queue {
     applied: AtomicU64,
     /// The driver's estimate of the current log time, in nanoseconds.
     log_time_nanos: AtomicU64,
-    /// An index up to which the log is committed and on disk. It is current only if the machine commits.
+    /// An index up to which the log is committed and on disk. The driver keeps it current only for a machine
+    /// with a [`crate::Database`].
     durable: AtomicU64,
     /// Whether work of the applier waits for a commit.
     awaits_commit: AtomicBool,
-    /// Only a machine that commits has one.
+    /// Is set only for a machine with a [`crate::Database`].
     latest_commit: OnceLock<LatestCommit>,
 }
 
@@ -156,13 +157,17 @@ struct Inner {
     closed: bool,
     /// Whether the first piece of work is a restore that waits for the log.
     is_paused: bool,
-    /// The queries for the reader of the database, and the number of threads that answer them.
+    /// The queries for the reader of the database.
     reads: VecDeque<Query>,
+    /// The number of threads that answer `reads`.
     readers: usize,
-    /// The queries that a database answers at the moment, and can end early.
+    /// The queries that the database is answering now, each with the scope through which it can be ended
+    /// early.
     scopes: Vec<(QueryId, ReadScope)>,
-    /// The active version and the log time of the latest commit, which may still be in progress.
-    committed: (u32, Duration),
+    /// The version in force at the latest commit of the database, which may still be in progress.
+    committed_version: u32,
+    /// The log time at that commit.
+    committed_time: Duration,
 }
 
 impl Inner {
@@ -191,7 +196,8 @@ impl Queue {
                 queued.push_front(work);
             }
             Work::EndWaits if queued.iter().any(|old| matches!(old, Work::EndWaits)) => {}
-            // The first commit stays, so that a machine with a backlog still commits.
+            // The queue keeps only its first commit and the new one. If the first one were dropped too, a
+            // machine with a backlog would never reach a commit.
             Work::Commit => {
                 let mut is_first = true;
                 queued.retain(|old| !matches!(old, Work::Commit) || mem::take(&mut is_first));
@@ -222,10 +228,14 @@ impl Queue {
         inner.reads.retain(|query| query.deadline > now);
     }
 
-    /// Tells the running queries to end, unless a caller `waits` for them.
+    /// Tells each running query to end, unless `waits` says that its caller still waits for it.
     pub(crate) fn abandon_queries(&self, waits: impl Fn(QueryId) -> bool) {
         let inner = lock(&self.inner);
-        inner.scopes.iter().filter(|(id, _)| !waits(*id)).for_each(|(_, scope)| scope.abandon());
+        for (id, scope) in &inner.scopes {
+            if !waits(*id) {
+                scope.abandon();
+            }
+        }
     }
 
     /// Returns the applier if it is idle and has work. The caller must run it. Also returns the
@@ -261,8 +271,9 @@ impl Queue {
         }
     }
 
-    /// Moves the queued reports to `reports`. Is ready if there are any. The next report or urgent answer wakes
-    /// the driver. Earlier answers do not, so the driver must take them afterwards.
+    /// Moves the queued reports to `reports`. Is ready if there are any. The next report or urgent answer
+    /// wakes the driver. Answers that are queued already wake nothing, so the driver must call
+    /// [`Queue::take_answers`] afterwards.
     pub(crate) fn poll_reports(&self, cx: &mut Context<'_>, reports: &mut Vec<Report>) -> Poll<()> {
         let mut inner = lock(&self.inner);
         inner.wake_later(cx);
@@ -294,7 +305,9 @@ impl Queue {
     pub(crate) fn shrink(&self) {
         let Inner { work, reports, answers, idle, reads, .. } = &mut *lock(&self.inner);
         reads.shrink_to_fit();
-        idle.iter_mut().for_each(|applier| applier.shrink());
+        if let Some(applier) = idle {
+            applier.shrink();
+        }
         work.shrink_to_fit();
         reports.shrink_to_fit();
         answers.shrink_to_fit();
@@ -354,14 +367,17 @@ impl Queue {
     }
 
     pub(super) fn set_committed(&self, version: u32, time: Duration) {
-        lock(&self.inner).committed = (version, time);
+        let mut inner = lock(&self.inner);
+        inner.committed_version = version;
+        inner.committed_time = time;
     }
 
     pub(super) fn latest_commit(&self) -> &LatestCommit {
         self.latest_commit.get_or_init(LatestCommit::default)
     }
 
-    /// Runs the query `id` in a [`ReadScope`]. With `pins`, also returns the index of the view that it has read.
+    /// Runs the query `id` in a [`ReadScope`]. If `pins` is true, also returns the index of the commit that
+    /// the query has read.
     pub(super) fn in_scope<T>(
         &self,
         id: QueryId,
@@ -380,7 +396,7 @@ impl Queue {
     }
 
     pub(super) fn committed_version(&self) -> u32 {
-        lock(&self.inner).committed.0
+        lock(&self.inner).committed_version
     }
 
     /// Queues a query for the reader. Returns whether the caller must start another thread, which calls
@@ -389,16 +405,21 @@ impl Queue {
         let mut inner = lock(&self.inner);
         inner.reads.push_back(query);
         let starts = inner.readers < READERS_MAX;
-        inner.readers += usize::from(starts);
+        if starts {
+            inner.readers += 1;
+        }
         starts
     }
 
-    /// Returns the next query for the reader, with the current log time.
+    /// Returns the next query for the reader, with the current log time. After `None`, the calling thread no
+    /// longer counts as a reader, and must end.
     pub(super) fn next_read(&self) -> Option<(Query, Duration)> {
         let mut inner = lock(&self.inner);
-        let next = inner.reads.pop_front();
-        inner.readers -= usize::from(next.is_none());
-        Some((next?, inner.committed.1.max(self.log_time())))
+        let Some(query) = inner.reads.pop_front() else {
+            inner.readers -= 1;
+            return None;
+        };
+        Some((query, inner.committed_time.max(self.log_time())))
     }
 
     /// Returns the applier and the number of queued pieces of work. If no work is queued, the queue
@@ -433,8 +454,8 @@ impl Queue {
         unlock(inner, true);
     }
 
-    /// Returns unfinished work to the front of the queue. Only the driver's task may call this,
-    /// because then the driver cannot have queued a restore that replaces the work.
+    /// Returns unfinished work to the front of the queue. In the driver's task, the driver cannot have queued
+    /// a restore meanwhile. On a thread of a host it can, and the unfinished work then precedes that restore.
     pub(super) fn put_back(&self, work: Work) {
         lock(&self.inner).work.push_front(work);
     }
@@ -442,8 +463,10 @@ impl Queue {
     /// Queues an answer. Unless `is_urgent`, the driver takes it later, together with others.
     pub(super) fn answer(&self, answer: Answer, is_urgent: bool) {
         let mut inner = lock(&self.inner);
-        // The shutdown may have interrupted the query. Its caller learns that the node has stopped.
-        if !(inner.closed && matches!(answer, Answer::Query(..))) {
+        // A stopping node may have interrupted the query, so the answer is dropped. The caller learns that
+        // the node has stopped.
+        let may_be_interrupted = inner.closed && matches!(answer, Answer::Query(..));
+        if !may_be_interrupted {
             inner.answers.push(answer);
         }
         unlock(inner, is_urgent);

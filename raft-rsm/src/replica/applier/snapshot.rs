@@ -29,12 +29,13 @@ pub(crate) struct Frozen {
     pub(super) header: ImageHeader,
     pub(super) sessions: Option<FrozenSessions>,
     pub(super) view: Box<dyn SnapshotView>,
-    /// The lowest version that has all fields which the machine has serialized for `view`.
+    /// The lowest version of the machine that has all fields which were serialized when `view` was created.
     pub(super) needs: u32,
 }
 
 impl Frozen {
-    /// Writes the image. After the call with `is_last`, this value is of no further use.
+    /// Writes the image. After a call with `is_last`, further calls fail. The inner error means that the
+    /// state has a field which the version in force lacks.
     pub(crate) fn write_to(
         &mut self,
         image: &mut dyn Write,
@@ -44,7 +45,9 @@ impl Frozen {
         self.sessions.as_ref().ok_or(io::ErrorKind::NotFound)?.write_to(image)?;
         // The frozen copy shares its parts with the session table. While the copy exists, the first
         // change of a part has to copy that part, so the frozen copy is dropped as early as possible.
-        self.sessions.take_if(|_| is_last);
+        if is_last {
+            self.sessions = None;
+        }
         let (written, needs) =
             versions::write_in(self.header.version, || self.view.write_to(image));
         written.map(|()| check_fields(needs.max(self.needs), self.header))
@@ -68,7 +71,8 @@ impl Applier {
                     format!("the newest snapshot ends at {}, not at {}", meta.last, wanted.last);
                 return Err(StopReason::Storage { problem });
             }
-            // A later snapshot may have arrived, whose last entry the log on disk does not have yet.
+            // The stored snapshot may be later than `wanted`, and the log on disk may not have its last entry
+            // yet. A database must not be ahead of the log, so the restore then waits.
             let durable = self.shared.queue.durable().max(wanted.last.index);
             if self.has_database && meta.last.index > durable {
                 self.shared.queue.pause_restore(wanted, meta.last.index);
@@ -126,7 +130,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Returns whether a snapshot may follow. If not, tells the driver.
+    /// Saves the machine's database, if it has one. Returns whether a snapshot may follow. If not, reports
+    /// the reason to the driver.
     fn save_for_snapshot(&mut self, after: LogIndex) -> Result<bool, StopReason> {
         // After a restore, the state may be ahead of the last entry that the core has handed out. A
         // snapshot must not end after that entry, because the core's log would not reach that far.
@@ -187,8 +192,10 @@ fn write_image(
     let last = meta.last;
     let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes: u64| match is_full {
         true => {
-            // Reports more than the free space, so the next attempt waits for more space. But if the
-            // image has used little of it, another program has filled the disk.
+            // The driver waits with its next attempt until the reported size is free. If the image has used
+            // about half of the free space or more, it is probably too large, so the report has more than the
+            // free space. If it has used less, another program has filled the disk, and the report has the
+            // real size.
             let near_bytes =
                 written_bytes.saturating_add(IMAGE_BUFFER_BYTES as u64).saturating_mul(2);
             let used = free_bytes.filter(|free| *free <= near_bytes);

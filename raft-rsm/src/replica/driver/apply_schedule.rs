@@ -56,7 +56,8 @@ impl ApplySchedule {
         }
     }
 
-    /// Tells the applier how far the disk is, and queues a commit if one is due.
+    /// Tells the applier up to which index the log is committed and on disk. Resumes a paused applier, and
+    /// queues a database commit if one is due.
     #[inline]
     pub(super) fn follow_disk(&mut self, state: &State) {
         // A leader may still replace a durable entry that is not committed.
@@ -72,7 +73,7 @@ impl ApplySchedule {
         }
     }
 
-    /// Whether a commit waits until the disk has caught up with the applier.
+    /// Whether a database commit waits until the log on disk has caught up with the applier.
     pub(super) fn waits_for_disk(&self, state: &State) -> bool {
         self.commits.as_ref().is_some_and(|it| it.waits_for_disk(state, self.queue.awaits_commit()))
     }
@@ -82,7 +83,9 @@ impl ApplySchedule {
     pub(super) fn take_due(&mut self, state: &State) -> Option<(Box<Applier>, Option<Duration>)> {
         let can_wait =
             state.node.role() == Role::Follower && state.now < self.start_at && !state.is_behind();
-        if !mem::take(&mut self.is_urgent) && (!self.has_entries || can_wait) {
+        let is_urgent = mem::take(&mut self.is_urgent);
+        let has_due_entries = self.has_entries && !can_wait;
+        if !is_urgent && !has_due_entries {
             return None;
         }
         self.has_entries = false;

@@ -53,7 +53,7 @@ pub(crate) struct Callers {
 
 enum Operation {
     Change(ChangeCaller),
-    /// A transfer of the leadership to this node.
+    /// A transfer of the leadership, with the node that is to get it.
     Transfer(TransferCaller, NodeId),
     /// The caller waits for the next snapshot, because the one in progress could lack recent entries.
     NextSnapshot(SnapshotCaller),
@@ -70,6 +70,7 @@ pub(super) struct Swept {
 }
 
 impl Callers {
+    /// Makes sure that a check of the deadlines happens by `deadline`, and returns `deadline`.
     fn watch(&mut self, deadline: Duration) -> Duration {
         self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
         deadline
@@ -123,7 +124,8 @@ impl Callers {
         self.operations.push((operation, deadline));
     }
 
-    /// Takes committed entries. Returns those that have a caller, for the applier.
+    /// Records that these entries are committed. Returns the index and the form of each entry that has a
+    /// caller.
     pub(super) fn committed(&mut self, entries: &[Entry]) -> VecDeque<(LogIndex, Form)> {
         let before = self.committed.len();
         self.proposed.hand_over(entries, &mut self.committed);
@@ -141,7 +143,8 @@ impl Callers {
         self.queries.take_read(read);
     }
 
-    /// Ends the waits for entries that a snapshot replaces, also in the applier's queue.
+    /// Ends the waits for entries up to `last`, which a snapshot replaces. This includes committed entries
+    /// that are still in the applier's queue.
     pub(super) fn passed_by_snapshot(&mut self, last: EntryId) {
         self.proposed.passed_by_snapshot(last);
         self.committed.passed_by_snapshot(last);

@@ -1,6 +1,6 @@
-//! Delays commit notices by up to `Options::batch_delay_max`. A commit notice is a heartbeat that
-//! carries only the commit index. Under load, the next entries carry this index too, and replace it. A busy host delays
-//! them further: see `OnHost::pace`.
+//! Delays commit notices by up to `Options::batch_delay_max`. A commit notice is a heartbeat that carries
+//! only the commit index. Under load, the next message with entries carries this index too, so the notice is
+//! never sent. A busy host delays the notices further: see `OnHost::pace` in `host/driver.rs`.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ pub(super) struct CommitNotices {
     waiting: Vec<Envelope>,
     /// When the first of them was added.
     added_at: Duration,
+    /// The earliest time for the next notices, which is `batch_delay_max` after the previous ones.
     send_at: Duration,
 }
 
@@ -39,7 +40,9 @@ impl CommitNotices {
                 envelope.message,
                 Message::AppendEntries { .. } | Message::Heartbeat { .. }
             );
-            earlier.filter(|_| !has_commit).into_iter().for_each(&mut send);
+            if !has_commit && let Some(notice) = earlier {
+                send(notice);
+            }
             send(envelope);
         }
         if self.next_deadline(state) <= state.now {

@@ -1,8 +1,10 @@
-//! Decides when a machine with a [`crate::Database`] commits.
+//! Decides when a machine with a [`crate::Database`] commits. In this file, a *commit* is always a database
+//! commit, and not the commit of an entry in Raft.
 //!
-//! A commit includes all applied entries, and a leader applies entries before they are on its own disk.
-//! So under steady load, the disk may never allow a commit. The leader then stops applying early until
-//! its disk has caught up.
+//! A commit includes all applied entries, and may happen only when the log on disk has all of them. But a
+//! leader applies entries before they are on its own disk. Under steady load, its disk may therefore always
+//! be behind, so that no commit is ever allowed. The leader then stops applying early until its disk has
+//! caught up.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use super::state::State;
 /// The shortest time between two commits that no query needs. A commit writes whole pages, so commits
 /// of single commands would take most of the disk's bandwidth.
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long a durable entry stays uncommitted before the leader stops applying early.
+/// How long a durable entry may wait for a commit before the leader stops applying early.
 const LAG_MAX: Duration = Duration::from_millis(100);
 /// While the disk is behind, the applier checks this often whether a query has waited too long.
 const CHECK_EACH: Duration = Duration::from_millis(100);
@@ -25,12 +27,13 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 pub(super) struct CommitSchedule {
     /// The queued commits include the entries up to this one.
     covered: LogIndex,
-    /// Since when the applier has had later entries.
+    /// Since when the applier has had entries after `covered`.
     uncovered_since: Option<Duration>,
+    /// When the latest commit was queued.
     queued_at: Duration,
     /// Whether the latest commit has found the disk full.
     pub(super) is_full: bool,
-    /// When the driver next looks for queries without a caller.
+    /// When the driver next looks for running queries whose callers have gone.
     pub(super) callers_at: Duration,
 }
 

@@ -1,8 +1,9 @@
 //! Decides which entries of a leader have a date.
 //!
-//! Between two such entries, the date advances with the log time. But the log time stands still without a
-//! leader, and a wall clock can be set. So the first entry of each term has the leader's date, and so does each
-//! entry at which the date of the replicas would be wrong. A wrong clock thus counts only while its node leads.
+//! Between two such entries, the replicas compute the date by adding the log time that has passed. But the
+//! log time stands still without a leader, and a wall clock can be set. So the first entry of each term has
+//! the leader's date, and so does each entry for which the computed date would differ from the leader's
+//! clock. If a node has a wrong clock, the date is therefore wrong only while that node leads.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -14,7 +15,7 @@ const READ_AGAIN: Duration = Duration::from_millis(100);
 /// The most by which the date of the replicas differs from the leader's clock.
 const ERROR_MAX: Duration = Duration::from_millis(50);
 
-/// A date is the time since 1970.
+/// A leader's view of the date. A date is a `Duration` since 1970.
 #[derive(Default)]
 pub(super) struct DateClock {
     /// The latest reading of the wall clock, and its time on the runtime's clock.

@@ -13,7 +13,7 @@
 //! | file | duty |
 //! |---|---|
 //! | `storage_check.rs` | stops the node if its files are gone |
-//! | `peers.rs` | keeps the node out of other histories than its own |
+//! | `peers.rs` | notices another cluster with the same id, or that the node runs on an old copy |
 //! | `versions.rs` | raises the version of the state machine once all members have it |
 //! | `disk_space.rs` | refuses commands, and gives up the leadership, before the disk is full |
 //! | `membership.rs` | checks and begins changes of the members |
@@ -100,8 +100,9 @@ pub(crate) struct Duties {
     pub(super) divergence: Comparison,
     /// The earliest deadline of the last run. `None` if the duties must run again at once.
     deadline: Option<Duration>,
-    /// The same without the periodic checks and questions.
+    /// The earliest deadline for a replica that sleeps. It leaves out the periodic checks and questions.
     deadline_asleep: Duration,
+    /// When `versions.rs` next asks the members for their versions.
     versions_at: Duration,
 }
 
@@ -145,7 +146,8 @@ impl Duties {
         }
     }
 
-    /// Returns whether [`Duties::run`] may do anything, if only routine inputs have arrived since its last call.
+    /// Returns whether [`Duties::run`] may do anything. The result is valid if only routine inputs have
+    /// arrived since the last run: see `review.rs`.
     pub(super) fn have_work(&mut self, state: &State, callers: &Callers) -> bool {
         self.deadline.is_none_or(|deadline| deadline <= state.now)
             || callers.wait_for_operation()
@@ -161,7 +163,8 @@ impl Duties {
             || self.followers.has_work(state)
     }
 
-    /// Describes the results of the duties that the status or the core depends on. Only the audit needs this.
+    /// Describes the results of the duties that the status or the core depends on. The simulator compares
+    /// them before and after a needless run, to check a light step.
     pub(super) fn findings(&self) -> impl PartialEq + Debug + use<> {
         (
             ("is removed", self.is_removed()),
@@ -212,7 +215,8 @@ impl Duties {
             callers.queries.send_elsewhere();
         }
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
-        // These duties set no timer, and rely on that of the storage check.
+        // A restore, a planned snapshot and a full disk need regular reviews, but set no timer. The timer of
+        // the storage check serves them, so it must run even without files to check.
         let needs_rounds =
             self.snapshots.is_restoring() || self.snapshots.has_plans || self.disk_space.is_full();
         let check_at = if needs_rounds || state.has_files { check_at } else { NEVER };
@@ -223,7 +227,8 @@ impl Duties {
         // Under steady load, the disk catches up with the applier only if the applier waits.
         let waits_for_disk =
             commit_waits || self.snapshots.waits_for_disk() || self.leadership.shuts_down();
-        // A full disk may never catch up, and the stub that would free it cannot be ahead of the log.
+        // A leader with a full disk applies nothing early. Its log might never catch up with the state, and
+        // the node could then not store the stub that frees space by a compaction.
         state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
     }
 
@@ -246,15 +251,17 @@ impl Duties {
         self.warnings.is_removed
     }
 
-    /// Updates the routes. This follows each drain of the core, because a drain can append a
-    /// configuration, and its messages need the new addresses.
+    /// Updates the routes. The driver calls this each time that it has taken the core's effects
+    /// (`Node::drain`), because the core can append a configuration then, and its messages need the new
+    /// addresses.
     pub(super) fn follow_configuration(&mut self, state: &mut State) {
         let next = self.routes.run(state, &self.membership);
         self.deadline = self.deadline.map(|deadline| deadline.min(next));
         self.deadline_asleep = self.deadline_asleep.min(next);
     }
 
-    /// Lets the duties run in this round. After phase 3, this requests another round.
+    /// Makes this round a review, so that the duties run. If the round is past its phase 3, another round
+    /// follows.
     pub(crate) fn request_review(&mut self) {
         self.deadline = None;
     }
@@ -279,7 +286,8 @@ impl Duties {
         self.deadline_asleep.min(versions_at).min(self.apply_stall.next_deadline())
     }
 
-    /// Records that a peer that needed to send no message was alive at the time `at`.
+    /// Records that the host of `peer` has sent a beat at the time `at`. In a sleeping group, this counts as
+    /// an answer to a heartbeat.
     pub(crate) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
         self.disk_space.heard_beat(peer, at);
         self.tick_entries.heard_beat(peer, at);

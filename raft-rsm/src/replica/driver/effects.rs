@@ -41,9 +41,11 @@ impl Driver {
         Ok(())
     }
 
-    /// The applier has run in this task. If it has only applied entries, its reports need no round of their own.
+    /// Takes the reports of an applier that has just run in the driver's task. If it has only applied
+    /// entries, this saves a further round.
     fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
-        // Committed entries or delayed proposals may wait for this report. Only a further round passes them on.
+        // Committed entries or delayed proposals may wait for this report. Only a whole round passes them on,
+        // so the report then stays queued, and causes that round.
         let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());
@@ -83,7 +85,8 @@ impl Driver {
 
     fn drain_core(&mut self, cx: &mut Context<'_>, effects: &mut Effects) {
         let had_role = self.state.node.role();
-        // The disk may have caught up, and the next entries may be ahead of it again.
+        // This must precede the drain. The disk may have caught up with the applier just now, which allows a
+        // database commit. The drain may hand out entries that are ahead of the disk again.
         self.applying.follow_disk(&self.state);
         self.state.node.drain(effects);
         self.duties.follow_configuration(&mut self.state);
@@ -204,7 +207,8 @@ impl Driver {
                 || knew_removal != status.knows_removal
         });
         let leadership = state.leadership();
-        if std::mem::replace(&mut self.published_leadership, leadership) != leadership {
+        if self.published_leadership != leadership {
+            self.published_leadership = leadership;
             self.io.handle().fencing_number.set(leadership);
         }
     }

@@ -37,10 +37,12 @@ pub(crate) struct RoundSummary {
 
 /// The methods are in the order of a replica's life: its start, a round, the time between rounds, and its end.
 pub(crate) trait Hosting: Send + Sync {
-    /// Completes when the driver may begin: when it is this replica's turn, or `intake` has an input.
+    /// Completes when the driver may begin: when the host lets this replica start, or when `intake` has an
+    /// input.
     fn await_start(&self, intake: Arc<Intake>) -> BoxFuture<'static, ()>;
 
-    /// The `options` of the first replica set the pace for all.
+    /// Returns the limits that all replicas of the host share. The `options` of the first replica that calls
+    /// this method set the rate for all.
     fn snapshot_limits(&self, options: &Options) -> SnapshotLimits;
 
     /// Is called once, before the first round.
@@ -55,7 +57,8 @@ pub(crate) trait Hosting: Send + Sync {
     /// Is called before the core gets the time. May remove inputs from `batch`, and adds the lost peers to it.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch);
 
-    /// Offers a packet that has arrived during the check of the start, which the driver would drop.
+    /// Gives the host a packet that has arrived during the check of the start (`duties/peers.rs`). The driver
+    /// would drop it, but the host may keep it for later.
     fn hold(&mut self, packet: Packet);
 
     /// Returns the packet that [`Hosting::hold`] has kept, once the check has ended.
@@ -82,13 +85,14 @@ pub(crate) trait Hosting: Send + Sync {
     /// Returns whether the replica has asked for a permit. Such a request needs a call of [`Hosting::poll`].
     fn awaits_permit(&self) -> bool;
 
-    /// Returns whether the replicas together do not fit into the processor's cache.
+    /// Returns whether the host has so many replicas that they do not all fit into the processor's cache.
     fn has_many_replicas(&self) -> bool;
 
     /// Returns the next deadline of the core, the duties and the host. A sleeping replica may have none.
     fn next_deadline(&self, state: &State, duties: &Duties) -> Duration;
 
-    /// Returns whether the replica has done some work, and expects no further round for it.
+    /// Returns whether the driver should free its unused memory now, because the replica has finished some
+    /// work and expects no further round for it.
     fn may_shrink(&self, state: &State) -> bool;
 
     /// Frees the entries of a sleeping replica.

@@ -59,7 +59,8 @@ impl Driver {
         self.tick();
         let state = &mut self.state;
         state.log_bytes = self.io.parts.storage.log_bytes();
-        if let Some((written, since)) = written.transpose()?.zip(since) {
+        let written = written.transpose()?;
+        if let Some((written, since)) = written.zip(since) {
             self.meter.written(state.now.saturating_sub(since));
             state.node.step(Input::Persisted(written.id));
             self.duties.disk_space.written(written.entry_bytes);
@@ -106,7 +107,8 @@ impl Driver {
                 self.meter.applied(last.index, state.now);
                 if state.leads() && last.term == state.node.term() {
                     state.clock.own_term_applied(last.term, summary.time, state.now);
-                    if state.up_to_date_in.replace(last.term) != Some(last.term) {
+                    if state.up_to_date_in != Some(last.term) {
+                        state.up_to_date_in = Some(last.term);
                         state.fencing_number = last.index.0.saturating_add(summary.skipped);
                     }
                 }
@@ -127,7 +129,9 @@ impl Driver {
                 duties.snapshots.does_not_fit(written_bytes, state, &mut self.callers);
             }
             Report::DatabaseFull(is_full) => {
-                self.applying.commits.iter_mut().for_each(|commits| commits.is_full = is_full);
+                if let Some(commits) = &mut self.applying.commits {
+                    commits.is_full = is_full;
+                }
                 duties.disk_space.set_database_full(is_full, state);
             }
             Report::Stop(reason) => return Err(reason),
@@ -180,7 +184,10 @@ impl Driver {
                     return Err(StopReason::Storage { problem: problem.to_owned() });
                 }
             }
-            Completion::StorageChecked(result) => result.map(|()| duties.storage_check.passed())?,
+            Completion::StorageChecked(result) => {
+                result?;
+                duties.storage_check.passed();
+            }
             Completion::FreeSpace(bytes) => duties.disk_space.measured(bytes, state),
             Completion::PeerStatus(peer, status) => {
                 if let Some(peers) = &mut duties.peers {
@@ -190,7 +197,7 @@ impl Driver {
                     peers.take_status(peer, status.map(|status| *status), state);
                 }
             }
-            // `OnHost::begin_round` has seen it.
+            // Only the host needs this input, and `Hosting::begin_round` has seen it.
             Completion::Awaited => {}
             Completion::AskFollowers(respond) => drop(respond.send(duties.followers.report(state))),
             Completion::NoReplica(host) => {
@@ -247,7 +254,8 @@ impl Driver {
         if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
             duties.disk_space.heard(from, state.now);
             duties.followers.answered(from, incarnation, state);
-            // If a host without a session fails, nothing wakes this leader, so it needs a timer.
+            // Without a host session, no missing beat would wake this leader if the other host failed. A
+            // follower that counts as disconnected gets a timer instead.
             if self.hosting.as_ref().is_some_and(|hosting| !hosting.has_session_with(from)) {
                 duties.followers.disconnected(from);
             }
@@ -261,7 +269,8 @@ impl Driver {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
             if let Some(hosting) = &mut self.hosting {
-                // Promises name only the host. A new replica there must not count for a lost voter.
+                // A promise names only a host, and no incarnation. So the answer of a new replica on that
+                // host must not count for the voter that the host has lost.
                 let members = state.node.configuration();
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
                     hosting.answered(from, state.now);

@@ -32,6 +32,7 @@ use crate::transport::request::status_of;
 use crate::transport::{Connector, Packet, SnapshotChunk};
 use crate::{Runtime, Storage, Transport};
 
+/// On a host, an applier gives its thread to the other replicas after this time.
 const APPLY_SLICE: Duration = Duration::from_millis(10);
 
 /// The objects through which a driver performs I/O.
@@ -198,8 +199,11 @@ impl Io {
         }));
     }
 
-    /// Sends the newest stored snapshot, or the view of a database that `freeze` requests. A view keeps old data
-    /// in its database, so a replica on a host requests it only at its turn.
+    /// Starts a task that sends a snapshot: the newest stored one, or for [`Home::Folder`] a read view that
+    /// `freeze` requests from the applier.
+    ///
+    /// A database cannot free old data while a view of it exists. So a replica on a host requests the view
+    /// only when it has the permit to send, through a [`Completion::MayFreeze`].
     pub(super) fn send_snapshot(
         &self,
         to: NodeId,
@@ -227,9 +231,9 @@ impl Io {
             freeze(sender);
         }
         let intake = Arc::clone(&self.handle().intake);
-        let turn = OptionFuture::from(self.shared_senders.as_ref().map(Permits::acquire));
+        let permitted = OptionFuture::from(self.shared_senders.as_ref().map(Permits::acquire));
         self.spawn("snapshot sender", async move {
-            let _permit = match select(turn, pin!(sending.answers.cancelled())).await {
+            let _permit = match select(permitted, pin!(sending.answers.cancelled())).await {
                 Either::Left((permit, _)) => permit,
                 Either::Right(_) => {
                     return Completion::SnapshotSent {
@@ -312,7 +316,9 @@ impl Io {
     /// Drops the calls, and ends the task that receives snapshots.
     pub(super) fn stop(&mut self) {
         self.calls = None;
-        self.chunks.iter().for_each(|chunks| chunks.close());
+        if let Some(chunks) = &self.chunks {
+            chunks.close();
+        }
     }
 
     /// Waits at most `timeout` for the transport, the storage and all tasks. The node publishes

@@ -124,8 +124,8 @@ impl LogClock {
         // Something in the machine may stay overdue although the log time advances. `ticked_at`
         // then stays set, so that the leader waits for `REPEAT_AFTER` before it proposes another
         // tick entry.
-        let is_told = self.told != told && due.is_some_and(|due| told < due);
-        if is_told || self.due != due {
+        let has_made_progress = self.told != told && due.is_some_and(|due| told < due);
+        if has_made_progress || self.due != due {
             self.ticked_at = None;
         }
         self.told = told;
@@ -139,7 +139,8 @@ impl LogClock {
         self.disturbed_at = self.due.map(|_| self.stamp(term, now));
     }
 
-    /// Returns whether the leader of `term` has a log time that is worth a tick entry.
+    /// Returns whether the clock of the leader of `term` is so far ahead of the applied entries that a tick
+    /// entry is worthwhile.
     pub(crate) fn is_ahead_of_log(&self, term: Term, now: Duration) -> bool {
         self.stamp(term, now).saturating_sub(self.told) >= DISTURBED_TICK_EACH_MIN
             && self.ticked_at.is_none_or(|at| now.saturating_sub(at) >= REPEAT_AFTER)

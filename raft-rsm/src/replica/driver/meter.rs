@@ -43,7 +43,10 @@ impl Meter {
     pub(super) fn proposed(&mut self, index: LogIndex, arrived_at: Duration) {
         let is_full = self.unapplied.len() >= GROUPS_MAX;
         match self.unapplied.back_mut().filter(|group| is_full || group.arrived_at == arrived_at) {
-            Some(group) => (group.last, group.count) = (index, group.count.saturating_add(1)),
+            Some(group) => {
+                group.last = index;
+                group.count = group.count.saturating_add(1);
+            }
             None => self.unapplied.push_back(ProposalGroup { arrived_at, last: index, count: 1 }),
         }
     }

@@ -13,8 +13,8 @@ const DISK_STATE: LogIndex = LogIndex(u64::MAX - 2);
 const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
 const RESEND: LogIndex = LogIndex(u64::MAX - 5);
-/// This index and the next 2^33 - 1 ones mean a [`Program`]. The rest of the index is twice its version of the
-/// library, plus 1 if it holds that version back.
+/// The 2^33 indexes from this one on encode a [`Program`]. The distance from this index is twice the
+/// program's version of the library, plus 1 if the program holds that version back.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
 const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 
@@ -27,7 +27,8 @@ const KNOWS_PROGRAMS: u32 = u32::MAX;
 pub(crate) struct Program {
     pub(crate) machine: u32,
     pub(crate) library: u32,
-    /// Whether its operator keeps the way back open: see [`crate::Options::version_max`].
+    /// Whether the operator wants to be able to return to an earlier release, so that the node does not offer
+    /// its version of the library: see [`crate::Options::version_max`].
     pub(crate) holds_library_back: bool,
 }
 
@@ -49,7 +50,7 @@ pub(crate) enum PeerMessage {
     Checksum(ChecksumPoint),
     /// Asks for the receiver's versions.
     VersionQuestion {
-        /// Otherwise the sender reads only the answer of [`Program::released`].
+        /// Whether the sender can read a whole [`Program`]. If not, it must get [`Program::released`].
         knows_programs: bool,
     },
     VersionAnswer(Program),

@@ -1,4 +1,4 @@
-//! The proposals that the core has not got yet. They wait for four reasons:
+//! The proposals that the core has not got yet. They wait for these reasons:
 //!
 //! - During a write, proposals wait for up to `Options::batch_delay_max`. The entries of a batch then
 //!   share syncs, messages and switches of threads.
@@ -6,6 +6,7 @@
 //!   batches would use up `inflight_messages_max` early in each round trip of a long link.
 //! - Large commands let short ones overtake them (`proposals/large.rs`).
 //! - A new cluster accepts no command until it is founded (`State::is_founding`).
+//! - The first commands for a database wait briefly for the first versions (`State::lacks_rules`).
 
 mod large;
 
@@ -23,7 +24,8 @@ use crate::replica::responder::Proposer;
 /// The size limit of a batch, in bytes. A larger batch would not lower the cost per byte.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 
-/// The longest wait in a term while [`State::lacks_rules`], because a member may never start.
+/// While [`State::lacks_rules`] is true, proposals wait for at most this time in each term. The wait needs a
+/// limit, because a version is put in force only when all members run, and a member may never start.
 const RULES_WAIT_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct Proposal {
@@ -44,8 +46,10 @@ pub(super) struct Proposals {
     /// The last index of each recent batch that may be uncommitted, oldest first.
     batch_ends: VecDeque<LogIndex>,
     large: LargeCommands<Proposal>,
-    /// The latest term in which proposals have waited for the rules, and when that wait ends.
-    rules_wait: (Term, Duration),
+    /// The latest term in which proposals have waited because of [`State::lacks_rules`].
+    rules_wait_term: Term,
+    /// When that wait ends.
+    rules_wait_until: Duration,
     unused: UnusedBytes,
     /// How many bytes the last popped proposal occupied in a shared buffer.
     shared_bytes: usize,
@@ -59,8 +63,9 @@ impl Proposals {
     pub(super) fn push(&mut self, draft: Draft, respond: Proposer, state: &mut State) {
         let proposal = Proposal { draft, respond, arrived_at: state.now };
         let bytes = proposal.draft.encoded().len();
-        if state.lacks_rules() && self.rules_wait.0 != state.node.term() {
-            self.rules_wait = (state.node.term(), state.after(RULES_WAIT_MAX));
+        if state.lacks_rules() && self.rules_wait_term != state.node.term() {
+            self.rules_wait_term = state.node.term();
+            self.rules_wait_until = state.after(RULES_WAIT_MAX);
         }
         if state.is_founding() {
             // The core's limit on proposed bytes does not cover this batch, so it needs its own.
@@ -83,7 +88,8 @@ impl Proposals {
     }
 
     fn refuse(&mut self, mut proposal: Proposal, state: &mut State) {
-        self.unused.count(self.unused.prepare(&mut proposal.draft), false);
+        let shared_bytes = self.unused.prepare(&mut proposal.draft);
+        self.unused.count(shared_bytes, false);
         state.refused.requests += 1;
         proposal.respond.fail(ProposeError::Busy);
     }
@@ -101,8 +107,7 @@ impl Proposals {
         self.batch_deadline(state) <= state.now
     }
 
-    /// Adds the large commands whose turn has come to the batch. Returns whether the core must get
-    /// the batch now.
+    /// Adds the large commands that are due to the batch. Returns whether the core must get the batch now.
     pub(super) fn release_large(&mut self, state: &State) -> bool {
         let due = self.large.take_due(state.applied, state.node.last().index, state.now);
         let is_due = !due.is_empty();
@@ -156,8 +161,8 @@ impl Proposals {
         let Some(first) = self.batch.front() else { return Duration::MAX };
         if state.is_founding() {
             first.arrived_at.saturating_add(state.options.request_timeout)
-        } else if state.lacks_rules() && state.now < self.rules_wait.1 {
-            self.rules_wait.1
+        } else if state.lacks_rules() && state.now < self.rules_wait_until {
+            self.rules_wait_until
         } else if (state.writing_since.is_some() || self.has_many_uncommitted(state))
             && self.batch_bytes < BATCH_BYTES_MAX
         {

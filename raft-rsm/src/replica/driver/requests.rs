@@ -179,7 +179,8 @@ impl Driver {
         let is_blocked = self.duties.disk_space.blocks_write(state);
         let node = &mut state.node;
         let error = match node.read_index() {
-            // This node could not apply the entries up to the read index.
+            // A full disk keeps this node from storing, and so from applying, the entries up to the read
+            // index.
             _ if is_blocked && node.durable() < node.commit() => {
                 QueryError::NotLeader { leader: node.leader().filter(|id| *id != node.id()) }
             }

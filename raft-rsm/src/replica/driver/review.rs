@@ -1,8 +1,9 @@
 //! Phase 3 of a round: decides whether the duties run. A round with the duties is a *review*, and a round
-//! without them is a *step*. Most writes and reads need only steps.
+//! without them is a *light step*. Most writes and reads need only light steps.
 //!
-//! A round may be a step only if the duties would do nothing. Suppose that an entry lets the log grow beyond its
-//! limit, and the group then sleeps. No later round would come, so the snapshot would never begin.
+//! Invariant: a round is a light step only if the duties would do nothing. Suppose that an entry lets the log
+//! grow beyond its limit in a light step, and the group then sleeps. No later round would come, so the
+//! snapshot would never begin.
 //!
 //! A round is therefore a review in each of these cases:
 //!
@@ -11,14 +12,15 @@
 //! - One of the [`Facts`] has changed since the last review.
 //! - A duty has work because of the entries or the time (`Duties::have_work`).
 //!
-//! The simulator runs the duties in the steps of half of its processes, and asserts that they do nothing.
+//! In half of its processes, the simulator also runs the duties in each light step, and asserts that they do
+//! nothing.
 
 use raft_core::{AppendOutcome, Configuration, Message, NodeId, Role, Term};
 
 use super::Driver;
 use super::state::State;
 
-/// The values that routine inputs can change, and that the duties must see in each state.
+/// The values that even routine inputs can change. The duties must see each change of them.
 #[derive(Debug, PartialEq)]
 pub(super) struct Facts {
     role: Role,
@@ -75,7 +77,7 @@ pub(super) fn is_routine(message: &Message) -> bool {
 }
 
 impl Driver {
-    /// Returns whether the duties must run. Otherwise a simulation checks that they have nothing to do.
+    /// Returns whether the duties must run. If not, a simulation may check here that they have nothing to do.
     pub(super) fn needs_review(&mut self) -> bool {
         self.state.has_files = self.io.has_files();
         let facts = self.facts();
@@ -85,7 +87,7 @@ impl Driver {
             || facts.has_forgetful
             || self.duties.have_work(&self.state, &self.callers);
         if !is_needed && self.audits_steps {
-            self.audit_step();
+            self.audit_light_step();
         }
         is_needed
     }
@@ -103,7 +105,7 @@ impl Driver {
 
     /// Runs the duties, and panics if they have any effect.
     #[cold]
-    fn audit_step(&mut self) {
+    fn audit_light_step(&mut self) {
         let effects = |driver: &Driver| {
             let State { node, actions, .. } = &driver.state;
             let callers = driver.callers.pending();

@@ -22,7 +22,8 @@ use crate::versions;
 /// driver. All times are on the runtime's clock.
 pub(crate) struct State {
     pub(crate) node: Node,
-    /// The replicas of a host share equal options. So the priority in them is 0.
+    /// Replicas of a host share this value if their options are equal. Their priorities often differ, so the
+    /// priority in here is always 0, and the next field has the real one.
     pub(crate) options: Arc<Options>,
     pub(crate) priority: u32,
     /// The time at which the current round began.
@@ -52,12 +53,12 @@ pub(crate) struct State {
     pub(super) library_version: u32,
     pub(crate) clock: LogClock,
     pub(super) date: DateClock,
-    /// Whether the first commands of a new cluster wait briefly for the version of the library. Those of a
-    /// database may need its rules, such as the date.
+    /// Whether the first commands of a new cluster wait briefly until the version of the library is in force.
+    /// The commands of a database may need features of that version, such as the date.
     pub(super) awaits_rules: bool,
     /// The result of [`crate::Database::dated_versions`].
     pub(super) dated_versions: Vec<u32>,
-    /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
+    /// Whether the cluster can be distinguished from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
     pub(crate) is_on_host: bool,
     /// Whether [`crate::Storage::check`] has any files to check.
@@ -143,7 +144,8 @@ impl State {
         self.leads() && !self.node.configuration().is_voter(self.node.id())
     }
 
-    /// Returns the versions of this node.
+    /// Returns the versions that this node offers. If it holds the version of the library back, entries have
+    /// no date. It then offers no version of the machine whose migration needs one.
     pub(super) fn program(&self) -> Program {
         let holds_library_back = self.options.holds_library_back();
         let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
@@ -198,8 +200,8 @@ impl State {
         }
     }
 
-    /// Whether this node leads a new cluster that must not have commands yet. A node with a command
-    /// must be able to tell its cluster from another one, so the incarnations are committed first.
+    /// Whether this node leads a new cluster that must not have commands yet. A node with a command must be
+    /// able to distinguish its cluster from another one, so the incarnations are committed first.
     pub(super) fn is_founding(&self) -> bool {
         !self.is_founded && self.leads()
     }
@@ -234,20 +236,18 @@ impl State {
 
     /// Stamps an entry with the log time, and gives it to the core.
     pub(super) fn propose(&mut self, draft: Draft) -> Result<EntryId, raft_core::ProposeError> {
-        // Only the next leader could commit a later entry, and it tells no removed node the outcome.
+        // This leader steps down when its removal is committed. Only the next leader could commit a later
+        // entry, and it sends nothing to a removed node, so the caller would never learn the outcome.
         if self.is_retiring() {
             return Err(raft_core::ProposeError::NotLeader { leader: None });
         }
         let term = self.node.term();
         let time = self.clock.stamp(term, self.now);
-        let Some(dated) =
-            self.date.correction(term, time, self.now).filter(|_| self.may_date(&draft))
-        else {
-            return self.node.propose(draft.stamp(time));
-        };
-        self.node
-            .propose(draft.stamp_with_date(time, dated.date))
-            .inspect(|_| self.date.told(dated))
+        let dated = self.date.correction(term, time, self.now).filter(|_| self.may_date(&draft));
+        let Some(dated) = dated else { return self.node.propose(draft.stamp(time)) };
+        let id = self.node.propose(draft.stamp_with_date(time, dated.date))?;
+        self.date.told(dated);
+        Ok(id)
     }
 
     /// Returns whether all members can read a date in this entry, and whether the entry has room for one.

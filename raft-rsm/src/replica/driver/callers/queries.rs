@@ -1,7 +1,12 @@
 //! The callers of queries, and the queries that the applier must not get yet.
 //!
-//! A linearizable query first waits for a read index (diss. §6.4). It then waits until the applier's
-//! queue contains the entry at that index, and follows this entry into the queue.
+//! A linearizable query first waits for a read index (diss. §6.4). It then waits until the applier's queue
+//! contains the entry at that index, and follows this entry into the queue.
+//!
+//! Invariant: a query enters the applier's queue only behind the entry at its read index. The applier works
+//! in order, so the answer reflects that entry. Suppose that a follower passed a query on as soon as it had
+//! the read index. The follower may still lack that entry, so a client could miss a write that was answered
+//! before.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,7 +27,7 @@ enum Stage {
     Read(ReadId),
 }
 
-/// The times are those of the [`Query`].
+/// The caller of one query. `wait_until` and `deadline` are copies of those in the [`Query`].
 struct Caller {
     id: QueryId,
     respond: QueryCaller,
@@ -139,8 +144,14 @@ impl Queries {
 
     /// Returns whether the wait of a query for the machine has ended since the last call.
     pub(super) fn end_waits(&mut self, now: Duration) -> bool {
-        let callers = self.callers.iter_mut().chain(self.overtaken.values_mut());
-        callers.filter_map(|caller| caller.wait_until.take_if(|until| *until <= now)).count() > 0
+        let mut has_ended = false;
+        for caller in self.callers.iter_mut().chain(self.overtaken.values_mut()) {
+            if caller.wait_until.is_some_and(|until| until <= now) {
+                caller.wait_until = None;
+                has_ended = true;
+            }
+        }
+        has_ended
     }
 
     /// Answers the callers whose deadline has passed. Returns the next deadline or end of a wait.
@@ -149,7 +160,8 @@ impl Queries {
         self.all().map(|caller| caller.wait_until.unwrap_or(caller.deadline)).min()
     }
 
-    /// Ends all queries, because no leader sends this node entries any more. Subscriptions then move on.
+    /// Ends all queries, because this node was removed and gets no more entries. The error makes clients and
+    /// subscriptions try another node.
     pub(crate) fn send_elsewhere(&mut self) {
         self.fail_until(Duration::MAX, &QueryError::NotLeader { leader: None });
     }
@@ -166,14 +178,16 @@ impl Queries {
         });
         let late = self.all().filter(|caller| caller.deadline <= time);
         for id in late.map(|caller| caller.id).collect::<Vec<_>>() {
-            self.take(id).into_iter().for_each(|caller| caller.answer(Err(error.clone())));
+            if let Some(caller) = self.take(id) {
+                caller.answer(Err(error.clone()));
+            }
         }
     }
 
     pub(super) fn shrink(&mut self) {
         self.callers.shrink_to_fit();
         if self.load.count == 0 {
-            // A map keeps its first node until it is cleared.
+            // An empty `BTreeMap` keeps the memory of its root until it is cleared.
             self.groups.clear();
             self.overtaken.clear();
         }

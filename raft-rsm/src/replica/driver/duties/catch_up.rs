@@ -36,7 +36,7 @@ pub(crate) struct CatchUps {
     followers: Vec<Watched>,
     /// The commit index in the latest entries that a leader has sent to this node.
     leader_commit: LogIndex,
-    /// This node's own way to `leader_commit`.
+    /// Measures how long this node takes to reach `leader_commit`.
     own: Rounds,
     sample_at: Duration,
     /// Whether a heartbeat or its response has arrived since the last sample.
@@ -47,7 +47,7 @@ pub(crate) struct CatchUps {
 
 struct Watched {
     id: NodeId,
-    /// The incarnation that the configuration names. Another one is another follower.
+    /// The incarnation that the configuration names. If it changes, the follower is watched anew.
     incarnation: Option<Incarnation>,
     follower: Follower,
     /// When the follower has last responded, on the runtime's clock.
@@ -135,6 +135,7 @@ impl CatchUps {
             };
         } else if !self.shown.is_empty() {
             // The follower may have caught up since the sample, and the group may sleep after this round.
+            // Without a timer, the status would then list the follower for ever.
             return self.sample_at;
         }
         NEVER
@@ -218,7 +219,8 @@ impl Watched {
         if state.now.saturating_sub(self.heard_at?) > SILENCE_MAX.max(sample.lag_max) {
             return None;
         }
-        // The match index is 0 until the follower has accepted entries in this term.
+        // The match index is 0 until the follower has accepted entries in this term. Until then, the next
+        // index is the better estimate.
         let has = match peer.replication {
             Replication::Replicate => peer.matched.0,
             Replication::Probe | Replication::Snapshot => peer.next.0.saturating_sub(1),

@@ -31,7 +31,8 @@ const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub(crate) struct DiskSpace {
     /// The latest result of [`crate::Storage::room_bytes`].
     measured_bytes: Option<u64>,
-    /// If several replicas share the disk, their common room replaces the measurements.
+    /// This replica's share of a disk that it uses together with other replicas. If it is set, it provides
+    /// the free space, and the replica measures nothing itself.
     claim: Option<Claim>,
     /// The size of the entries that were written since that measurement began.
     written_bytes: u64,
@@ -40,7 +41,8 @@ pub(crate) struct DiskSpace {
     /// After a command was refused: the size of the commands that did not fit, in bytes. The disk
     /// counts as full until this much space is free.
     wanted_bytes: u64,
-    /// The space that commands leave to the machine's database. It needs room for the accepted ones.
+    /// The space that the log leaves to the machine's database, in bytes. The database needs room to store
+    /// the commands that the leader has accepted.
     margin_bytes: u64,
     /// Whether the latest commit of that database has found the disk full.
     is_database_full: bool,
@@ -65,7 +67,8 @@ impl DiskSpace {
         DiskSpace { claim, ..self }
     }
 
-    /// Tells the other replicas of the disk about the accepted commands, and reads the room that they leave.
+    /// On a shared disk, claims room for the accepted commands, and reads how much room the other replicas
+    /// leave.
     fn follow_shared_room(&mut self) {
         if let Some(claim) = &mut self.claim {
             claim.set(self.unwritten_bytes);
@@ -180,9 +183,10 @@ impl DiskSpace {
             }
         }
         let is_full = self.is_database_full || self.free_bytes() <= self.wanted_bytes;
-        let has_changed = is_full != std::mem::replace(&mut self.is_full, is_full);
+        let has_changed = is_full != self.is_full;
+        self.is_full = is_full;
         if has_changed && is_full {
-            // A host without any room logs this once for all its replicas.
+            // If the disk of a host has no room at all, the host logs this once for all its replicas.
             if !state.is_on_host || measured_bytes > 0 {
                 tracing::error!(%node, "the disk is full; free some space");
             }
@@ -199,7 +203,8 @@ impl DiskSpace {
         NEVER
     }
 
-    /// Refuses a command of a leader if it does not fit on this disk, or on those of a majority.
+    /// Refuses a command at a leader if it does not fit on this disk, or if too few voters have room to
+    /// commit it.
     pub(super) fn admit(
         &mut self,
         command_bytes: usize,

@@ -1,6 +1,7 @@
 //! Knows when each follower has last answered the leader, and which followers are silent.
 //!
-//! Only answers to heartbeats count, and the beats of hosts. So a write costs nothing here.
+//! Only answers to heartbeats count, and the beats of hosts. Acknowledgements of entries do not, so this duty
+//! adds no work to a write.
 
 use std::time::Duration;
 
@@ -29,8 +30,9 @@ struct Watched {
     /// The time of its last answer, or else of the first moment at which it could have answered.
     heard_at: Duration,
     has_answered: bool,
-    /// Whether it has answered since its connection has last closed. A sleeping leader has no rounds,
-    /// so it needs a timer for each follower that has not.
+    /// Whether the follower has answered since its connection has last closed. If not, the leader sets a
+    /// timer for the moment at which the follower becomes silent, because a sleeping leader has no other
+    /// rounds in which it would notice this.
     is_in_contact: bool,
 }
 
@@ -40,7 +42,8 @@ fn silence_max(state: &State) -> Duration {
 }
 
 impl Followers {
-    /// Records the response to a heartbeat. That of a node which has lost its disk does not count.
+    /// Records the response to a heartbeat. A response from another incarnation than the member's does not
+    /// count, because that node has lost its disk.
     pub(crate) fn answered(&mut self, from: NodeId, incarnation: Incarnation, state: &State) {
         if has_member(state.node.configuration(), from, incarnation) {
             self.heard(from, state.now);

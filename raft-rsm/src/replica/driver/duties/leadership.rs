@@ -53,7 +53,8 @@ impl LeadershipTransfer {
             callers.transfer_ended(earlier.result(None));
         }
         callers.add_transfer(caller, to, state);
-        // Even a leader without offers sends this, because a voter with a priority may be down now.
+        // The message keeps the new leader from handing the leadership on because of priorities. The leader
+        // sends it even if it has got no offers, because a voter with a priority may be down now.
         state.send(to, PeerMessage::Chosen);
     }
 
@@ -94,7 +95,8 @@ impl LeadershipTransfer {
     ) -> Result<(), StopReason> {
         let node = &state.node;
         let successor = node.leader().filter(|leader| *leader != node.id());
-        if let Some(ended) = self.transfer.take_if(|_| has_failed(state) || successor.is_some()) {
+        let has_ended = |_: &mut Transfer| has_failed(state) || successor.is_some();
+        if let Some(ended) = self.transfer.take_if(has_ended) {
             let votes = node.configuration().voters().iter().any(|voter| voter.id == ended.to)
                 && node.forgetful().all(|forgetful| forgetful != ended.to);
             callers.transfer_ended(match state.leads() && !votes {

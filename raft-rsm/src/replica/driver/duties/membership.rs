@@ -60,28 +60,28 @@ impl Membership {
         state: &mut State,
         callers: &mut Callers,
     ) {
-        // The id names a host for all its groups, also after it has got a new address.
+        // On hosts, a node id names the same host for all groups, even after the host has got a new address.
+        // So the addresses need not match.
         let may_move = state.is_on_host;
         let node = &mut state.node;
-        // A large state can take longer than `catch_up_max`. So the change goes on as long as its
-        // node repeats the request.
+        // A node with a large state can take longer than `catch_up_max` to catch up. So the change goes on as
+        // long as the node repeats its request.
         if node.configuration().learners().contains(&member)
             && node.joining_voters().eq([member.id])
         {
             node.extend_catch_up();
         }
-        // The node has lost its disk again while it caught up. It asks only after it has checked that no other
-        // process answers at its address, so the change would wait in vain.
+        // The node may have lost its disk again while it caught up. The change in progress would then wait in
+        // vain for the former incarnation, so the leader cancels it. That incarnation is really gone: a node
+        // asks to rejoin only after it has checked that no other process answers at its address.
         let is_former = |it: &Member| {
             it.id == member.id
                 && (may_move || it.address == member.address)
                 && it.incarnation.is_some_and(|known| Some(known) != member.incarnation)
         };
         let is_awaited = node.joining_voters().any(|id| id == member.id);
-        if node.configuration().learners().iter().any(is_former)
-            && is_awaited
-            && node.cancel_change()
-        {
+        let awaits_former = is_awaited && node.configuration().learners().iter().any(is_former);
+        if awaits_former && node.cancel_change() {
             let problem = format!("node {} has lost its data again while it caught up", member.id);
             self.ended(Err(MembershipError::Invalid { problem }), state, callers);
             // The node repeats its request.
@@ -116,8 +116,9 @@ impl Membership {
         }
     }
 
-    /// Cancels a change that replaces a voter which has just answered. A host has only one replica of a group,
-    /// so the request is outdated. Otherwise the leader would ignore this voter for `catch_up_max`.
+    /// Cancels a change that replaces a voter which has just answered. A host has only one replica of a
+    /// group, so the replacement cannot be running, and the request for it is outdated. Without this, the
+    /// leader would ignore the running voter for `catch_up_max`.
     pub(crate) fn keep_running_voter(
         &mut self,
         host: NodeId,
@@ -126,10 +127,10 @@ impl Membership {
         callers: &mut Callers,
     ) {
         let members = state.node.configuration();
-        if members.learners().iter().any(|it| it.id == host && !it.is(host, incarnation))
-            && members.is_voter_as(host, incarnation)
-            && state.node.cancel_change()
-        {
+        let has_replacement =
+            members.learners().iter().any(|it| it.id == host && !it.is(host, incarnation));
+        let replaces_running_voter = has_replacement && members.is_voter_as(host, incarnation);
+        if replaces_running_voter && state.node.cancel_change() {
             let problem = format!("the change replaces the voter on host {host}, which still runs");
             self.ended(Err(MembershipError::Invalid { problem }), state, callers);
         }

@@ -4,7 +4,7 @@
 //! | file | content |
 //! |---|---|
 //! | `start_check.rs` | what a starting node waits for, and which candidates may get its vote |
-//! | `history.rs` | tells the nodes of this cluster from those of another one with the same id |
+//! | `history.rs` | distinguishes the nodes of this cluster from those of another one with the same id |
 //! | `sole_voter.rs` | notices that a sole voter has led on an old copy |
 //! | `call_schedule.rs` | when a node is asked again |
 
@@ -83,8 +83,9 @@ impl Peers {
             return self.check.failed(peer);
         };
         let node = &mut state.node;
-        if self.sole_voter.is_refuted_by(&status) && !std::mem::replace(&mut self.has_forked, true)
-        {
+        if self.sole_voter.is_refuted_by(&status) && !self.has_forked {
+            // The node stays out of Raft for good. The new term ends its leadership.
+            self.has_forked = true;
             self.check.hold_until(Duration::MAX);
             node.skip_term(node.term().next());
         }
@@ -102,7 +103,8 @@ impl Peers {
         }
     }
 
-    /// On a host, this precedes [`Peers::take_status`] if the other host has answered.
+    /// Records whether another host has a replica of this group. If that host has answered, the driver calls
+    /// this before [`Peers::take_status`].
     pub(crate) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
         self.check.host_answered(host, has_replica);
     }
@@ -113,9 +115,10 @@ impl Peers {
             self.check.heard(packet.from(), state.now);
             return false;
         }
-        // A late acknowledgement can be meant for the leader of another cluster with the same id,
-        // whose terms and indexes are equal. So only the answer to a heartbeat, whose round is
-        // random, may tell the incarnation of a member.
+        // The leader learns the incarnation of a new member from its first response. But a late
+        // acknowledgement can be meant for the leader of another cluster with the same id, whose terms and
+        // indexes are equal. So the leader learns only from the answer to a heartbeat, which repeats a random
+        // number of this leader.
         if let Packet::Raft(Envelope { from, message: Message::AppendResponse(_), .. }) = packet
             && state.node.awaits_incarnation_of(*from)
         {
@@ -129,7 +132,9 @@ impl Peers {
         if admission != Admission::Admitted {
             self.calls.want(packet.from());
         }
-        state.refused.packets_senseless += u64::from(admission == Admission::Stranger);
+        if admission == Admission::Stranger {
+            state.refused.packets_senseless += 1;
+        }
         admission == Admission::Admitted
     }
 
@@ -153,11 +158,13 @@ impl Peers {
     /// Whether the node still waits for the other nodes, or for its leader to send the entries that they
     /// have reported as committed.
     pub(crate) fn may_be_behind(&self, state: &State) -> bool {
+        let (_, reported_commit) = self.check.vote_limit();
         self.check.is_waiting()
-            || (state.node.leader().is_some() && state.node.durable() < self.check.vote_limit().1)
+            || (state.node.leader().is_some() && state.node.durable() < reported_commit)
     }
 
-    /// Like the result of [`Peers::run`], without the calls that are only repeated.
+    /// Returns the next deadline for a sleeping replica. Unlike the result of [`Peers::run`], it leaves out
+    /// the repetition of calls.
     pub(super) fn next_deadline_asleep(&self) -> Duration {
         self.check.next_deadline()
     }
@@ -183,7 +190,7 @@ impl Peers {
         state.is_founded = self.history.is_founded();
     }
 
-    /// Asks the nodes whose turn it is.
+    /// Begins the calls that are due. Each call asks one node for its status.
     fn ask(&mut self, state: &mut State) {
         let may_repeat = !state.is_throttled || self.check.is_waiting();
         let unanswered = if may_repeat { self.check.unanswered() } else { &[] };

@@ -54,7 +54,8 @@ struct Trial {
     until: Duration,
 }
 
-/// Notices that one index takes too long to reach another one, which keeps growing.
+/// Notices that one index takes too long to reach another index, which keeps growing. For example, the match
+/// index of a follower chases the last index of the leader.
 #[derive(Default)]
 struct Lag {
     /// The value that the growing index had at the time `since`.
@@ -98,7 +99,8 @@ impl Priorities {
         self.offers.silent_until
     }
 
-    /// Must be called in each round, because a lag shows only while it lasts.
+    /// Must be called in each round. The call samples the lag of the state machine, and a lag between two
+    /// samples would go unnoticed.
     pub(super) fn has_work(&mut self, state: &State) -> bool {
         self.trial.is_some() || (state.priority > 0 && self.offers.machine_lags(state))
     }
@@ -117,7 +119,8 @@ impl Priorities {
         self.offers.run(state, is_disk_full).min(self.trial.map_or(NEVER, |trial| trial.until))
     }
 
-    /// Takes an offer, and begins a trial if it is the turn of the sender.
+    /// Takes an offer. Begins a trial if the sender has waited long enough, and no better candidate is nearly
+    /// ready.
     pub(crate) fn take_offer(
         &mut self,
         id: NodeId,
@@ -131,7 +134,8 @@ impl Priorities {
         let Some(stored) = stored_by_voter(id, state) else { return };
         let now = state.now;
         let last = state.node.last().index;
-        // The beats of a host show that it is steady, without offers from each of its groups.
+        // On a host, the other host's beats show since when the sender has been steady. So its groups need
+        // not all send offers during that time.
         let since = in_contact_since.map_or(now, |since| since.max(self.attempts.began_at(id)));
         let (mut steady_since, mut lag) =
             earlier.map_or((since, Lag::default()), |it| (it.steady_since, it.stored));

@@ -2,7 +2,7 @@
 //!
 //! A snapshot begins when a caller has asked for one, or when the log has grown enough
 //! (`snapshots/compaction.rs`). For a machine with a database of its own, `snapshots/database.rs`
-//! chooses between a whole snapshot, a stub and a mere save. One snapshot is built at a time.
+//! chooses between a whole snapshot, a stub, and a save without a snapshot. One snapshot is built at a time.
 //!
 //! A leader's state can be ahead of its disk. A snapshot or a save then waits until the log on disk
 //! has all applied entries. Otherwise a crash could leave a database that is ahead of the log.
@@ -53,7 +53,8 @@ pub(crate) struct Snapshots {
     paused_until: Duration,
     /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
     database: Option<Database>,
-    /// The size at which the last snapshot has filled the disk, in bytes. 0 if it has fitted.
+    /// The size at which the last snapshot has filled the disk, in bytes. 0 if that snapshot was stored
+    /// completely.
     unfit_bytes: u64,
     /// From this time on, the node tries a snapshot that seems too large: the state may have shrunk.
     try_at: Duration,
@@ -133,7 +134,8 @@ impl Snapshots {
         self.newest.is_some() && log.applied >= log.snapshot
     }
 
-    /// Also updates the limit of the log, because a host divides its budget among its replicas.
+    /// Returns the extent of the log. Also updates the limit for its growth, because a host changes the share
+    /// of each replica over time.
     fn measure_log(&mut self, state: &State, disk: &DiskSpace) -> LogExtent {
         let growth_bytes_max = state.options.snapshot_log_bytes.min(state.log_share_bytes);
         self.compaction.set_growth_bytes_max(growth_bytes_max);
@@ -189,7 +191,8 @@ impl Snapshots {
         let is_wanted = !self.builds_stub || self.database.as_ref()?.wants_stub(&node);
         if !is_wanted || !self.may_store(state) {
             if is_requested && disk.blocks_write(state) {
-                // The log cannot catch up with the state until someone frees space.
+                // The log cannot catch up with the state until the disk has room again, so the callers get an
+                // error now.
                 callers.snapshot_begun();
                 callers.snapshot_ended(&Err(SnapshotError::DiskFull));
             }

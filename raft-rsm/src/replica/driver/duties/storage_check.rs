@@ -19,7 +19,9 @@ impl StorageCheck {
         if !self.is_running && state.now >= self.next_at {
             self.next_at = state.after(CHECK_EACH);
             self.is_running = state.has_files;
-            state.actions.extend(state.has_files.then_some(Action::CheckStorage));
+            if state.has_files {
+                state.actions.push(Action::CheckStorage);
+            }
         }
         if self.is_running { NEVER } else { self.next_at }
     }

@@ -27,7 +27,8 @@ impl TickEntries {
     /// Records that a member has answered this leader.
     pub(crate) fn heard(&mut self, follower: NodeId, state: &State) {
         let is_recent = |at: &Duration| state.now.saturating_sub(*at) < state.election_timeout();
-        if !self.heard_at.insert(follower, state.now).is_some_and(|at| is_recent(&at)) {
+        let heard_before = self.heard_at.insert(follower, state.now);
+        if !heard_before.is_some_and(|at| is_recent(&at)) {
             self.has_returned = true;
             self.heard_at.retain(|at| is_recent(at));
         }
@@ -60,13 +61,16 @@ impl TickEntries {
         if !keeps_time(state) {
             return NEVER;
         }
-        let is_new_leader = mem::replace(&mut self.term, term) != term;
-        let is_disturbed = mem::take(&mut self.has_returned) || is_new_leader;
+        let is_new_leader = self.term != term;
+        self.term = term;
+        let has_returned = mem::take(&mut self.has_returned);
+        let is_disturbed = has_returned || is_new_leader;
         if is_disturbed {
             state.clock.disturbed(term, now);
         }
-        // Sessions and names expire at any later entry, so they get no regular tick entries. A single
-        // one passes the time on to the nodes that have restarted.
+        // Sessions and names need no regular tick entries, because any later entry lets them expire. But a
+        // node that has restarted has lost its count of the time since the last entry. A single tick entry
+        // gives it the current log time.
         let passes_time_on = is_disturbed
             && state.usage.sessions + state.usage.names > 0
             && state.clock.is_ahead_of_log(term, now);

@@ -22,7 +22,7 @@ use crate::transport::{SnapshotResponse, SnapshotStatus};
 pub(crate) struct Transfers {
     /// The transfer in progress to each follower.
     running: BTreeMap<NodeId, Running>,
-    /// The followers that wait for their turn, each at most once.
+    /// The followers whose transfer has not begun yet, each at most once.
     waiting: VecDeque<Waiting>,
     refusals: Refusals,
     streamed: Streamed,
@@ -55,8 +55,9 @@ pub(super) struct Progress {
 
 struct Waiting {
     to: NodeId,
-    /// Until this time, the follower counts as alive. Only answers after its request count: the core
-    /// also requests a snapshot for a follower whose connection has just failed.
+    /// Until this time, the follower counts as alive. Only its answers after the core's request for the
+    /// snapshot count, because the core also requests a snapshot for a follower whose connection has just
+    /// failed.
     alive_until: Duration,
 }
 
@@ -98,7 +99,8 @@ impl Transfers {
         if let SnapshotStatus::Continue { offset, .. } = response.status {
             let Progress { received_bytes, image_bytes } = &mut running.progress;
             *received_bytes = offset.max(*received_bytes);
-            // The task may have opened a snapshot of which the driver did not know yet.
+            // The offset exceeds the size if the task has opened a newer snapshot than the driver knew. The
+            // size is then unknown.
             image_bytes.take_if(|bytes| *bytes < offset);
         }
         running.answers.put(response.status);
@@ -148,7 +150,8 @@ impl Transfers {
         self.streamed.update(state);
         let is_streamed = snapshots.home == Home::Folder;
         let offer = match is_streamed {
-            // Each view is new, but that is no reason to expect a shorter image.
+            // Each transfer uses a new read view, but its image is unlikely to be shorter. This offer never
+            // counts as newer, so the pause after a refusal holds.
             true => Offer { last: EntryId::ZERO, image_bytes: None },
             false => Offer { last: snapshots.last(), image_bytes: snapshots.image_bytes() },
         };

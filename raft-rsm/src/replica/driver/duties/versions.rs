@@ -51,13 +51,14 @@ impl Versions {
         self.told.remove(member);
     }
 
-    /// Repeats the question, because a host may have returned with another program while this leader slept.
+    /// Repeats the question at once. A host may have restarted with another program while this leader slept.
     pub(crate) fn ask_again(&mut self, now: Duration) {
         self.ask_at = now;
         self.young_until = now.saturating_add(ASK_AGAIN);
     }
 
-    /// Whether no question can raise a version before a member returns or restarts.
+    /// Whether further questions are useless for now: a member cannot be reached, or a member has answered
+    /// that it has no later version.
     pub(super) fn is_blocked(&self, state: &State, reaches: impl Fn(NodeId) -> bool) -> bool {
         let members = state.other_members();
         let known = members.iter().filter_map(|id| self.latest(*id));
@@ -69,7 +70,7 @@ impl Versions {
         self.is_raising
     }
 
-    /// Proposes the next versions if all members have them. Asks them again each second until then.
+    /// Proposes the next versions if all members have them. Until then, asks the members again each second.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         self.is_raising = false;
         if !is_ahead(state.program(), state) || !state.leads_up_to_date() || state.is_founding() {
@@ -90,7 +91,8 @@ impl Versions {
         }
         if state.now >= self.ask_at {
             self.ask_at = state.after(ASK_AGAIN);
-            // A member that has not answered the previous question may be down.
+            // Drops the answers that are older than the previous question, because such a member may be down.
+            // The remaining answers are no longer the latest ones.
             self.told.retain(|(_, is_latest)| std::mem::take(is_latest));
             state.broadcast(PeerMessage::VersionQuestion { knows_programs: true });
         }
@@ -130,8 +132,9 @@ impl Versions {
             draft.write_fingerprint();
         } else if draft.has_fingerprint() && (!state.leads_up_to_date() || self.is_proposing(state))
         {
-            // The version may be in force already. The command may then be a repetition, which would be
-            // refused without its fingerprint.
+            // The version with fingerprints may be in force already, although this leader has not applied it.
+            // The command may then repeat one whose fingerprint is stored, and an entry without the
+            // fingerprint could be refused as another command with the same name.
             return Err(ProposeError::Busy);
         }
         Ok(())

@@ -1,12 +1,16 @@
 //! Estimates the current log time on any node: the time of the last applied entry, plus the time
 //! for which the cluster has had a leader since that entry reached this node.
 //!
-//! A new leader continues from its estimate, so the estimate must never be too great. An entry
-//! reaches a node after it was proposed. So the estimate is ahead of the entry's log time by at most
-//! the real time since the proposal, and a deadline that the entry has set cannot pass early.
+//! Invariant: the estimate is never too great, because a new leader continues from it. Suppose that a command
+//! grants a lock for 10 s of log time. A new leader whose estimate is 3 s ahead would end the lock after 7 s,
+//! while its holder still relies on it.
 //!
-//! For this reason, each entry with a time replaces the estimate, even by a smaller one. The entry
-//! may come from a leader that has lost time, and its deadlines count from that leader's time.
+//! The node counts only from the arrival of an entry, which is later than its proposal. So the estimate is
+//! ahead of the entry's log time by at most the real time since the proposal.
+//!
+//! For the same reason, each entry with a time replaces the estimate, even by a smaller one. The entry may
+//! come from a leader whose log time is behind this node's estimate, and the deadlines that the entry sets
+//! count from that leader's time.
 
 use std::time::Duration;
 

@@ -1,30 +1,31 @@
 //! Lets short commands overtake large ones (`Options::large_command_bytes`).
 //!
-//! An entry waits for all entries before it, on the disk and in the network. So large commands enter
-//! the log in turns. After each turn, short commands have the log to themselves for a while.
+//! An entry waits for all entries before it, on the disk and in the network. So large commands enter the log
+//! in *portions*. After each portion, short commands have the log to themselves for a while.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft_core::LogIndex;
 
-/// Large commands enter the log in turns. A turn ends once its commands have this many bytes.
-const TURN_BYTES: usize = 512 * 1024;
+/// A portion ends once its commands have this many bytes.
+const PORTION_BYTES: usize = 512 * 1024;
 /// Beyond this total size, large commands do not wait.
 const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// The time for short commands after each turn.
+/// The time for short commands after each portion.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Large commands take turns only for this time after a short command.
+/// Large commands wait only for this time after the latest short command.
 const SHARED: Duration = Duration::from_millis(100);
 
-/// The large commands that wait for their turn. All times are on the runtime's clock.
+/// The large commands that wait to enter the log. All times are on the runtime's clock.
 pub(super) struct LargeCommands<T> {
     /// Each command with its length and the end of its wait.
     waiting: VecDeque<(T, usize, Duration)>,
     waiting_bytes: usize,
+    /// Until this time, large commands share the log with short ones: see [`SHARED`].
     shared_until: Duration,
-    /// An entry of the latest turn, until it is applied.
+    /// The first entry of the latest portion, until it is applied.
     running: Option<LogIndex>,
     paused_until: Duration,
 }
@@ -55,7 +56,7 @@ impl<T> LargeCommands<T> {
         self.waiting_bytes += bytes;
     }
 
-    /// Returns when the next turn begins at the latest.
+    /// Returns when the next portion enters the log at the latest.
     pub(super) fn next_deadline(&self) -> Duration {
         match self.waiting.front() {
             None => Duration::MAX,
@@ -65,7 +66,7 @@ impl<T> LargeCommands<T> {
         }
     }
 
-    /// Returns the commands whose turn has come. The log ends with `last` before them.
+    /// Returns the commands that may enter the log now. `last` is the last entry of the log before them.
     pub(super) fn take_due(&mut self, applied: LogIndex, last: LogIndex, now: Duration) -> Vec<T> {
         // If the log lacks the entry, the core has refused the commands.
         if self.running.take_if(|entry| *entry <= applied || *entry > last).is_some() {
@@ -73,7 +74,7 @@ impl<T> LargeCommands<T> {
         }
         let mut due = Vec::new();
         let mut due_bytes = 0;
-        while (self.next_deadline() <= now || (1..TURN_BYTES).contains(&due_bytes))
+        while (self.next_deadline() <= now || (1..PORTION_BYTES).contains(&due_bytes))
             && let Some((command, bytes, _)) = self.waiting.pop_front()
         {
             due.push(command);

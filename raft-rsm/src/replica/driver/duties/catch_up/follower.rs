@@ -14,7 +14,8 @@ use crate::replica::snapshot_transfer::sending::TransferResult;
 /// How long a follower may gain nothing, in addition to the time that a message needs on the link.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The slowest link that is expected: half of 250 kbit/s. The leader sees no progress within a message.
+/// The speed of the slowest link that is expected: half of 250 kbit/s. The leader sees no progress while one
+/// message is in transit, so it allows each message the time that it takes at this speed.
 const LINK_BYTES_PER_SECOND_MIN: u64 = 16_000;
 
 /// How long a follower may take to make a complete snapshot durable.
@@ -96,11 +97,14 @@ impl Stall {
 
 #[derive(Debug, Default)]
 pub(super) struct Follower {
+    /// The total time for which the follower has responded to heartbeats.
     clock: Duration,
     /// The last entry that the follower has received, durable or not.
     received: LogIndex,
-    /// The match index and the received part of the snapshot, in the previous sample.
-    position: (LogIndex, u64),
+    /// The match index in the previous sample.
+    previous_matched: LogIndex,
+    /// The received part of the snapshot in the previous sample, in bytes.
+    previous_received_bytes: u64,
     /// When the follower has last gained something, or has had nothing to gain.
     gained_at: Duration,
     /// When the follower has last stored entries, or has had none to store.
@@ -118,7 +122,8 @@ pub(super) struct Follower {
 #[derive(Debug, Default)]
 struct Failed {
     count: u32,
-    /// The most bytes that one of them has delivered. A transfer that gets further ends the warning.
+    /// The most bytes that one of these transfers has delivered. A transfer that gets further ends the
+    /// warning.
     received_bytes: u64,
     /// Whether the latest one was refused as too long.
     is_too_long: bool,
@@ -158,13 +163,15 @@ impl Follower {
         let now = self.clock;
         let Sample { last, matched, .. } = *sample;
         let received_bytes = sample.transfer.map_or(0, |transfer| transfer.received_bytes);
-        let before = std::mem::replace(&mut self.position, (matched, received_bytes));
-        let has_stored = matched > before.0 || matched >= last;
+        let has_stored = matched > self.previous_matched || matched >= last;
+        let has_received_chunks = received_bytes > self.previous_received_bytes;
+        self.previous_matched = matched;
+        self.previous_received_bytes = received_bytes;
         if has_stored {
             self.failed = Failed::default();
         }
         let needs_snapshot = sample.needs_snapshot || self.failed.count > 0;
-        if has_stored || received_bytes > before.1 || sample.waits_for_leader {
+        if has_stored || has_received_chunks || sample.waits_for_leader {
             self.gained_at = now;
         }
         if has_stored || self.received <= matched || needs_snapshot {

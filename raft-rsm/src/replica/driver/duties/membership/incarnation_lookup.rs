@@ -74,7 +74,8 @@ impl IncarnationLookup {
             && state.leads()
             && change.clone().target(configuration) == *configuration
         {
-            // The node may have lost its disk. Success would mean that it is a working member.
+            // The change would leave the configuration as it is, and so succeed. The caller would conclude
+            // that the node is a working member, although it may have lost its disk.
             return Err(MembershipError::NotHeard {
                 id: silent.id,
                 configuration: configuration.clone(),

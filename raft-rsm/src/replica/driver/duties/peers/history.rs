@@ -1,8 +1,12 @@
-//! Tells the nodes of this cluster from those of another cluster with the same id.
+//! Distinguishes the nodes of this cluster from those of another cluster with the same id.
 //!
-//! If a majority loses its disks and starts as a new cluster, the new log has the same terms and
-//! indexes as the old one. Raft would take the two logs for equal. But incarnations are random, so
-//! two nodes have the same history if their configurations name the same incarnation as a voter.
+//! Invariant: once the node is a member of a founded cluster, it follows no leader that has another history.
+//! Suppose that a majority loses its disks and starts as a new cluster. The new log has the same terms and
+//! indexes as the old one, so Raft would take the two logs for equal. A surviving node would keep its old
+//! entries, append the new leader's, and end with a state that no other node has.
+//!
+//! Incarnations are random. So two nodes have the same history if their configurations name the same
+//! incarnation as a voter.
 //!
 //! A learner proves nothing: an operator can add any node as a learner. It becomes a voter only
 //! after it has acknowledged entries of that cluster.
@@ -56,6 +60,7 @@ pub(super) enum Relation {
     Witness,
     /// The peer belongs to another cluster, and this status is the first proof.
     NewStranger,
+    /// The peer's status says nothing about this cluster, or the peer is known to be in another one.
     Unrelated,
 }
 
@@ -135,7 +140,7 @@ impl History {
             || self.first_leader == Some(sender)
             || names(&self.configuration, sender)
         {
-            self.suspects.remove(&sender.0);
+            self.suspects.remove(&envelope.from);
             return true;
         }
         // A leader learns the incarnation of a new member from a response, and the core counts a
@@ -151,8 +156,9 @@ impl History {
     pub(super) fn judge(&mut self, status: &Status) -> Relation {
         let peer = (status.id, status.incarnation);
         let theirs = &status.configuration;
+        let (own_id, own_incarnation) = self.own;
         let learns = |configuration: &Configuration| {
-            configuration.learners().iter().any(|learner| learner.is(self.own.0, self.own.1))
+            configuration.learners().iter().any(|learner| learner.is(own_id, own_incarnation))
         };
         // All voters may have changed while this node was away. So the node accepts a cluster that
         // lists it as a learner. But if the node is one of several voters, that cluster must also
@@ -162,13 +168,16 @@ impl History {
         let is_voter = self.is_member
             && !self.has_lost_entries
             && self.configuration.voters().len() > 1
-            && self.configuration.is_voter_as(self.own.0, self.own.1);
+            && self.configuration.is_voter_as(own_id, own_incarnation);
         let stays_learner = learns(theirs) && (!is_voter || shares_member);
         if self.related.contains(&peer) || self.shares_voter(theirs) || stays_learner {
-            self.suspects.remove(&peer.0);
-            // The peer may belong to a second cluster with the same id, and have received this
-            // configuration before it could tell the clusters apart.
-            let is_outsider = theirs.member(peer.0).is_some_and(|place| !place.is(peer.0, peer.1))
+            self.suspects.remove(&status.id);
+            // The peer has a configuration of this cluster, but that configuration names another incarnation
+            // in its place. So the peer may belong to a second cluster with the same id, and have received
+            // the configuration before it could distinguish the clusters.
+            let is_outsider = theirs
+                .member(status.id)
+                .is_some_and(|place| !place.is(status.id, status.incarnation))
                 && !names(theirs, peer)
                 && !names(&self.configuration, peer);
             if is_outsider {
@@ -183,11 +192,12 @@ impl History {
             return if is_news { Relation::NewStranger } else { Relation::Unrelated };
         }
         let is_witness = if self.is_guarded() {
-            let place = self.configuration.member(peer.0);
-            let may_be_member = place.is_some_and(|member| member.is(peer.0, peer.1));
+            let place = self.configuration.member(status.id);
+            let may_be_member =
+                place.is_some_and(|member| member.is(status.id, status.incarnation));
             !has_history && (may_be_member || status.last == EntryId::ZERO)
         } else {
-            theirs.member(self.own.0).is_none_or(|member| member.is(self.own.0, self.own.1))
+            theirs.member(own_id).is_none_or(|member| member.is(own_id, own_incarnation))
         };
         if is_witness { Relation::Witness } else { Relation::Unrelated }
     }

@@ -1,8 +1,9 @@
 //! Notices that a sole voter has led on an old copy of its data.
 //!
-//! The copy is from the time before the other voters were added. If the node's list does not have
-//! them either, it leads before any of them has dialed it. Its new entries can then have the same ids
-//! as other entries of the cluster, so it must never follow that cluster again.
+//! Suppose that a cluster has grown from one voter, and that this node starts from a copy of the time when it
+//! was alone. If its list of nodes lacks the other voters too, it elects itself before any of them has
+//! connected to it. Its new entries can then have the same ids as different entries of the cluster, and Raft
+//! would take them for equal. So the node must never follow that cluster again.
 
 use std::time::Duration;
 
@@ -34,7 +35,8 @@ impl SoleVoter {
     }
 
     pub(super) fn observe(&mut self, configuration: &Configuration, last: LogIndex, leads: bool) {
-        let is_alone = votes_alone(configuration, self.own.0);
+        let (id, _) = self.own;
+        let is_alone = votes_alone(configuration, id);
         self.since = self.since.or(Some(last)).filter(|_| is_alone);
         self.has_led = is_alone && (self.has_led || leads);
     }
@@ -52,8 +54,9 @@ impl SoleVoter {
             }
     }
 
-    /// Whether the status of a peer proves that this node has led on an old copy, while the cluster
-    /// had other voters. A removed peer can list other voters too, but only in the log before `since`.
+    /// Whether the status of a peer proves that this node has led on an old copy, while the cluster had other
+    /// voters. A peer that was removed earlier can list other voters too, but its commit index is at most
+    /// `since`.
     pub(super) fn is_refuted_by(&self, peer: &Status) -> bool {
         let theirs = &peer.configuration;
         let (id, incarnation) = self.own;

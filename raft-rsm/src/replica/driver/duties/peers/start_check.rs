@@ -1,15 +1,20 @@
 //! The check of a starting node, whose data directory may be an old copy.
 //!
-//! Such a node has forgotten votes and acknowledgements, and only the other nodes can know this. So
-//! the node takes no part in Raft until they have answered or failed. A node that answers and belongs to
-//! this cluster is a *witness*. The answers give the *vote limit*: this node votes only for candidates
-//! whose log reaches that limit.
+//! Such a node has forgotten votes and acknowledgements. Suppose that it and one other node of three have
+//! stored a committed entry. If it voted at once, it could elect the third node, which lacks the entry, and
+//! the entry would be lost.
 //!
-//! | limit | until |
-//! |---|---|
-//! | the greatest commit index | the node stops: each future leader has this entry |
-//! | the last entry of each voter, which may be committed although the voter does not know it | a few election timeouts have passed: the voter may fail, and must not block a majority |
-//! | with [`crate::Options::verify_start`], that last entry in any case | the node's own log has reached it |
+//! Only the other nodes can know what the node has forgotten. So it takes no part in Raft until each of them
+//! has answered, or the call has failed. A node that answers and belongs to this cluster is a *witness*. The
+//! answers give the *vote limit*: this node votes only for candidates whose log reaches that limit. The limit
+//! has two parts:
+//!
+//! - The greatest commit index of a witness. This part holds until the node stops. It blocks no election,
+//!   because each future leader has that entry.
+//! - The last entry of each witness that is a voter, because this entry may be committed although the witness
+//!   does not know it. This part holds only for a few election timeouts, because the witness may fail, and
+//!   its entry must not block the remaining majority. With [`crate::Options::verify_start`], it holds until
+//!   the node's own log has reached the entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,8 +32,11 @@ const PREFERRED_TIMEOUTS: u32 = 4;
 
 pub(super) struct StartCheck {
     own: NodeId,
-    /// The last entry and the configuration of this node at its start.
-    log: (EntryId, Configuration),
+    /// The last entry of this node at its start.
+    start_last: EntryId,
+    /// The configuration of this node at its start.
+    start_configuration: Configuration,
+    /// The nodes that the connector was created with.
     listed: Vec<NodeId>,
     /// The nodes that have sent packets to a sole voter, each with the time of its last packet.
     dialers: BTreeMap<NodeId, Duration>,
@@ -36,6 +44,7 @@ pub(super) struct StartCheck {
     wait_until: Option<Duration>,
     /// The node waits at least until this time, even if no answer is missing.
     not_before: Duration,
+    /// How long the last entry of a witness raises the vote limit: see [`PREFERRED_TIMEOUTS`].
     preferred_for: Duration,
     phase: Phase,
     witnesses: NodeMap<Witness>,
@@ -44,7 +53,8 @@ pub(super) struct StartCheck {
     strangers: BTreeSet<NodeId>,
     /// The nodes whose first call has ended. The value is the incarnation that has answered, if any.
     asked: NodeMap<Option<Incarnation>>,
-    /// The hosts that have answered a replica on a host, and whether they have a replica of its group.
+    /// Only for a replica on a host: the other hosts that have answered, and whether each has a replica of
+    /// this group.
     hosts: BTreeMap<NodeId, bool>,
     /// Whether a call has ended since the last [`StartCheck::advance`].
     has_news: bool,
@@ -86,10 +96,11 @@ impl StartCheck {
         wait_until: Option<Duration>,
         election_timeout: Duration,
     ) -> StartCheck {
-        let last = log.0;
+        let (last, start_configuration) = log;
         let mut check = StartCheck {
             own,
-            log,
+            start_last: last,
+            start_configuration,
             listed,
             dialers: BTreeMap::new(),
             wait_until,
@@ -118,11 +129,14 @@ impl StartCheck {
         self.next_deadline = self.next_deadline.min(until);
     }
 
-    /// Records a packet of `peer`. A sole voter must ask this node too, because its list may be as old
-    /// as its data.
+    /// Records a packet of `peer`. If this node is the sole voter in its own log, it must ask `peer` too,
+    /// because its list of nodes may be as old as its data.
     pub(super) fn heard(&mut self, peer: NodeId, now: Duration) {
-        if votes_alone(&self.log.1, self.own) && self.dialers.len() < Configuration::MEMBERS_MAX {
-            self.has_news |= self.dialers.insert(peer, now).is_none();
+        if votes_alone(&self.start_configuration, self.own)
+            && self.dialers.len() < Configuration::MEMBERS_MAX
+        {
+            let is_new = self.dialers.insert(peer, now).is_none();
+            self.has_news |= is_new;
         }
     }
 
@@ -195,9 +209,10 @@ impl StartCheck {
         }
         self.asked.insert(peer, Some(status.incarnation));
         self.has_news = true;
-        // A sole voter needs no other node to lead. If its data is old, all voters may have been
-        // replaced since, so that the cluster looks like another one.
-        let leads_alone = votes_alone(&self.log.1, self.own) && self.is_waiting();
+        // A sole voter could lead without any other node, so it must also count a peer that looks like a
+        // stranger. If its data is old, all voters may have been replaced since, and its own cluster then
+        // looks like another one.
+        let leads_alone = votes_alone(&self.start_configuration, self.own) && self.is_waiting();
         if !is_witness && !leads_alone {
             return None;
         }
@@ -209,7 +224,8 @@ impl StartCheck {
         // After the wait, a known witness may get new terms and entries. This node cannot have
         // forgotten those, so they do not raise the vote limit.
         let before = self.witnesses.get(peer).filter(|_| !self.is_waiting());
-        // A wiped node at the address of a witness says nothing about the entries of that witness.
+        // If a witness has lost its disk since, its new incarnation says nothing about the entries that the
+        // witness had.
         if before.is_some_and(|before| before.incarnation != status.incarnation) {
             return None;
         }
@@ -219,9 +235,9 @@ impl StartCheck {
         if before.is_none_or(|before| reached < before) {
             let witness = Witness {
                 incarnation,
-                // Clones share their memory.
-                configuration: if configuration == self.log.1 {
-                    self.log.1.clone()
+                // Clones share their memory, so an equal configuration is stored only once.
+                configuration: if configuration == self.start_configuration {
+                    self.start_configuration.clone()
                 } else {
                     configuration
                 },
@@ -239,15 +255,17 @@ impl StartCheck {
     /// Updates the phase, the nodes to ask and the vote limit. Returns whether any of them may have
     /// changed. `last` is the last entry of this node.
     pub(super) fn advance(&mut self, last: EntryId, has_leader: bool, now: Duration) -> bool {
+        let (limit, _) = self.vote_limit;
         let is_done = match self.wait_until {
             Some(_) => has_leader,
-            None => last >= self.vote_limit.0,
+            None => last >= limit,
         };
         if self.phase == Phase::Asking && is_done && !self.has_news {
             self.phase = Phase::Done;
-        } else if !std::mem::take(&mut self.has_news) && now < self.next_deadline {
+        } else if !self.has_news && now < self.next_deadline {
             return false;
         }
+        self.has_news = false;
         // Forgets nodes that no longer dial this one: a removed node may stop without ever answering.
         self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
         let targets = self.targets();
@@ -278,12 +296,14 @@ impl StartCheck {
         self.asked.get(peer).copied().flatten()
     }
 
-    /// While the node verifies its start, it asks all nodes again and again. A dead member may
-    /// have been removed meanwhile, and a crash may have taken an entry that was not durable.
+    /// Whether the node verifies its start, and so asks all nodes again and again. A later answer can end the
+    /// wait: the cluster may have removed a dead member, or a witness may have lost its last entry in a
+    /// crash, because the entry was not durable yet.
     fn is_verifying(&self) -> bool {
         self.wait_until.is_none() && self.phase != Phase::Done
     }
 
+    /// Computes the vote limit. While the node waits, no candidate can reach it.
     fn limit_at(&self, now: Duration) -> (EntryId, LogIndex) {
         if self.is_waiting() {
             return (EntryId::ZERO, LogIndex(u64::MAX));
@@ -303,24 +323,30 @@ impl StartCheck {
         (last, index)
     }
 
+    /// Returns the configuration of the most up-to-date log among those of this node and the witnesses.
     fn newest(&self) -> &Configuration {
         let theirs = self.witnesses.values().map(|it| (it.last, &it.configuration));
-        let all = theirs.chain([(self.log.0, &self.log.1)]);
+        let all = theirs.chain([(self.start_last, &self.start_configuration)]);
         let known = all.filter(|(_, configuration)| !configuration.voters().is_empty());
-        known.max_by_key(|(last, _)| *last).map_or(&self.log.1, |(_, configuration)| configuration)
+        known
+            .max_by_key(|(last, _)| *last)
+            .map_or(&self.start_configuration, |(_, configuration)| configuration)
     }
 
+    /// Returns all nodes that the check asks.
     fn targets(&self) -> BTreeSet<NodeId> {
-        let members = self.members().chain(self.log.1.members()).map(|member| member.id);
+        let members =
+            self.members().chain(self.start_configuration.members()).map(|member| member.id);
         members
             .chain(self.listed.iter().chain(self.dialers.keys()).copied())
             .filter(|id| *id != self.own)
             .collect()
     }
 
-    /// Returns the nodes that must still answer before the start is verified. A majority of the other
-    /// voters is not enough, because it may lack the candidate for which this node has voted and
-    /// forgotten it. That candidate can even be a learner, if no other node knows of its promotion.
+    /// Returns the nodes that must still answer before the start is verified. This node may have voted for a
+    /// candidate and forgotten it, and only that candidate may know the term. So a majority of the other
+    /// voters is not enough. The candidate can even be listed as a learner, if no other node knows of its
+    /// promotion.
     fn missing(&self) -> Vec<NodeId> {
         let newest = self.newest();
         if newest.voters().is_empty() || votes_alone(newest, self.own) {
@@ -339,7 +365,8 @@ impl StartCheck {
                 // incarnation counts, because a learner that catches up may have such an old log
                 // that it looks like a node of another cluster.
                 false => {
-                    // Any other answer of a host shows that the learner is deleted, or newer than this start.
+                    // A host has only one replica of the group. If it answers without the named incarnation,
+                    // the learner was deleted, or was created after this node's start.
                     self.hosts.contains_key(&member.id)
                         || member
                             .incarnation

@@ -1,8 +1,8 @@
-//! Counts how often each member has lately led, or was about to. A preferred node that keeps losing
-//! the leadership has to wait longer each time.
+//! Counts each member's recent *attempts*: how often it has led, or has begun a trial. A preferred node that
+//! keeps losing the leadership has to wait longer each time.
 //!
-//! The other nodes count, because a node that crashes forgets. Followers count too, because any of
-//! them may be the next leader.
+//! A node does not count its own attempts, because it would forget them in a crash. All other nodes count
+//! them, also the followers, because any of them may be the next leader.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ pub(super) struct Attempts {
     members: Vec<Member>,
     /// The latest term whose leader this node has seen.
     term: Term,
-    /// The target of this node's hand-over. It is not counted again when it becomes the leader.
+    /// The node to which this leader has begun to hand over. That attempt is counted already, so it is not
+    /// counted again when the node becomes the leader.
     expected: Option<NodeId>,
 }
 
@@ -41,7 +42,8 @@ impl Attempts {
         let node = &state.node;
         if let Some(leader) = node.leader().filter(|_| self.term != node.term()) {
             self.term = node.term();
-            if self.expected.take() != Some(leader) && leader != node.id() {
+            let was_counted = self.expected.take() == Some(leader);
+            if !was_counted && leader != node.id() {
                 self.count(leader, state);
             }
         }

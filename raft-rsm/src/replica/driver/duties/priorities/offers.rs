@@ -8,9 +8,10 @@ use crate::replica::driver::state::State;
 
 const OFFERS_PER_TIMEOUT: u32 = 4;
 
-/// A node sends no offer for this many election timeouts after it has started, has led or was not
-/// healthy. The leader notices such a gap, even if packets are lost, and its wait begins anew. A
-/// leader that shuts down has stopped before this time is over.
+/// A node sends no offer for this many election timeouts after it has started, has led or was not healthy.
+/// The pause is so long that the leader notices it even if packets are lost, and restarts the wait for this
+/// node. It also keeps a leader that shuts down from getting the leadership back, because that node has
+/// stopped before the pause ends.
 const SILENT_TIMEOUTS: u32 = 2;
 
 pub(super) struct Offers {
@@ -41,7 +42,10 @@ impl Offers {
             && node.lost().is_none()
             && node.forgetful().next().is_none();
         match node.leader().filter(|leader| is_healthy && *leader != node.id()) {
-            None => [self.next_at, self.silent_until] = [end_of_silence(state); 2],
+            None => {
+                self.silent_until = end_of_silence(state);
+                self.next_at = self.silent_until;
+            }
             Some(leader) if state.may_offer && state.now >= self.next_at => {
                 self.next_at = state.after(state.election_timeout() / OFFERS_PER_TIMEOUT);
                 state.send(leader, PeerMessage::Offer { priority });

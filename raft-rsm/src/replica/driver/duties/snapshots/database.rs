@@ -1,13 +1,14 @@
 //! Decides when a machine with a database of its own saves its state, and what it then stores as
 //! its snapshot.
 //!
-//! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot for
-//! a caller, for a follower that answers, and for an older program to which the node may return. A
-//! stub replaces this snapshot a little later, because the node would have to verify it at each
-//! start. Until then the log grows, but the saves go on.
+//! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot only in
+//! three cases: a caller asks for one, a follower that answers needs one, or the node may still return to an
+//! older program without a database. A stub replaces the whole snapshot a little later, because the node
+//! would otherwise have to verify it at each start. Until then the log grows, but the saves go on.
 //!
-//! A [`crate::Database`] in the data directory needs no whole snapshot for a follower, because it streams
-//! a read view. The node then delays its stubs, so that the follower finds the later entries.
+//! A [`crate::Database`] in the data directory needs no whole snapshot for a follower, because the leader
+//! sends the image straight from a read view. The leader delays its stubs meanwhile. A stub would compact the
+//! log, and the follower still needs the entries after the image.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -101,7 +102,8 @@ impl Database {
         let whole_bytes = node.image_bytes.filter(|bytes| *bytes != STUB_BYTES);
         let is_unused = whole_bytes.is_some() && node.now >= self.kept_until && !node.is_awaited;
         let fills_disk = whole_bytes.is_some_and(|bytes| node.free_bytes <= bytes / FREE_MIN_PART);
-        // A log that is longer than the image saves the follower no time.
+        // The log is kept for a follower that gets a streamed image, but only until it is longer than that
+        // image. A new image would then be the quicker way to catch up.
         let is_needed =
             |bytes: u64| node.log_bytes / 2 < self.unsaved_bytes_max.saturating_add(bytes / 2);
         let keeps_log = node.streamed_bytes.is_some_and(is_needed)
