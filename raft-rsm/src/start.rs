@@ -13,6 +13,7 @@
 //! | `restart.rs` | opens an existing data directory, and starts `storage/repair.rs` if it is damaged |
 //! | `copy.rs` | refuses to start from a copy of a running node's directory |
 //! | `backup.rs` | checks that a node could start on the database in a backup |
+//! | `imported.rs` | writes a backup of a state that comes from outside the library |
 
 pub(crate) mod auto;
 mod backup;

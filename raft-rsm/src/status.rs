@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::deduplication::TableLimits;
 use crate::options::Options;
 
-/// The state of a node after the latest iteration of its event loop.
+/// The state of a node after the latest round of its driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
@@ -81,10 +81,9 @@ pub struct Status {
     /// until a leader has replaced the lost entries, which resets this field.
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
-    /// The members whose disks were rolled back: they have started from an old copy. The list has
-    /// those that this node has noticed since its own start. A leader notices its followers, and a
-    /// follower only itself. Such a member does not count or vote while its own status shows
-    /// [`Status::lost`].
+    /// The members that have started from an old copy of their disk, as far as this node has noticed since
+    /// its own start. A leader notices its followers, and a follower only itself. Such a member neither votes
+    /// nor counts for a majority while its own status shows [`Status::lost`].
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "rolled back", alias = "amnesia")]
     pub forgetful: Vec<NodeId>,
@@ -95,8 +94,9 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     pub tls: Option<TlsStatus>,
     /// The reason why the node takes no part in its cluster, as a text for people: see
-    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if the node takes
-    /// part, if it only waits for a moment after its start, or if another node has sent this status.
+    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if the node takes part, or
+    /// if it only waits for a moment after its start. The field is not serialized, so it is also `None` in a
+    /// status that has come over the network.
     #[serde(skip)]
     pub waits_for: Option<String>,
     /// The nodes that receive a snapshot, or that lag by more than two election timeouts and at least
@@ -108,8 +108,9 @@ pub struct Status {
     /// The node's [`crate::Options::priority`].
     #[serde(default, with = "crate::Since::<3>")]
     pub priority: u32,
-    /// The version of this library's own formats and rules that is in force at [`Status::applied`]. It is 0 until
-    /// all members offer a later one. From then on, no member can return to a program that lacks it.
+    /// The version of this library's own formats and rules that is in force at [`Status::applied`]. It is 0
+    /// until all members offer a later version. Once it has risen, no member can return to a program that
+    /// lacks this version.
     #[serde(default, with = "crate::Since::<4>")]
     pub library_version: u32,
     /// The version of the library that this node offers. It is 0 for releases up to 0.1.2, and for a node that
@@ -117,12 +118,12 @@ pub struct Status {
     #[serde(default, with = "crate::Since::<4>")]
     pub library_version_known: u32,
     /// If this node leads: the members that have not answered it for two election timeouts, sorted by id.
-    /// [`crate::Raft::followers`] tells more. The list is empty if another node has sent this status.
+    /// [`crate::Raft::followers`] tells more. The list is empty in a status that has come over the network.
     #[serde(skip)]
     #[doc(alias = "unreachable")]
     pub silent: Vec<NodeId>,
-    /// Whether the node has seen the commit of its own removal: see [`Status::is_removed`]. It is `false` if
-    /// another node has sent this status.
+    /// Whether the node has seen the commit of its own removal: see [`Status::is_removed`]. It is `false` in
+    /// a status that has come over the network.
     #[serde(skip)]
     pub knows_removal: bool,
     /// Whether the state machine has been busy with one entry for longer than [`crate::Options::apply_stall_max`].
@@ -176,7 +177,7 @@ pub struct TlsStatus {
     pub plain_connections: u64,
     /// When the node's certificate expires, in seconds since 1970.
     pub expires_at_seconds: u64,
-    /// How often the node has put changed files to use.
+    /// How often the node has loaded changed TLS files.
     pub reloads: u64,
     /// Why a changed file has no effect. The node continues with the earlier contents of this file.
     pub reload_error: Option<String>,
@@ -187,9 +188,9 @@ pub struct TlsStatus {
 }
 
 impl Status {
-    /// Returns whether the cluster has removed this node, as far as the node's log shows: the node
-    /// hears no leader or knows that its removal is committed, and the latest configuration has voters but
-    /// lacks this incarnation of the node.
+    /// Returns whether the cluster has removed this node, as far as the node's log shows. This is so if the
+    /// latest configuration has voters but lacks this incarnation of the node, and the node either hears no
+    /// leader or knows that its removal is committed.
     ///
     /// This is also true for a new node that has lost the leader before it has received the entry
     /// that adds it.
@@ -225,8 +226,8 @@ pub struct Remembered {
     /// The names of commands, with the responses that are kept for them.
     pub names: TableStatus,
     /// How long until the replicas forget the oldest name, in log time. If the table of names is
-    /// full, it has room again after this time. `None` if there is no name, or if another node has
-    /// sent this status.
+    /// full, it has room again after this time. `None` if there is no name, and in a status that has come
+    /// over the network.
     #[serde(skip)]
     pub oldest_name_ends_in: Option<Duration>,
 }

@@ -32,12 +32,13 @@ const READS_MAX: usize = 16;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// A backup ends after this time without a request.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// The time between two checks whether the disk has caught up. The status announces no single write.
+/// The time between two checks whether the disk has caught up. The task must poll, because the status does
+/// not notify its watchers of each write.
 const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
 type Read = (Chunk, Reply);
 
-/// The circumstances of one backup.
+/// What the task of a backup needs from its node.
 pub(crate) struct BackupContext {
     pub(crate) node: NodeId,
     pub(crate) runtime: Arc<dyn Runtime>,
@@ -72,7 +73,7 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    /// `own` is `storage`, if that is a storage of the user with a data directory.
+    /// If `storage` is a storage of the user with a data directory, `own` is the same storage.
     pub(crate) fn new(
         storage: &dyn Storage,
         own: Option<&Arc<OwnStorage>>,
@@ -81,7 +82,8 @@ impl Backups {
         let source = if let Some(group) = storage.on_host() {
             Some(group.0.backup_source())
         } else if let Some(own) = own.map(Arc::downgrade) {
-            // The user's transport may keep its service. That must not keep the directory locked.
+            // The user's transport may keep the node's service after a shutdown. A strong reference would
+            // then keep the data directory locked.
             Some(Arc::new(move || own.upgrade().ok_or(StorageError::Stopped)?.export())
                 as OpenSource)
         } else {

@@ -48,7 +48,8 @@ pub(crate) struct Frames {
 #[derive(Debug)]
 pub(crate) enum Unreadable {
     Damaged,
-    /// The checksums are right. Usually a later version of the program has written the bookmark.
+    /// The checksums are right, but this program cannot read the content. Usually a later version of the
+    /// program has written the bookmark.
     Refused(io::Error),
 }
 
@@ -128,7 +129,7 @@ pub(crate) fn plain(base: &[u8]) -> Vec<u8> {
 impl Bookmark {
     /// Returns `None` for a new database.
     pub(crate) fn decode(saved: &[u8], own_version: u32) -> Result<Option<Bookmark>, Unreadable> {
-        // Zeroes have a right checksum for an empty base.
+        // The checksum of no bytes is 0. So four zeroes would pass for a plain bookmark with an empty base.
         let plain = saved.split_first_chunk().filter(|(checksum, base)| {
             !base.is_empty() && crc32fast::hash(base).to_le_bytes() == **checksum
         });
@@ -166,36 +167,46 @@ impl Bookmark {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
     }
 
-    /// If `log` is compacted and ends with a recovery that has cut off the entry of this bookmark, returns
-    /// the last entry before that recovery. `clusters` is as for [`Bookmark::other_cluster`].
+    /// Finds out whether a recovery has cut this bookmark's entry off the log. If so, and if the database may
+    /// continue all the same, returns the last entry before that recovery. The caller then moves the bookmark
+    /// there.
+    ///
+    /// This applies only to a compacted `log` that ends with a recovery. `clusters` has the present id of the
+    /// data directory, followed by its former ids.
     pub(crate) fn cut_off_at(
         &self,
         log: &Restored,
         clusters: &[ClusterId],
     ) -> Option<SnapshotMeta> {
-        // A recovery writes a configuration and one more entry. No leader begins its term like this.
+        // Returns the entry before a recovery, if `index` is one of that recovery's entries. A recovery
+        // begins a new term with a configuration, followed by one more entry. No leader begins its term with
+        // a configuration.
         let before_recovery = |index: LogIndex| {
             let (first, _) = log.configurations.iter().rfind(|(first, _)| *first <= index)?;
             let before = EntryId::new(log.terms.term(first.previous())?, first.previous());
             (index <= first.next() && log.terms.term(*first)? > before.term).then_some(before)
         };
         let last = before_recovery(log.terms.last().index)?;
-        // The entries of a recovery can have the same ids as the entries that it has cut off.
+        // The entries of a recovery can have the same ids as the entries that it has cut off. At such an
+        // index, the configurations must be equal too.
         let is_in_log = log.terms.contains(self.meta.last)
             && (before_recovery(self.index()).is_none()
                 || self.meta.configuration == *configuration_at(log, self.index()));
-        // The cluster id changes only at a save, so a commit of the new cluster can have a former id.
+        // Whether the bookmark is from before the recovery. A former cluster id does not prove this, because
+        // only a save writes the new id, and a commit does not. So the configuration must differ too.
         let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster)
             && self.meta.configuration != *configuration_at(log, log.terms.last().index);
-        // The bookmark may skip repeated recoveries, and entries that its own cluster had replaced. An
-        // old copy of the database must not skip the commands of a later cluster.
+        // Several recoveries can follow each other, and `cut` is the last entry before the first of them. The
+        // moved bookmark skips their entries, which is harmless, and perhaps entries that its own cluster had
+        // replaced. But an old copy of the database must not skip the commands of a later cluster.
         let cut = std::iter::successors(Some(last), |it| before_recovery(it.index)).last()?.index;
         let was_voter = |it: &Member| {
             it.incarnation.is_some() && configuration_at(log, cut).voters().contains(it)
         };
         let skips_no_command = self.index() >= log.snapshot.as_ref()?.last.index
             && (self.index() > cut || self.meta.configuration.voters().iter().any(was_voter));
-        (is_former && skips_no_command && !is_in_log && log.start.last.index > LogIndex::ZERO)
+        let is_compacted = log.start.last.index > LogIndex::ZERO;
+        (is_former && skips_no_command && !is_in_log && is_compacted)
             .then(|| SnapshotMeta::new(last, configuration_at(log, last.index).clone()))
     }
 
@@ -223,13 +234,17 @@ impl Bookmark {
     ) -> Result<(), String> {
         let last = self.meta.last;
         let other = self.other_cluster(clusters);
-        if !self.has_voters_of(log, clusters.len() == 1).unwrap_or(other.is_none()) {
+        // If the incarnations cannot be compared, the cluster ids decide.
+        let is_original = clusters.len() == 1;
+        let is_same_cluster = self.has_voters_of(log, is_original).unwrap_or(other.is_none());
+        if !is_same_cluster {
             return Err(match (other, clusters.first()) {
                 (Some(other), Some(own)) => format!("it belongs to cluster {other}, not to {own}"),
                 _ => "it belongs to another cluster than the log".to_owned(),
             });
         }
-        // Terms never decrease along a log.
+        // The log may lack the entry because a snapshot covers it, or because damage has removed it. The
+        // snapshot or the lost entry must then be able to follow it: terms never decrease along a log.
         let follows =
             |end: EntryId| end == last || (end.index > last.index && end.term >= last.term);
         let mut ends = log.snapshot.iter().map(|snapshot| snapshot.last).chain(lost);
@@ -242,13 +257,15 @@ impl Bookmark {
         Ok(())
     }
 
-    /// Compares the voters with those of `log` at the same entry. Two clusters can have the same id and
-    /// the same entry ids, but incarnations are random. Returns `None` if there are none to compare.
-    /// `is_original` tells that the data directory was never recovered.
+    /// Returns whether the bookmark and `log`, at the bookmark's entry, have a voter with the same
+    /// incarnation. Two clusters can have the same id and the same entry ids, but incarnations are random.
+    /// Returns `None` if `log` lacks the entry, or if there are no incarnations to compare. `is_original`
+    /// tells that the data directory was never recovered.
     fn has_voters_of(&self, log: &Restored, is_original: bool) -> Option<bool> {
         let SnapshotMeta { last, configuration } = &self.meta;
         let ours = configuration_at(log, last.index);
-        // The first configuration of a sole founder lacks its incarnation, and no entry adds it.
+        // The first configuration of a node that has founded its cluster alone lacks the node's incarnation,
+        // and no entry adds it. The incarnation of the data directory then takes its place.
         let is_first = log.configurations.iter().all(|(index, _)| *index > last.index)
             && log.start.last.index == LogIndex::ZERO;
         let implied =
@@ -262,9 +279,12 @@ impl Bookmark {
         ours.voters().iter().filter_map(is_same).max().filter(|_| log.terms.contains(*last))
     }
 
-    /// Raises the commit index of `log` to the entry of the bookmark. This entry was applied, so it
-    /// is committed, but the stored commit index can lag. With that index, the node could take no
-    /// snapshot for a follower until the next commit, and this commit may need that follower.
+    /// Raises the commit index of `log` to the entry of the bookmark. This entry was applied, so it is
+    /// committed, but the stored commit index can lag behind it.
+    ///
+    /// With the lower index, the state would be ahead of the commit index, so the node could take no snapshot
+    /// until the next commit. If that commit needs a follower that waits for a snapshot, the cluster would be
+    /// stuck.
     pub(crate) fn raise_commit(&self, log: &mut Restored) {
         if log.terms.contains(self.meta.last) {
             log.hard_state.commit = log.hard_state.commit.max(self.index());

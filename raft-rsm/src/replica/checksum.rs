@@ -36,8 +36,8 @@ pub(crate) struct ChecksumPoint {
 /// they stay different. So a divergence shows at every later point, until [`ANEW_EACH_ENTRIES`].
 #[derive(Debug)]
 pub(crate) struct RunningChecksum {
-    /// The distance between two points, in entries: a point is made at each index that is a multiple
-    /// of this number. 0 turns the points off.
+    /// The distance between two [`ChecksumPoint`]s, in entries: a point is made at each index that is a
+    /// multiple of this number. 0 turns the points off.
     point_each_entries: u64,
     /// The checksum of all data except `pending`. `None` if `point_each_entries` is 0, or if a
     /// snapshot without a checksum was restored. After such a restore, the checksum is known again

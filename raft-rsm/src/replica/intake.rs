@@ -39,9 +39,10 @@ pub(crate) enum Completion {
     PeerStatus(NodeId, Option<Box<Status>>),
     /// A host was asked for a status, and has no replica of this group.
     NoReplica(NodeId),
-    /// A caller waits for the leader of this replica on a host, without a request to the replica.
+    /// A caller waits until this replica on a host knows a leader, but has sent the replica no request.
     Awaited,
-    /// A call of [`crate::Raft::followers`]. It is no request, because a busy node must answer it too.
+    /// A call of [`crate::Raft::followers`]. It is not a `Request`, because a node that refuses requests as
+    /// `Busy` must still answer it.
     AskFollowers(oneshot::Sender<Vec<FollowerStatus>>),
     /// The node must stop.
     Stop(StopReason),
@@ -58,7 +59,7 @@ pub(crate) struct Batch {
     pub(crate) refused_requests: u64,
 }
 
-/// The entrance to the mailbox for one replica. It is also the waker of the replica's futures.
+/// Puts the inputs of one replica into the mailbox. It is also the waker of the replica's futures.
 pub(crate) struct Intake {
     mailbox: Arc<Mailbox>,
     slot: Slot,
@@ -223,8 +224,8 @@ impl Intake {
             false => queued.others.add(len_bytes),
         }
         let (batch, queued) = slot.batch();
-        // The draft's former buffer is freed after the lock is released. The thread that has allocated
-        // a buffer frees it fastest.
+        // `_emptied` keeps the draft's former buffer until the lock is released. This thread then frees the
+        // buffer, which is fastest in the thread that has allocated it.
         let mut _emptied = None;
         if let Request::Propose { draft, .. } = &mut request {
             _emptied = draft.move_into(&mut queued.payloads, batch.requests.is_empty());
@@ -277,7 +278,8 @@ impl Intake {
         self.lock().queued().pending = pending;
     }
 
-    /// Frees the places of requests that the driver answers before its next [`Intake::set_pending`].
+    /// Stops counting requests that the driver is about to answer, so that their callers can send new ones
+    /// before the next [`Intake::set_pending`].
     pub(crate) fn release(&self, queries: usize, others: usize) {
         let mut slot = self.lock();
         let pending = &mut slot.queued().pending;

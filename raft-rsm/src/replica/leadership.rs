@@ -14,8 +14,8 @@ use crate::replica::handle::Handle;
 use crate::replica::request::Request;
 use crate::sync::Watcher;
 
-/// One period in which a node leads: see [`crate::Raft::while_leading`]. The value does not keep
-/// the node in office, so the leadership may have ended at any time.
+/// One period in which a node leads: see [`crate::Raft::while_leading`]. Holding this value does not keep the
+/// node the leader, so the leadership may have ended at any time.
 #[derive(Clone)]
 pub struct Leadership {
     handle: Arc<Handle>,
@@ -71,6 +71,7 @@ pub(crate) async fn while_leading<F: Future<Output = ()>>(
     mut work: impl FnMut(Leadership) -> F,
 ) {
     let mut changes = Watcher::new(&handle.fencing_number);
+    // The outer `None` means that the replica has stopped, and the inner one that it does not lead.
     let mut latest = Some(None);
     while let Some(fencing_number) = latest {
         let change = poll_fn(|cx| changes.poll_next(cx));

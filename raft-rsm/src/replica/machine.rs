@@ -27,7 +27,7 @@ use crate::panics::catch;
 use crate::versions::FIRST;
 use crate::{Admission, Authorization, Context, Principal, SnapshotView, StateMachine};
 
-/// The names of the user's functions, for the error after a panic.
+/// The names of the user's functions, for the error after a panic in one of them.
 pub(crate) const ADMISSION: &str = "the admission";
 pub(crate) const AUTHORIZATION: &str = "the authorization";
 pub(crate) const DECODING: &str = "decoding the request";
@@ -134,11 +134,10 @@ pub(crate) trait Machine: Any + Send {
     ) -> Result<(), Box<PayloadError>>;
     /// `response` has the form of `version`.
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError>;
-    /// Returns `false` for the query of a probe, which has another type.
+    /// Returns whether `query` has the machine's query type. That of `Raft::query_nothing` has not.
     fn knows(&self, query: &Value) -> bool;
     fn is_ready(&self, query: &Value, since: LogIndex) -> bool;
-    /// Returns `None` if `query` is not of the machine's query type. This never happens, because
-    /// the handle and the server check the type first.
+    /// Returns `None` if `query` is not of the machine's query type.
     fn query_with_time(&self, query: Value, time: Duration) -> Option<Value>;
     fn snapshot(&self) -> Box<dyn SnapshotView>;
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
@@ -284,7 +283,7 @@ pub(crate) enum Objection {
     NotAuthorized(String),
     /// No client may send the command.
     NotAdmitted(String),
-    /// The user's code has panicked at the request.
+    /// The user's code has panicked while it handled the request.
     Panicked(String),
     /// The client uses the service `wanted`.
     OtherService {
@@ -309,7 +308,7 @@ pub(crate) enum Sender<'s> {
 
 /// Checks the commands and queries of remote clients before they reach the driver.
 pub(crate) trait Gate: Send + Sync {
-    /// Checks that the machine is not known to belong to another service than `wanted`.
+    /// Fails if the machine has a service name that differs from `wanted`.
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection>;
 
     /// Decodes `command`, which has the form of `versions.body`. Returns the payload for its entry.

@@ -1,8 +1,9 @@
 //! The inputs of all replicas of one worker (`worker.rs`), behind one lock.
 //!
-//! Invariant: a replica with an input or an [`Alert`] is in the list of ready replicas, and a worker that has found
-//! this list empty is woken when it grows. Suppose that the worker stored its waker only after it had released the
-//! lock. An input could arrive in between, and a sleeping group has no timer that would find this input later.
+//! Invariant: a replica with an input or an [`Alert`] is in the list of ready replicas, and a worker that has
+//! found this list empty is woken when the list grows. Suppose that the worker stored its waker only after it
+//! had released the lock. An input could arrive in between and wake no task. A sleeping group has no timer,
+//! so nothing would find this input later.
 //!
 //! No code wakes a task or drops an input while it holds the lock, because the waker of a replica takes it too.
 
@@ -160,7 +161,9 @@ impl Mailbox {
 
 impl Inner {
     fn make_ready(&mut self, slot: Slot) {
-        if !mem::replace(&mut self.compartments[slot.0].is_ready, true) {
+        let compartment = &mut self.compartments[slot.0];
+        if !compartment.is_ready {
+            compartment.is_ready = true;
             self.ready.push_back(slot);
         }
     }
@@ -210,7 +213,9 @@ impl LockedSlot<'_> {
             Reader::Closed => None,
         };
         drop(self);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     /// Lets the worker poll the futures of the replica.

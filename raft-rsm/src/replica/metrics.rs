@@ -13,7 +13,7 @@ pub struct Metrics {
     pub proposals: u64,
     /// The number of queries that have reached the event loop, whatever their outcome.
     pub queries: u64,
-    /// The number of requests at which your code has panicked, or whose result cannot be serialized.
+    /// The number of requests for which your code has panicked, or whose result cannot be serialized.
     pub failed_requests: u64,
     /// The time from the arrival of a proposal until its entry is applied. A proposal counts only if
     /// this node leads for all of this time.

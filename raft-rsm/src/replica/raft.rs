@@ -430,9 +430,9 @@ impl<M: StateMachine> Raft<M> {
     /// Stops the replica. Returns when no part of it runs any more, or after
     /// [`Options::shutdown_timeout`].
     ///
-    /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership and
-    /// writes the commands that it has answered. Each step takes at most one election timeout. Then all callers that still wait are answered at once, and the work in
-    /// progress is ended.
+    /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership
+    /// and writes the commands that it has answered. Each of these steps takes at most one election timeout.
+    /// Then all callers that still wait are answered at once, and the work in progress is ended.
     pub async fn shutdown(&self) {
         self.begin_shutdown();
         self.stopped().await;
@@ -441,8 +441,11 @@ impl<M: StateMachine> Raft<M> {
     pub(crate) fn begin_shutdown(&self) {
         let handle = Arc::clone(&self.handle);
         let intake = Arc::clone(&handle.intake);
+        // Dropping `stop` tells the driver to stop. That happens at the end of this method, unless a task
+        // must first finish the forwarded commands.
         let stop = OnDrop(move || intake.complete(Completion::Stop(StopReason::Shutdown)));
-        if let Some(runtime) = handle.forwarder.close().then(|| handle.runtime()).flatten() {
+        let must_finish = handle.forwarder.close();
+        if must_finish && let Some(runtime) = handle.runtime() {
             let clock = Arc::clone(&runtime);
             let finish = async move {
                 handle.forwarder.finish(&*clock).await;

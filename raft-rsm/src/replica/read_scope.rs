@@ -12,7 +12,8 @@ thread_local! {
     static CURRENT: RefCell<Option<ReadScope>> = const { RefCell::new(None) };
 }
 
-/// The index of a database's latest commit, as its machine sees it. The applier holds the lock during each commit.
+/// The index of a database's latest commit, as its machine sees it. The applier holds the lock during each
+/// commit, so a view that begins under the lock shows exactly this index.
 pub(crate) type LatestCommit = Arc<Mutex<LogIndex>>;
 
 /// One query of a database that [uses scopes](crate::Database::uses_read_scopes).
@@ -22,8 +23,9 @@ pub struct ReadScope(Arc<Scope>);
 #[derive(Debug)]
 struct Scope {
     is_abandoned: AtomicBool,
-    /// Set for the poll of a subscription, which must tell the index of its answer.
+    /// Set for the poll of a subscription, which must report the index of its answer.
     latest: Option<LatestCommit>,
+    /// The index of the latest commit at the time when the query began its read view.
     pinned: OnceLock<LogIndex>,
 }
 

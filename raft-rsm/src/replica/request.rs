@@ -15,10 +15,10 @@ use crate::replica::machine::Value;
 use crate::replica::responder::{
     ChangeCaller, Proposer, QueryCaller, SnapshotCaller, TransferCaller,
 };
+use crate::subscription::Position;
 
 /// Only the process of the node can ask for a confirmation.
 pub(crate) type ConfirmCaller = oneshot::Sender<Result<(), ConfirmError>>;
-use crate::subscription::Position;
 
 /// A request, with the responder that returns the result to its caller.
 pub(crate) enum Request {

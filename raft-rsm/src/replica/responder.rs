@@ -102,7 +102,8 @@ impl<E: Into<Failure>> Responder<Value, E> {
         match (self, output) {
             (Responder::Remote { reply, .. }, Output::Encoded(answer)) => reply.send(answer),
             (caller, Output::Value(value)) => caller.answer(Ok(value)),
-            // The applier never mixes up the forms. The caller would see a lost answer.
+            // This does not occur, because the applier produces the form that the caller needs. If it did,
+            // the caller would see its request dropped without an answer.
             (_, Output::Encoded(_) | Output::Session(_)) => {}
         }
     }

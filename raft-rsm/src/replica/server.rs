@@ -209,6 +209,8 @@ impl Server {
                 return Err(ProtocolError::Body("it is no proposal".to_owned()).into());
             }
         };
+        // The sender names the incarnation that it takes for the leader. Another incarnation at this address
+        // may lead another cluster with the same id, so it refuses the command.
         let own = self.handle.published.read(|status| status.incarnation);
         match leader.is_none_or(|expected| expected == own) {
             true => self.handle.intake.request(request),

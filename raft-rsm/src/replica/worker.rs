@@ -30,7 +30,8 @@ use super::intake::Intake;
 use super::mailbox::{Mailbox, Next, Slot};
 use crate::{Options, Runtime};
 
-/// A worker lets the connections, the log and the beats run after this many visits.
+/// After this many visits, a worker yields, so that the other tasks of its thread can run, such as the
+/// connections and the log.
 const VISITS_MAX: usize = 32;
 
 /// The least time between two calls of [`Worker::shrink`].
@@ -156,7 +157,8 @@ impl Worker {
                 continue;
             };
             match catch_unwind(AssertUnwindSafe(|| self.visit(replica, &next))) {
-                // The answered callers run before the replica's next visit, so their next commands form one batch.
+                // The worker yields before it visits this replica again. The answered callers can then run
+                // first, so their next commands form one batch.
                 Ok(Outcome::AnsweredSeveral) => visits_left = visits_left.min(next.others),
                 Ok(Outcome::Runs) => {}
                 Ok(Outcome::Stopped) => self.forget(next.slot),
@@ -188,7 +190,7 @@ impl Worker {
         }
     }
 
-    /// Follows the end of a driver, which may have left inputs in the lists.
+    /// Cleans up after a driver has ended. The driver may have left inputs in the lists.
     fn forget(&mut self, slot: Slot) {
         self.running -= 1;
         self.deadlines.set(slot, Duration::MAX);

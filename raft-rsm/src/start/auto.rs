@@ -4,13 +4,17 @@
 //! A node with data restarts. A node without data is *empty*. It draws its incarnation, listens, and
 //! asks the listed nodes in rounds, until it can create its data directory.
 //!
+//! Invariant: a node founds a cluster only if all listed nodes were empty at one moment. Suppose that two of
+//! three nodes have lost their disks, and the third is slow to answer. If a majority of empty nodes sufficed,
+//! the two would found an empty cluster, and serve it in place of the one that has the data.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `empty.rs` | the answers of an empty node |
 //! | `round.rs` | one round of questions to the other nodes |
 //! | `decision.rs` | the rules that decide from the answers of a round |
 //! | `rejoin.rs` | asks the leader to put the node in the place of its former incarnation |
-//! | `claims.rs` | makes a sole founder unready while another cluster has it as a member |
+//! | `claims.rs` | notices that the node has founded a cluster alone, while another cluster has it as a member |
 
 mod claims;
 mod decision;

@@ -149,10 +149,11 @@ impl Begin {
     }
 }
 
-/// Returns the cluster of most listed nodes, if the data of the node `own` may belong to another one.
+/// Returns the cluster of a majority of the listed nodes, if the data of the node `own` may belong to another
+/// cluster. The caller then refuses a directory of another cluster.
 ///
-/// `stored` is the cluster of this data. If the list gives another id, either the members have changed since
-/// the first start, or this is the wrong directory.
+/// `stored` is the cluster id in the data. If it is the id that follows from the list, no node is asked.
+/// Otherwise either the members have changed since the first start, or this is the wrong directory.
 pub(super) async fn cluster_of_others(
     own: NodeId,
     stored: ClusterId,

@@ -44,7 +44,8 @@ async fn create(view: &dyn SnapshotView, version: u32, dir: &Path) -> Result<(),
     let storage =
         FileStorage::create(options, members.clone(), Arc::new(StdFileSystem), runtime).await?;
 
-    // The snapshot replaces the log, as on a follower. So no later node can build its state from entries alone.
+    // The snapshot replaces the log, as on a follower. So a node that joins later must get the snapshot, and
+    // cannot build a state from entries alone, which would lack the imported data.
     let last = EntryId::new(Term(1), LogIndex(2));
     let meta = SnapshotMeta::new(last, members);
     let mut writer = storage.create_snapshot(meta.clone())?;

@@ -119,6 +119,7 @@ pub(crate) async fn cluster_of_majority(
     let others = cluster.addresses().filter(|(id, _)| *id != own);
     let answers = join_all(others.map(|(_, address)| identify(connector, address, patience))).await;
     let ids = || answers.iter().flatten().map(|identity| identity.cluster);
+    // A majority of all listed nodes, which are those that were asked and `own`.
     ids().find(|id| ids().filter(|other| other == id).count() * 2 > answers.len() + 1)
 }
 

@@ -1,8 +1,10 @@
 //! Opens the data directory of a node that restarts. If it is damaged, decides whether
 //! `storage/repair.rs` may repair it.
 //!
-//! A repair deletes the log after the damage. So it begins only when another voter has shown that
-//! it has these entries. Until then, the directory stays as it is.
+//! A repair deletes the log after the damage. So it begins only when another voter has shown that it has
+//! these entries. Until then, the directory stays as it is. Suppose that the repair began at once, and that
+//! the other copies of a committed entry were lost too. The repair would then delete the last copy, which an
+//! operator could still have recovered.
 
 use std::time::Duration;
 
@@ -37,8 +39,8 @@ pub(super) async fn open(
         Opened::Intact(storage) => return Ok(storage),
         Opened::Damaged(damage) => damage,
     };
-    // Even an empty log has a configuration, which the repair may remove. A node without one votes
-    // only if it is known to have lost an entry. So at least entry 1 counts as lost.
+    // Even an empty log has a configuration, which the repair may remove. A node without a configuration
+    // votes only if it knows that it has lost an entry. So at least entry 1 counts as lost.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
     let own = damage.identity();
     let last = damage.last;

@@ -1,4 +1,4 @@
-//! The options with which a replica starts. `start.rs` has the steps of the start.
+//! The options with which a replica starts. `launch.rs` has the steps of the start.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -176,8 +176,8 @@ impl ServeOptions {
 
     /// Runs the replica on this runtime. Its TCP sockets get a thread of their own.
     ///
-    /// By default, the replica starts its own threads. Its protocol loop then shares a thread with its
-    /// sockets, which saves switches of threads. It does not do so on a runtime that is given here, not
+    /// By default, the replica starts its own threads. Its driver then shares a thread with its sockets,
+    /// which saves switches of threads. On a runtime that is given here, the two never share a thread, not
     /// even on a [`crate::runtime::ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ServeOptions {

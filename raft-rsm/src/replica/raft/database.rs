@@ -54,12 +54,14 @@ impl Loaded {
             (None, None) => (Home::Snapshots, KEEP_TOGETHER.to_owned()),
             (Some(_), _) => (Home::OwnDatabase, KEEP_TOGETHER.to_owned()),
         };
-        // The machine may keep its database when a host deletes the replica. If the group returns, that database
-        // has committed entries which the new replica is still to get.
+        // When a host deletes a replica, a database that the machine has opened by itself may remain. If the
+        // group later returns to this host, that database has committed entries which the new replica's log
+        // does not have yet.
         let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.0.owner(), log));
         let may_be_ahead = home == Home::OwnDatabase && is_new_replica;
-        // A repair also cuts off entries, but the node gets those again.
         let storage = Arc::clone(storage);
+        // Only a recovery can make the bookmark move. A repair also cuts off entries, but the node gets those
+        // again, so a log under repair is not examined.
         let whole_log = lost.is_none().then(|| log.clone());
         let work = move || {
             let clusters = folder.as_ref().map(StateFolder::clusters).unwrap_or_default();
@@ -109,13 +111,15 @@ pub(crate) fn last_in(
     machine: &mut dyn Machine,
     folder: &StateFolder,
 ) -> Result<LogIndex, StorageError> {
-    // A new database would hide the loss from a backup or a recovery.
+    // Opening an empty folder would create a new database, which would hide the loss from a backup or a
+    // recovery.
     if folder.is_empty()? {
         return folder.create().map(|()| LogIndex::ZERO);
     }
     let found = open(machine, u32::MAX, Some(folder));
     machine.open(None).map_err(StorageError::io("close", &folder.path))?;
-    // The start will refuse these databases, so they must cause no repair.
+    // The start will refuse a database that is too new or of another cluster. The greatest index keeps it
+    // from counting as lost, which would begin a repair.
     let refused = LogIndex(u64::MAX);
     match found {
         Ok(Some(bookmark)) if bookmark.other_cluster(&folder.clusters()).is_some() => Ok(refused),
@@ -139,7 +143,8 @@ fn open_or_replace(
     let was_empty = folder.is_empty()?;
     let found = open(machine, own_version, Some(folder));
     if was_empty && matches!(found, Ok(None)) && has_stub(storage)? {
-        // The new database would hide the loss from the next start.
+        // The stub refers to a database that is gone. The call above has created a new one, which must not
+        // stay, because it would hide the loss from the next start.
         machine.open(None).map_err(StorageError::io("close", &folder.path))?;
         folder.clear()?;
         let problem = format!(
@@ -187,9 +192,11 @@ pub(crate) fn verify(
     verified.and(machine.open(None).map(drop).map_err(|error| with_causes(&error)))
 }
 
-/// A recovery from a damaged log cuts off entries that the database contains. The database is the only
-/// copy of the state, so it counts as the state at `meta` from now on. No other node can get another state
-/// for that entry, because the log is compacted and the snapshot is a stub.
+/// Saves the database with a bookmark that names the entry `meta.last`.
+///
+/// A recovery from a damaged log cuts off entries that the database contains. The database is the only copy
+/// of the state, so it counts as the state at `meta` from now on. This is safe because no node can compute
+/// another state for that entry: the log is compacted, and the snapshot is a stub.
 fn move_to(
     machine: &mut dyn Machine,
     mut bookmark: Bookmark,

@@ -40,7 +40,8 @@ impl<M: StateMachine> Raft<M> {
     /// Waits as a query with this consistency would, for a probe that knows no query of the machine.
     #[doc(hidden)]
     pub async fn query_nothing(&self, consistency: Consistency) -> Result<(), QueryError> {
-        // The machine ignores a query of another type, but a poll has a result even then.
+        // The machine ignores a query of another type, so a plain query would get no answer. The poll of a
+        // subscription has a result even then.
         #[derive(serde::Serialize)]
         struct NoQuery;
         let request = |respond| Request::Query {

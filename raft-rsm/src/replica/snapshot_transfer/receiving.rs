@@ -152,6 +152,7 @@ struct Over {
     full_until: Duration,
 }
 
+/// Identifies a transfer.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 struct Name {
     from: NodeId,
@@ -271,7 +272,8 @@ impl Receiving {
     fn refuse_too_long(&self, name: Name, chunk: &SnapshotChunk, over: &mut Over) {
         let image_bytes_max = self.image_bytes_max;
         self.respond(name, SnapshotStatus::TooLong { image_bytes_max });
-        if over.too_long.replace(name) != Some(name) {
+        if over.too_long != Some(name) {
+            over.too_long = Some(name);
             self.chunks.too_long.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
                 from = %chunk.from, bytes = chunk.image_bytes, image_bytes_max,
@@ -282,7 +284,8 @@ impl Receiving {
 
     /// A database in the data directory needs room for a second copy.
     fn needed_bytes(&self, image_bytes: u64) -> u64 {
-        image_bytes.saturating_mul(1 + u64::from(self.has_folder))
+        let copies = if self.has_folder { 2 } else { 1 };
+        image_bytes.saturating_mul(copies)
     }
 
     async fn begin(

@@ -182,7 +182,8 @@ impl Sending {
         let sent = self.send_all(&image, &meta).await;
         let _ = blocking(&*self.runtime, "drop view", move || drop(image)).await;
         if matches!(sent, Ok(TransferResult::Failed)) {
-            // A follower may refuse again and again, and each attempt reads the whole state.
+            // A follower may refuse again and again, and each attempt reads the whole state. The pause keeps
+            // these attempts from using the database all the time.
             within(&*self.runtime, counting_took, self.answers.cancelled()).await;
         }
         sent.map_err(failed)
@@ -199,7 +200,7 @@ impl Sending {
             Window::new(image_bytes, self.chunk_bytes_max, self.election_timeout, began_at);
         // When the rate limit allows the next chunk. `None` until the sender has asked `pace` for
         // that time.
-        let mut turn = None;
+        let mut allowed_at = None;
         let mut answers = Watcher::new(&self.answers.latest);
         loop {
             // The inner loop uses one value of `now` for all chunks. With a new value for each
@@ -207,10 +208,10 @@ impl Sending {
             // The loop would then send chunks again without end, and never read an answer.
             let now = self.runtime.now();
             while let Some((offset, len)) = window.due(now) {
-                if *turn.get_or_insert_with(|| self.pace.turn(len, now)) > now {
+                if *allowed_at.get_or_insert_with(|| self.pace.turn(len, now)) > now {
                     break;
                 }
-                turn = None;
+                allowed_at = None;
                 let chunk = self.chunk(meta, image_bytes, offset);
                 let chunk = self.read(image, chunk, len, window.confirmed()).await?;
                 window.sent(offset, len, self.runtime.now());
@@ -220,13 +221,14 @@ impl Sending {
                 let chunk = self.chunk(meta, image_bytes, window.asked(now));
                 self.transport.send(Packet::SnapshotChunk(chunk.sealed()));
             }
-            let due_at = window.due(now).and(turn);
+            let due_at = window.due(now).and(allowed_at);
             let until = due_at.map_or(window.ask_at(), |at| at.min(window.ask_at()));
             let timeout = until.saturating_sub(self.runtime.now());
             let answer = poll_fn(|cx| answers.poll_next(cx).map(Option::flatten));
             match within(&*self.runtime, timeout, answer).await.flatten() {
                 Some(SnapshotStatus::Done) => {
-                    // A follower that has the entries already answers before it has the image.
+                    // A follower that has the entries already answers `Done` before it has the image. No
+                    // snapshot was sent then, so nothing is logged.
                     if window.is_all_sent() {
                         let took = self.runtime.now().saturating_sub(began_at);
                         tracing::info!(

@@ -1,7 +1,7 @@
-//! The timer of a worker, and the hand-overs between callers, a worker and appliers in many orders of their threads.
+//! Tests the timer of a worker, and the hand-overs between callers, a worker and appliers.
 //!
-//! In the latter, the clock stands still, so no timer makes up for a lost wake-up. The test then waits for ever, which `shuttle`
-//! reports as a deadlock.
+//! `shuttle` runs the tests of the hand-overs with many orders of their threads. Their clock stands still, so
+//! no timer makes up for a lost wake-up. Such a test would wait for ever, which `shuttle` reports as a deadlock.
 
 use std::future::{pending, poll_fn, ready};
 use std::sync::{Arc, Mutex};

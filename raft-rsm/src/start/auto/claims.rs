@@ -1,7 +1,9 @@
-//! Makes a sole founder unready while another cluster has it as a member.
+//! Notices that a node has founded a cluster alone, while another cluster has it as a member. The node's
+//! status then shows a wait, so that it does not count as ready.
 //!
-//! A cluster may have grown from this node alone, whose list still names only itself. After the loss of its disk,
-//! the node then founds a second cluster, which lacks all data. Its former peers still dial it.
+//! Suppose that a cluster has grown from this node alone, and that the node's list still names only itself.
+//! After the loss of its disk, the node founds a second cluster, which lacks all data. Its former peers still
+//! connect to it, which reveals their *claim* on the node.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use super::rejoin::{LOOK_AGAIN, all_members};
 use crate::replica::wait::Wait;
 use crate::{Cluster, Identity, Raft, StateMachine, Status};
 
-/// How long the node stays unready after the last dial of the other cluster. A peer dials more often.
+/// How long a claim lasts after the other cluster has last connected. Its nodes connect more often than this.
 const CLAIM_LASTS: Duration = Duration::from_secs(30);
 
 /// The reason why the node is not ready, and until when it holds.
@@ -45,8 +47,8 @@ impl Claim {
     }
 }
 
-/// A recovered node is dialled by its former peers too, but the id of its cluster does not follow from its
-/// configuration.
+/// Whether the node is the only member of a cluster that it has founded. This excludes a recovered node, to
+/// which its former peers connect too: the id of a recovered cluster does not follow from its configuration.
 fn is_sole_founder(status: &Status, own: Identity) -> bool {
     let members = &status.configuration;
     let listed = Cluster::new(members.voters().iter().map(|it| (it.id, it.address.as_str())));

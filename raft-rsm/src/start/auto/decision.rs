@@ -133,7 +133,8 @@ impl Own<'_> {
             let missing = self.describe(round, |answer| !is_ready(answer));
             format!("a node with data, or for all listed nodes to found a cluster ({missing})")
         })?;
-        // With several founders, the nodes could split between two clusters.
+        // Only the first listed voter founds the cluster. With several founders, the nodes could split
+        // between two clusters.
         match first.voters().first().filter(|founder| founder.id != id) {
             Some(founder) => Err(format!("node {} to found the cluster", founder.id)),
             None => Ok(first),

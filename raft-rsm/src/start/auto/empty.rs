@@ -67,10 +67,10 @@ impl EmptyNode {
 
     /// Stops answering that the node is empty, so that it can create its data directory.
     ///
-    /// Returns `false` if this node has told a founder that it is empty while it was asking the
-    /// other nodes itself. It must then discard their answers. A late answer could come from a
-    /// cluster whose nodes have all lost their disks since. This node would then revive that
-    /// cluster beside the new one.
+    /// Returns `false` if this node has told a founder that it is empty while it was asking the other nodes
+    /// itself. It must then discard their answers. Suppose that one answer was delayed, and comes from a
+    /// cluster whose nodes have all lost their disks since. The founder begins a new cluster, and this node
+    /// would revive the old one beside it.
     pub(super) fn leave(&self, foundings: u64) -> bool {
         let mut state = lock(&self.state);
         state.foundings == foundings && state.answer.take().is_some()
@@ -80,7 +80,9 @@ impl EmptyNode {
         let (Kind::IsEmpty, body) = protocol::decode_request(request).ok()? else { return None };
         let question: Question = protocol::read(FIRST, body).ok()?;
         let mut state = lock(&self.state);
-        state.foundings += u64::from(question.founds);
+        if question.founds {
+            state.foundings += 1;
+        }
         state.answer
     }
 }

@@ -59,7 +59,7 @@ impl Automatic {
         loop {
             let status = raft.status();
             let is_placed = has_place(&status.configuration, &own);
-            // A new leader may shorten the log.
+            // A new leader may shorten the log, so `placed_at` follows the last index downward.
             let last = status.last.index;
             placed_at = is_placed.then(|| placed_at.map_or(last, |index| last.min(index)));
             let is_committed = placed_at.is_some_and(|index| index <= status.commit);

@@ -96,7 +96,8 @@ impl Asker {
     /// Returns the voters that the next round asks at another address than the listed one. It asks
     /// all voters, because a removed node knows the voters but not the leader.
     fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
-        // If one address of a voter fails, the next round tries the other one.
+        // Whether the next round asks the voter at its listed address. An address that has answered is kept.
+        // If one address fails, the next round tries the other one.
         let is_listed_next = |id: NodeId| {
             let (Some(listed), Some((address, answer))) = (self.list.address(id), round.get(&id))
             else {

@@ -446,8 +446,8 @@ fn transfer_keeps_to_its_rate_limit() {
 
 #[test]
 fn transfer_survives_long_pauses_between_chunks() {
-    // At this rate, one chunk is sent every 20 seconds. A receiver gives up a transfer after 10
-    // seconds without a chunk, so the sender must send empty chunks in between.
+    // At this rate, one chunk is sent every 20 seconds. A receiver lets any other transfer replace this
+    // one after 10 seconds without a chunk, so the sender must send empty chunks in between.
     let went = transfer(6 * CHUNK_BYTES, Pace::new(Some(CHUNK_BYTES / 20)), arrives);
     went.assert_whole(6 * CHUNK_BYTES);
     assert!(went.took >= 100 * SECOND && went.sent() == 6);

@@ -1,8 +1,10 @@
 //! Reads the image of a frozen state in pieces, so that it needs no file.
 //!
-//! A view writes its whole image in one call, and the protocol needs the length first. So the view is
-//! written twice: once to count its bytes, and then into a short channel. The second call has a thread
-//! that the runtime does not know: a simulator runs blocking work in one step, so it could not pause it.
+//! A view writes its whole image in one call, and the protocol needs the length first. So the view is written
+//! twice: once to count its bytes, and then into a short channel, which blocks until the chunks are sent.
+//!
+//! The second call runs on a plain thread, and not on the runtime. A simulator runs each piece of blocking
+//! work to its end in one step, so it could not pause the call while the channel is full.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::mpsc::{self, Receiver, SyncSender};
@@ -70,8 +72,10 @@ impl Stream {
         self.start += done as u64;
         let at = distance(self.start, offset)?;
         let is_last = offset + len as u64 == self.image_bytes;
-        // The last chunk waits for the end of the image, so that a longer image is never delivered.
-        while self.kept.len() < at + len + usize::from(is_last) {
+        // For the last chunk, the loop tries to read one more byte, and so waits for the end of the image. If
+        // the view writes more than it did the first time, the transfer then fails.
+        let extra_bytes = if is_last { 1 } else { 0 };
+        while self.kept.len() < at + len + extra_bytes {
             match self.writer.as_ref().and_then(|(pieces, _)| pieces.recv().ok()) {
                 Some(piece) => self.kept.extend_from_slice(&piece?),
                 None => break,

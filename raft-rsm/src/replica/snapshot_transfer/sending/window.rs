@@ -1,8 +1,8 @@
 //! Tracks which chunks of a snapshot are in flight, and decides which one to send next.
 //!
-//! A chunk that takes long may only wait on a slow link, and a second copy would slow the link down
-//! further. So a chunk counts as lost only if later packets have overtaken it. A timeout suffices
-//! only for a chunk that was lost twice.
+//! A chunk whose answer takes long may merely be queued on a slow link, and a second copy would slow the link
+//! down further. So a chunk counts as lost only if later packets have overtaken it. A timeout suffices only
+//! for a chunk that was lost twice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -67,6 +67,7 @@ pub(super) struct Window {
     overtaken_below: u64,
     /// Since when the receiver has answered questions without receiving a chunk.
     idle_since: Option<Duration>,
+    /// When the sender has last sent a chunk or a question.
     spoke_at: Duration,
     heard_at: Duration,
     progress_at: Duration,
@@ -243,8 +244,9 @@ impl Window {
         if has_news {
             self.idle_since = None;
         } else if waits_for_next {
-            // One such answer may belong to a question from before the chunks in flight. If the
-            // answers continue, questions have overtaken all of these chunks.
+            // One answer without news may belong to a question that was sent before the chunks in flight. If
+            // such answers continue, later questions have overtaken all of these chunks, so the chunks are
+            // lost.
             let idle_since = *self.idle_since.get_or_insert(now);
             if now.saturating_sub(idle_since) >= self.timeout {
                 self.overtaken_below = self.transmissions + 1;
