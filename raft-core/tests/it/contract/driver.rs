@@ -1,5 +1,5 @@
-//! Tests the seven rules that the documentation of the crate lists under "A driver cannot break
-//! safety". Each numbered comment below names the rule that the tests after it check.
+//! Tests the seven rules that the documentation of the crate lists under "What the node does for
+//! the driver". Each numbered comment below names the rule that the tests after it check.
 
 use raft_core::{
     Applies, Effects, Fetched, Input, LogIndex, Message, Node, NodeId, Options, Restored, Role,
