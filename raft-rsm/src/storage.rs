@@ -7,12 +7,14 @@
 //! |---|---|
 //! | `file.rs` | [`FileStorage`], which combines the log and the snapshots |
 //! | `wal.rs` | the write-ahead log |
+//! | `append.rs` | the rules for appending a record, for this log and for the log of a host |
 //! | `snapshots.rs` | the snapshot files |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
 //! | `state_folder.rs` | the folder for the database of the state machine |
 //! | `incomplete.rs` | the marker of an interrupted backup or restore |
 //! | `empty_dir.rs` | the directory of an automatic node that has no data yet |
 //! | `reserve.rs` | disk space that the log can use when the disk is full |
+//! | `room.rs` | counts the free space of a disk that several replicas share |
 //! | `file_check.rs` | notices files that are removed or replaced while the node runs |
 //! | `scan.rs` | reads a whole data directory, and finds its first damage |
 //! | `repair.rs` | removes damaged data, so that the leader can send it again |
@@ -30,6 +32,7 @@
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
 mod advice;
+pub(crate) mod append;
 pub(crate) mod backup;
 pub(crate) mod data_dir;
 mod disaster_recovery;
@@ -165,7 +168,7 @@ pub trait Storage: Send + Sync + 'static {
         None
     }
 
-    /// Returns the part of a host's shared log, if this storage is one.
+    /// Returns `Some` if this storage is one group's part of the shared log of a host.
     #[doc(hidden)]
     fn on_host(&self) -> Option<GroupStorage<'_>> {
         None
@@ -239,8 +242,9 @@ impl StorageError {
         StorageError::refused(path, problem)
     }
 
-    /// The error for an unknown format in a log or a snapshot. A newer program raises the format of
-    /// `identity` before it writes such a file, and that format was checked before.
+    /// The error for an unknown format in a log or a snapshot. It reports damage, because the file cannot
+    /// come from a newer program. Such a program would have raised the format of the file `identity` first,
+    /// and the start has already checked that file.
     fn unknown_format(path: &Path, offset: u64, found: u32, known: u32) -> StorageError {
         StorageError::damaged(path, offset, &format!("its format is {found} instead of {known}"))
     }

@@ -1,19 +1,32 @@
 //! The log that all groups of a host share. One record, with one sync, holds the changes of many groups.
 //!
+//! A replica puts each change into a queue, and waits. One task takes the waiting changes, appends them as
+//! one record, syncs the record, and only then answers the replicas. An earlier answer would let a replica
+//! acknowledge an entry or a vote that a power failure can still erase.
+//!
+//! The files of this folder use these terms:
+//!
+//! - The *list* of a record describes its changes, with one section for each. The entries themselves, and
+//!   small images of snapshots, follow the list as *pieces*, each with its own checksum.
+//! - A *base* is a section that holds a group's label and the whole state of its log, without the entries.
+//! - Data is *live* while a group still needs it. It is *dead* after it was compacted, replaced or deleted.
+//! - A *move* copies live data from the oldest segment into a new record, so that the segment can be
+//!   removed.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `record.rs` | the binary form of a record |
 //! | `segments.rs` | the files of the log |
-//! | `lists.rs` | copies of the records' lists, which outlast a lost sector |
+//! | `lists.rs` | a third copy of each record's list, for the case that the disk loses a sector |
 //! | `index.rs` | the state of each group, and the places of its data |
 //! | `replay.rs` | reads the log when the host starts |
-//! | `request.rs` | a change that waits for its record |
+//! | `request.rs` | a change that waits in the queue |
 //! | `writer.rs` | appends and syncs records, also on a full disk |
 //! | `lengths.rs` | the lengths of the older segments |
 //! | `space.rs` | keeps room for votes, moves and deletions |
-//! | `moves.rs` | frees the oldest segment |
+//! | `moves.rs` | moves the live data out of the oldest segment |
 //! | `group.rs` | the [`crate::Storage`] of one replica |
-//! | `images.rs` | its snapshots: small ones in the log, and large ones in files |
+//! | `images.rs` | the snapshots of a replica: small ones in the log, and large ones in files |
 //! | `damage.rs` | finds and removes the damaged data of one replica |
 //! | `copies.rs` | turns a replica into an ordinary data directory and back, for backups |
 //! | `stopped.rs` | reads the log of a host that does not run |
@@ -62,6 +75,7 @@ use self::writer::Writer;
 use crate::codec::refusal::OF_SINGLE_NODE;
 use crate::identity::{GroupId, Identity, Incarnation};
 use crate::runtime::{blocking, within};
+use crate::storage::append::{AppendError, WRITE_AGAIN};
 use crate::storage::data_dir::{
     DataDir, IDENTITY, LOG, Owner, SHARED, check_belongs, has_node_files, is_clutter,
 };
@@ -72,33 +86,36 @@ use crate::storage::{Env, StorageError, file, file_check, reserve};
 use crate::sync::{Watch, Watcher, lock};
 use crate::{Quoted, with_causes};
 
-/// The folder with the folders of the groups. A group has one only for a large snapshot or a database.
+/// The name of the folder that holds the folders of the groups. A group has a folder only if it has a large
+/// snapshot or a database.
 const GROUPS: &str = "groups";
 
 /// The time between two checks of the files and the free space.
 const CHECK_EACH: Duration = Duration::from_millis(500);
-/// The pause before the next attempt of a write that does not fit on the disk.
-const WRITE_AGAIN: Duration = Duration::from_millis(200);
 
+/// The advice for an operator if the log no longer shows what the replicas have voted for.
 const DISK_IS_LOST: &str = "the host may have lost votes; start it with an empty directory, and it gets \
                             its replicas back; restore a backup of each group that has no majority without it";
 
 pub(crate) struct SharedLog {
-    /// Its directory is the folder [`SHARED`].
+    /// The directory in these options is the folder [`SHARED`] within the directory of the host.
     env: Env,
     pub(crate) identity: Identity,
     segments: Segments,
     queue: Mutex<Queue>,
-    /// It is locked during a whole write, and before `index`. `None` after the log has stopped.
+    /// `None` after the log has stopped. This mutex is held during a whole write. Code that needs both
+    /// locks takes this one before that of `index`.
     writer: Mutex<Option<Writer>>,
-    /// The lock of the directory. It lasts while the writer or a [`Lease`] exists.
+    /// The locked directory. The writer and each [`GroupClaim`] hold a strong reference, so no other
+    /// process can use the directory until all of them are gone.
     dir: Weak<DataDir>,
     index: Mutex<Index>,
     usage: Mutex<Usage>,
     room: Arc<SharedRoom>,
-    /// The size of the backups that are being copied.
+    /// The total size of the backups that are being written to this disk at the moment.
     exporting_bytes: AtomicU64,
-    /// When the task began the write or the check that it waits for.
+    /// The time at which the task of the log began its current write or check. `None` while the task is
+    /// idle.
     busy_since: Mutex<Option<Duration>>,
     /// Why the log has stopped, if an error was the cause.
     failure: Arc<Watch<Option<String>>>,
@@ -106,9 +123,12 @@ pub(crate) struct SharedLog {
 
 #[derive(Default)]
 struct Queue {
-    /// Each replica has only a few changes at a time, so the number of groups limits this queue.
+    /// The changes that wait to be written. The queue needs no limit of its own, because each replica has
+    /// only a few changes in progress at a time.
     requests: VecDeque<Request>,
+    /// Set when the log stops. The queue then accepts no further change.
     is_closed: bool,
+    /// Wakes the task of the log when a change arrives.
     waker: Option<Waker>,
 }
 
@@ -116,21 +136,43 @@ struct Queue {
 pub(crate) struct Usage {
     /// The length of all segments.
     pub(crate) bytes: u64,
+    /// An estimate of how much of `bytes` the groups still need.
     pub(crate) live_bytes: u64,
     /// How many more bytes of entries or snapshots fit on the disk.
     pub(crate) room_bytes: u64,
+    /// The number of syncs that the writes have needed since the log was opened.
     pub(crate) syncs: u64,
 }
 
-/// The right to change the data of one group. It lasts until all work of a replica has ended.
-struct Lease {
+/// A replica's exclusive right to change the data of its group.
+///
+/// The replica's storage and each of its queued changes hold the claim, and the group cannot start again
+/// until all of them are gone. Otherwise a new replica could load the state of the group, and a late write
+/// of the old replica could then change that state without its knowledge.
+struct GroupClaim {
     group: GroupId,
+    /// The result of [`crate::Storage::log_bytes`]. The writer updates it, so that the replica can read it
+    /// without locking the index.
     log_bytes: AtomicU64,
-    /// It is locked while the files of the group's snapshots change or are opened.
+    /// Held while the files of the group's snapshots are changed or opened, so that no file is removed just
+    /// before a reader opens it.
     files: Mutex<()>,
     flags: Flags,
-    /// `None` for a log that is only read.
+    /// Keeps the directory of the host locked. `None` if the log was opened only for reading.
     _dir: Option<Arc<DataDir>>,
+}
+
+/// The result of one attempt to write the waiting changes.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Flushed {
+    /// One record is durable, and its changes are answered.
+    Record,
+    /// No change was waiting, and no move was due.
+    Nothing,
+    /// The disk is full. The attempt can be repeated later.
+    Full,
+    /// The log has stopped, and writes nothing more.
+    Stopped,
 }
 
 impl SharedLog {
@@ -144,7 +186,8 @@ impl SharedLog {
             true => create(&env)?,
             false => DataDir::open_or_advise(&*env.fs, &env.options.dir, DISK_IS_LOST)?,
         });
-        // Its remedies concern the whole directory of the host.
+        // The check gets the options of the host, so that its error names the whole directory of the host,
+        // and not the folder of the log.
         check_belongs(dir.owner.identity, host)?;
         let identity = dir.owner.identity;
         let (segments, replay) = read_log(&env, identity, Mending::write)?;
@@ -152,7 +195,9 @@ impl SharedLog {
         let mut log = SharedLog::without_writer(env, identity, segments, replay.index);
         log.writer = Mutex::new(Some(writer));
         log.dir = Arc::downgrade(&dir);
-        lock(&log.writer).iter_mut().try_for_each(|writer| writer.check(&log))?;
+        if let Some(writer) = lock(&log.writer).as_mut() {
+            writer.check(&log)?;
+        }
         Ok(Arc::new(log))
     }
 
@@ -173,23 +218,30 @@ impl SharedLog {
         }
     }
 
-    /// Starts the task that writes the records. It ends when the log stops.
+    /// Starts the task that writes the records. The task ends when the log stops.
     pub(crate) fn start(self: &Arc<Self>) {
         let log = Arc::clone(self);
         let runtime = &self.env.runtime;
-        lock(&self.writer).iter_mut().for_each(|writer| writer.marker.start_syncs(runtime));
+        if let Some(writer) = lock(&self.writer).as_mut() {
+            writer.marker.start_syncs(runtime);
+        }
         runtime
             .spawn("shared log", Box::pin(async move { log.write_all().await }.in_current_span()));
     }
 
-    /// As a task, the writer runs after the replicas that are ready. So it gets the changes of all of them.
+    /// Writes records until the log stops.
+    ///
+    /// This loop is a task, and not a thread that wakes at the first change. The runtime therefore runs it
+    /// after the replicas that are ready to run, and one record collects the changes of all of them.
     async fn write_all(self: &Arc<Self>) {
         let runtime = &*self.env.runtime;
         let mut check_at = runtime.now() + CHECK_EACH;
         let mut has_written = false;
         loop {
-            // Moves can remain, or become due after a write.
-            if !(has_written && self.may_free()) {
+            // After a write, the log may have moves to do. The task then continues at once, even if no
+            // replica has a change.
+            let has_moves = has_written && self.may_free();
+            if !has_moves {
                 let requests = poll_fn(|cx| self.poll_requests(cx));
                 within(runtime, check_at.saturating_sub(runtime.now()), requests).await;
             }
@@ -203,10 +255,15 @@ impl SharedLog {
             let flushed = blocking(runtime, "write", flush).await;
             *lock(&self.busy_since) = None;
             match flushed {
-                Ok(Some(written)) => has_written = written,
-                _ if lock(&self.queue).is_closed => return,
-                // The disk is full, or the next flush finds that this one has panicked.
-                Ok(None) | Err(_) => {
+                Ok(Flushed::Record) => has_written = true,
+                Ok(Flushed::Nothing) => has_written = false,
+                // `Err` means that the flush has panicked. The next flush then finds `Writer::is_busy`
+                // still set, and stops the log.
+                Ok(Flushed::Full | Flushed::Stopped) | Err(_) => {
+                    let is_closed = lock(&self.queue).is_closed;
+                    if is_closed {
+                        return;
+                    }
                     runtime.sleep(WRITE_AGAIN).await;
                     check_at = Duration::ZERO;
                 }
@@ -214,7 +271,9 @@ impl SharedLog {
         }
     }
 
-    /// Returns whether the log has enough dead data to free its oldest segment.
+    /// Returns whether the log has enough dead data to free its oldest segment. Freeing a segment means
+    /// writing its live data again, so the log normally waits until more than half of all data is dead. If
+    /// the disk is nearly full, about a third is enough.
     fn may_free(&self) -> bool {
         let usage @ Usage { bytes, live_bytes, .. } = self.usage();
         let segment_bytes = self.env.options.segment_bytes;
@@ -224,19 +283,21 @@ impl SharedLog {
         }
     }
 
-    /// Returns whether space matters more than speed.
+    /// Returns whether the disk has room for less than one segment. The log then saves space, even if that
+    /// makes it slower.
     fn is_short(&self, usage: Usage) -> bool {
         usage.room_bytes < self.env.options.segment_bytes
     }
 
-    /// Fails the changes in the queue whose callers do not wait for room.
-    fn refuse_impatient(&self) {
+    /// Answers each queued change that has [`IfFull::Fail`] with the error of a full disk.
+    fn fail_requests_that_cannot_wait(&self) {
         let mut queue = lock(&self.queue);
         let all = mem::take(&mut queue.requests).into_iter();
-        let impatient: VecDeque<_>;
-        (impatient, queue.requests) = all.partition(|request| request.if_full == IfFull::Fail);
+        let (failing, waiting): (VecDeque<_>, VecDeque<_>) =
+            all.partition(|request| request.if_full == IfFull::Fail);
+        queue.requests = waiting;
         drop(queue);
-        for request in impatient {
+        for request in failing {
             let full = std::io::ErrorKind::StorageFull.into();
             request.answer(Err(StorageError::io("write", &self.segments.dir)(full)));
         }
@@ -251,10 +312,12 @@ impl SharedLog {
         Poll::Pending
     }
 
-    /// Returns whether it has written a record, or `None` if the disk is full or the log has stopped.
-    fn flush(&self, slot: &mut Option<Writer>, checks: bool) -> Option<bool> {
-        let writer = slot.as_mut()?;
-        let flushed = match mem::replace(&mut writer.is_busy, true) {
+    /// Writes at most one record, and stops the log after any error. `slot` is the locked field `writer`.
+    /// With `checks`, the writer first checks its files and measures the free space.
+    fn flush(&self, slot: &mut Option<Writer>, checks: bool) -> Flushed {
+        let Some(writer) = slot.as_mut() else { return Flushed::Stopped };
+        let has_panicked = mem::replace(&mut writer.is_busy, true);
+        let flushed = match has_panicked {
             true => Err(StorageError::Stopped),
             false if checks => writer.check(self).and_then(|()| writer.flush(self)),
             false => writer.flush(self),
@@ -266,7 +329,7 @@ impl SharedLog {
             tracing::error!(%host, problem, "the shared log has stopped; check the disk, and restart the host");
             self.failure.set(Some(problem));
             self.stop(slot);
-            None
+            Flushed::Stopped
         })
     }
 
@@ -280,9 +343,13 @@ impl SharedLog {
     fn stop(&self, slot: &mut Option<Writer>) {
         let closed = Queue { is_closed: true, ..Queue::default() };
         let Queue { requests, waker, .. } = mem::replace(&mut *lock(&self.queue), closed);
-        drop((slot.take(), requests));
+        *slot = None;
+        // The caller of a dropped request gets the error of `SharedLog::stopped`.
+        drop(requests);
         self.failure.close();
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     /// Completes when the log has stopped, with the error that was the cause.
@@ -295,7 +362,7 @@ impl SharedLog {
         self.failure.read(Clone::clone)
     }
 
-    /// Returns the error for a change that has got no answer.
+    /// Returns the error for a change that the log has dropped because it has stopped.
     fn stopped(&self) -> StorageError {
         let Some(problem) = self.problem() else { return StorageError::Stopped };
         StorageError::refused(&self.env.options.dir, format!("{problem}; restart the host"))
@@ -305,7 +372,8 @@ impl SharedLog {
         *lock(&self.usage)
     }
 
-    /// Returns how long the log has waited for the disk. A full disk answers at once.
+    /// Returns how long the current write or check has taken so far, which shows a disk that hangs. A wait
+    /// for free space does not count, because each attempt on a full disk fails at once.
     pub(crate) fn busy_for(&self, now: Duration) -> Duration {
         lock(&self.busy_since).map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
@@ -346,37 +414,40 @@ impl SharedLog {
     /// Returns the storage of a group, which need not have a replica yet. This function blocks.
     ///
     /// # Errors
-    /// Some work still uses an earlier result.
+    /// [`StorageError::InUse`] if an earlier storage of this group, or one of its queued changes, still
+    /// exists. Another error if the log has stopped and released its directory.
     pub(crate) fn storage(
         self: &Arc<Self>,
         group: GroupId,
     ) -> Result<ReplicaStorage, StorageError> {
-        self.lease(group, Some(self.dir.upgrade().ok_or_else(|| self.stopped())?))
+        let dir = self.dir.upgrade().ok_or_else(|| self.stopped())?;
+        self.claim_group(group, Some(dir))
     }
 
-    fn lease(
+    fn claim_group(
         self: &Arc<Self>,
         group: GroupId,
         dir: Option<Arc<DataDir>>,
     ) -> Result<ReplicaStorage, StorageError> {
         let mut index = lock(&self.index);
         let data = index.groups.entry(group).or_default();
-        if data.lease.strong_count() > 0 {
+        if data.claim.strong_count() > 0 {
             return Err(StorageError::InUse { path: self.dir_of(group) });
         }
         let log_bytes = data.log_bytes().into();
-        let lease = Arc::new(Lease {
+        let claim = Arc::new(GroupClaim {
             group,
             log_bytes,
             files: Mutex::default(),
             flags: Flags::default(),
             _dir: dir,
         });
-        data.lease = Arc::downgrade(&lease);
-        Ok(ReplicaStorage { log: Arc::clone(self), lease })
+        data.claim = Arc::downgrade(&claim);
+        Ok(ReplicaStorage { log: Arc::clone(self), claim })
     }
 
-    /// Deletes the replica of a group, if there is one. Only `label` remains.
+    /// Deletes the replica of a group, if there is one. Afterwards the log holds only `label` for this
+    /// group.
     pub(crate) fn delete(
         &self,
         group: GroupId,
@@ -390,17 +461,18 @@ impl SharedLog {
     fn write(
         &self,
         sections: Sections,
-        lease: Option<&Arc<Lease>>,
+        claim: Option<&Arc<GroupClaim>>,
         if_full: IfFull,
     ) -> impl Future<Output = Result<(), StorageError>> + use<'_> {
-        let answer = self.submit(sections, lease, if_full);
+        let answer = self.submit(sections, claim, if_full);
         async { answer.await.unwrap_or_else(|_| Err(self.stopped())) }
     }
 
-    /// Like [`SharedLog::write`], but blocks, and fails on a full disk. The thread writes the records
-    /// itself, because a simulator runs no task meanwhile.
-    fn write_now(&self, sections: Sections, lease: &Arc<Lease>) -> Result<(), StorageError> {
-        let mut answer = self.submit(sections, Some(lease), IfFull::Fail);
+    /// Like [`SharedLog::write`], but blocks, and fails on a full disk. The calling thread writes the
+    /// records itself. It cannot wait for the task of the log, because the simulator runs no task while
+    /// blocking work is in progress.
+    fn write_now(&self, sections: Sections, claim: &Arc<GroupClaim>) -> Result<(), StorageError> {
+        let mut answer = self.submit(sections, Some(claim), IfFull::Fail);
         let mut slot = lock(&self.writer);
         loop {
             match answer.try_recv() {
@@ -414,31 +486,34 @@ impl SharedLog {
     fn submit(
         &self,
         sections: Sections,
-        lease: Option<&Arc<Lease>>,
+        claim: Option<&Arc<GroupClaim>>,
         if_full: IfFull,
     ) -> oneshot::Receiver<Result<(), StorageError>> {
         let (reply, answer) = oneshot::channel();
         let mut queue = lock(&self.queue);
         if !queue.is_closed {
-            queue.requests.push_back(Request { sections, lease: lease.cloned(), if_full, reply });
+            queue.requests.push_back(Request { sections, claim: claim.cloned(), if_full, reply });
         }
         let waker = queue.waker.take();
         drop(queue);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
         answer
     }
 }
 
 impl ReplicaStorage {
-    /// Gives the group a new replica. `first` has no members unless the replica founds the group. The
-    /// future fails on a full disk.
+    /// Stores a new replica of the group, in place of any earlier data. `first` is its first configuration,
+    /// which has members only if the replica is one of the founders of the group. The future fails on a
+    /// full disk.
     pub(crate) fn create(
         &self,
         label: &[u8],
         identity: Identity,
         first: Configuration,
     ) -> Result<impl Future<Output = Result<(), StorageError>> + use<'_>, StorageError> {
-        let group = self.lease.group;
+        let group = self.claim.group;
         let state = LogState::first_start(first.clone());
         let log = Log { identity, former: Vec::new(), state, lost: None };
         let mut sections =
@@ -447,11 +522,12 @@ impl ReplicaStorage {
             sections = sections.with_write(group, file::first_write(first))?;
         }
         let sections = sections.with_purpose(Purpose::Commands);
-        Ok(self.log.write(sections, Some(&self.lease), IfFull::Fail))
+        Ok(self.log.write(sections, Some(&self.claim), IfFull::Fail))
     }
 }
 
-/// Lists and reads the segments. `mend` gets the writes that would remove the damage of each.
+/// Lists and reads the segments. For each segment, `mend` is called with the writes that would restore its
+/// damaged headers and lists. A caller that only reads the log ignores these writes.
 fn read_log(
     env: &Env,
     identity: Identity,
@@ -477,7 +553,8 @@ fn unchanged(path: &Path, is_same: std::io::Result<bool>) -> Result<(), StorageE
     Err(StorageError::refused(path, problem))
 }
 
-/// Returns whether the host directory `dir` needs a log. Fails if it has other files instead.
+/// Returns whether the host directory `dir` is empty, so that a new log must be created. Fails if the
+/// directory has no usable log but holds other files, because its path may be wrong.
 fn is_new(dir: &Path, env: &Env) -> Result<bool, StorageError> {
     let names = env.fs.list(dir).map_err(StorageError::io("open the host's directory", dir))?;
     let shared = env.fs.list(&env.options.dir).unwrap_or_default();
@@ -509,8 +586,7 @@ fn create(Env { options, fs, runtime, .. }: &Env) -> Result<DataDir, StorageErro
     let incarnation = Incarnation(runtime.random());
     let owner = Owner::of(Identity { cluster, node: options.node, incarnation });
     DataDir::create(&**fs, &options.dir, owner, |dir| {
-        Segments::list(Arc::clone(fs), dir.join(LOG), incarnation)?
-            .create(1, runtime.random())
-            .map(drop)
+        let segments = Segments::list(Arc::clone(fs), dir.join(LOG), incarnation)?;
+        segments.create(1, runtime.random()).map(drop).map_err(AppendError::into_cause)
     })
 }

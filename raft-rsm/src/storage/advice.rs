@@ -1,4 +1,4 @@
-//! Adds to the errors of a storage what the operator can do about them.
+//! Extends the errors of a storage with advice for the operator.
 
 use std::io::{self, ErrorKind};
 
@@ -20,7 +20,8 @@ impl StorageError {
         self.with_io_remedy("start the node again", JOIN_AGAIN)
     }
 
-    /// The same for a host. `if_lost` is the remedy for the loss of its data.
+    /// Like [`StorageError::at_start`], for a host. `if_lost` is the remedy if the data of the host is
+    /// lost.
     pub(crate) fn at_start_of_host(self, if_lost: &str) -> StorageError {
         self.with_io_remedy("start the host again", if_lost)
     }

@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::advice::JOIN_AGAIN;
+use super::append::{self, AppendError};
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
 use super::{Env, FileStorageOptions, StorageError, incomplete, own};
 use crate::codec::refusal::HAS_SHARED_LOG;
@@ -161,7 +162,7 @@ impl DataDir {
         write_temporary(fs, path, owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         for name in [LOG, SNAPSHOTS] {
-            clear_dir(fs, &path.join(name))?;
+            clear_dir(fs, &path.join(name)).map_err(AppendError::into_cause)?;
         }
         // The sync marker of an earlier attempt can name a record that the new log does not have.
         let marker = path.join(SYNC_MARKER);
@@ -193,7 +194,7 @@ impl DataDir {
         DataDir::open_or_advise(fs, path, JOIN_AGAIN)
     }
 
-    /// `advice` is the remedy for a damaged identity.
+    /// Like [`DataDir::open_any`]. If the file `identity` is damaged, the error ends with `advice`.
     pub(crate) fn open_or_advise(
         fs: &dyn FileSystem,
         path: &Path,
@@ -239,11 +240,13 @@ impl DataDir {
         incomplete::unmark(fs, &self.path)
     }
 
-    /// Records that the log has all its entries again.
-    pub(super) fn finish_repair(&self, fs: &dyn FileSystem) -> Result<(), StorageError> {
+    /// Records that the log has all its entries again. This is the last step of a write to the log, so
+    /// the error says whether that write may be repeated.
+    pub(super) fn finish_repair(&self, fs: &dyn FileSystem) -> Result<(), AppendError> {
         clear_dir(fs, &self.path.join(DAMAGED))?;
-        write_temporary(fs, &self.path, &Owner { lost: None, ..self.owner.clone() })?;
-        rename_temporary(fs, &self.path)
+        let repaired = Owner { lost: None, ..self.owner.clone() };
+        try_write_owner(fs, &self.path, IDENTITY_TEMPORARY, &repaired)?;
+        try_rename_durably(fs, &self.path, IDENTITY_TEMPORARY, IDENTITY)
     }
 
     /// Changes the owner atomically. A crash leaves the old owner or the new one.
@@ -291,7 +294,9 @@ pub(crate) fn check_belongs(
 /// Returns whether these file names belong to a data directory whose creation was complete.
 pub(crate) fn has_node_files(names: &[String]) -> bool {
     let has = |wanted| names.iter().any(|name| name == wanted);
-    has(IDENTITY) || (!has(IDENTITY_TEMPORARY) && (has(SYNC_MARKER) || (has(LOG) && has(LOCK))))
+    let has_log = has(SYNC_MARKER) || (has(LOG) && has(LOCK));
+    let is_being_created = has(IDENTITY_TEMPORARY);
+    has(IDENTITY) || (has_log && !is_being_created)
 }
 
 /// Says why a directory with the files `names` is not that of a node.
@@ -349,8 +354,8 @@ pub fn is_unused(path: &Path) -> bool {
     names.is_ok_and(|names| names.iter().all(|name| is_clutter(name)))
 }
 
-/// Lists a directory, without an empty folder for a storage of the user. That folder may be a mount point,
-/// which an operator cannot remove for a restore.
+/// Lists a directory, but leaves out the folder for a storage of the user if that folder is empty. The
+/// folder may be a mount point, which an operator cannot remove before a restore.
 pub(super) fn names_in(fs: &dyn FileSystem, path: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = fs.list(path).map_err(StorageError::io("list", path))?;
     let is_empty = |name: &str| {
@@ -374,7 +379,8 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
     refuse_unknown(path, &names, has(IDENTITY_TEMPORARY))
 }
 
-/// Fails if `names` has other files than [`CLUTTER`] and, if `is_unfinished`, those of a creation.
+/// Fails if `names` has any file that is not clutter. With `is_unfinished`, the files that an interrupted
+/// creation leaves are accepted too.
 pub(super) fn refuse_unknown(
     path: &Path,
     names: &[String],
@@ -448,31 +454,29 @@ fn is_unsupported(error: &io::Error) -> bool {
 
 /// Creates a directory and its missing parents, and makes them durable.
 pub(crate) fn create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
+    try_create_dirs(fs, path).map_err(AppendError::into_cause)
+}
+
+/// Like [`create_dirs`], for a caller that repeats the call on a full disk.
+pub(crate) fn try_create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), AppendError> {
     let parent = match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
         Some(parent) => parent,
         None => return Ok(()),
     };
-    match fs.list(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        // Another process may have created the directory, but been killed before it synced the
-        // parent. So this process syncs the parent.
-        Ok(_) => return sync_parent(fs, parent),
-        Err(error) => return Err(StorageError::io("create", path)(error)),
+    if !append::dir_exists(fs, path)? {
+        try_create_dirs(fs, parent)?;
+        // It does not matter whether another process has created the directory in the meantime.
+        append::create_dir(fs, path, unusable("create", path))?;
     }
-    create_dirs(fs, parent)?;
-    match fs.create_dir(path) {
-        Ok(()) => {}
-        // Another process created the directory at the same time.
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(unusable("create", path)(error)),
-    }
-    sync_parent(fs, parent)
+    // The parent is synced even if the directory existed. The process that created the directory may
+    // have been killed before its own sync.
+    sync_parent(fs, parent).map_err(AppendError::Failed)
 }
 
-/// Makes the name of the data directory durable. Without read permission for the parent, no process
-/// of this user can do so. If the name is lost in a crash, the node does not start, because its data
-/// is missing.
+/// Makes the name of the data directory durable, by a sync of its parent. The sync is skipped if this user
+/// may not read the parent, or if the file system cannot sync it. That is safe: if a crash loses the name,
+/// the whole directory is missing, and the node refuses to start.
 fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
     match fs.sync_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied || is_unsupported(&error) => {
@@ -483,11 +487,10 @@ fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
 }
 
 /// Creates a directory. If it exists already, removes all files in it.
-pub(super) fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    match fs.create_dir(dir) {
-        Ok(()) => return Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(StorageError::io("create", dir)(error)),
+fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), AppendError> {
+    let is_new = append::create_dir(fs, dir, StorageError::io("create", dir))?;
+    if is_new {
+        return Ok(());
     }
     for name in fs.list(dir).map_err(StorageError::io("list", dir))? {
         if is_clutter(&name) {
@@ -496,7 +499,8 @@ pub(super) fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageEr
         let path = dir.join(name);
         fs.remove(&path).map_err(StorageError::io("remove", &path))?;
     }
-    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
+    Ok(())
 }
 
 fn write_temporary(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<(), StorageError> {
@@ -510,19 +514,24 @@ pub(super) fn write_owner(
     name: &str,
     owner: &Owner,
 ) -> Result<(), StorageError> {
+    try_write_owner(fs, dir, name, owner).map_err(AppendError::into_cause)
+}
+
+/// Like [`write_owner`], for a caller that repeats the call on a full disk.
+fn try_write_owner(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    name: &str,
+    owner: &Owner,
+) -> Result<(), AppendError> {
     let path = dir.join(name);
     let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
     let file = if names.iter().any(|other| other == name) {
         fs.open(&path).map_err(StorageError::io("open", &path))?
     } else {
-        fs.create(&path).map_err(StorageError::io("create", &path))?
+        append::create(fs, &path)?
     };
-    let write = || {
-        file.set_len(0)?;
-        file.write_at(render(owner).as_bytes(), 0)?;
-        file.sync()
-    };
-    write().map_err(StorageError::io("write", &path))
+    append::rewrite(&*file, render(owner).as_bytes(), &path)
 }
 
 fn rename_temporary(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
@@ -536,9 +545,19 @@ pub(super) fn rename_durably(
     from: &str,
     to: &str,
 ) -> Result<(), StorageError> {
-    let from = dir.join(from);
-    fs.rename(&from, &dir.join(to)).map_err(StorageError::io("rename", &from))?;
-    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
+    try_rename_durably(fs, dir, from, to).map_err(AppendError::into_cause)
+}
+
+/// Like [`rename_durably`], for a caller that repeats the call on a full disk.
+fn try_rename_durably(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    from: &str,
+    to: &str,
+) -> Result<(), AppendError> {
+    append::rename(fs, &dir.join(from), &dir.join(to))?;
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
+    Ok(())
 }
 
 /// The identity is text, so a person can read to which node the directory belongs.

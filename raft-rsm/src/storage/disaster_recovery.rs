@@ -96,8 +96,9 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        // An interrupted recovery looks like a backup without a file list. But it may lack the
-        // sync marker, and this is no damage.
+        // The checks for a backup must not apply to an interrupted recovery. Its identity looks like that
+        // of a backup without a file list, except that it has a former identity. It may lack the sync
+        // marker, which would count as damage in a backup.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
         let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {
@@ -290,8 +291,9 @@ impl Recovery {
         Write {
             id: WriteId(0),
             reset: self.received().cloned(),
-            // The database may contain entries that this recovery or an interrupted one has cut off. So
-            // no other node may build its state from this log.
+            // The database may contain the effects of entries that this recovery, or an interrupted one,
+            // has cut off. A node that applied the log from its start would then get a different state. So
+            // the log is compacted up to the stub, and new nodes receive the state of the database instead.
             compact: self
                 .stub()
                 .filter(|_| self.received().is_none())

@@ -66,7 +66,8 @@ impl EmptyDir {
     }
 }
 
-/// Returns the incarnation that the locked directory stores. At first, it draws and stores one.
+/// Returns the incarnation that the locked directory stores. If it stores none, this function draws a
+/// random one, and stores it.
 pub(super) fn keep_incarnation(env: &Env) -> Result<Incarnation, StorageError> {
     let Env { fs, options, runtime, .. } = env;
     let path = options.dir.join(INCARNATION);
@@ -102,8 +103,9 @@ fn keep(
     fs.rename(&temporary, path).map(|()| incarnation)
 }
 
-/// Removes the hidden file from a directory with data. `rm -r DIR/*` would leave this file, and the
-/// node would return with its old incarnation but without its votes.
+/// Removes the hidden file once the directory has data. Suppose that the file stayed, and an operator
+/// emptied the directory with `rm -r DIR/*`, which skips hidden files. The node would then return with its
+/// old incarnation, but without its votes.
 pub(super) fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
     if !names.iter().any(|name| name == INCARNATION) {

@@ -47,8 +47,9 @@ pub(crate) trait Original {
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
 }
 
-/// Opens a copy of the replica, in a new folder within `parent`. Its files vanish with the result.
-/// `database` is the folder of its database, if no machine has that open.
+/// Writes a temporary copy of the replica into a new folder within `parent`, and opens it as the source of
+/// a backup. The files of the copy are gone when the result is dropped. `database` is the folder of the
+/// replica's database. Pass it only if no state machine has that database open.
 pub(crate) fn export(
     original: &dyn Original,
     database: Option<&StateFolder>,
@@ -62,8 +63,9 @@ pub(crate) fn export(
         let mut opened = write_copy(original, database, env, &dir)
             .and_then(|is_whole| is_whole.then(|| Source::open(fs, &dir)).transpose());
         match &mut opened {
-            // Windows may refuse to remove a folder with open files. After a crash, the next start
-            // removes it.
+            // On Unix the folder is removed at once, because the open files stay readable. Windows may
+            // refuse that, so the source removes the folder when it is dropped. If the process crashes
+            // before, the next start removes the folder.
             Ok(Some(source)) if cfg!(windows) => source.remove_on_drop(Arc::clone(fs)),
             Ok(_) | Err(_) => fs.remove_all(&dir).map_err(StorageError::io("remove", &dir))?,
         }
@@ -74,7 +76,8 @@ pub(crate) fn export(
     Err(changes_too_fast(&original.place()))
 }
 
-/// Returns `false` if the replica has compacted or replaced entries in the meantime.
+/// Writes the replica as a data directory into `dir`. Returns `false` if the copy is incomplete, because
+/// the replica has compacted or replaced entries in the meantime.
 pub(crate) fn write_copy(
     original: &dyn Original,
     database: Option<&StateFolder>,
@@ -82,9 +85,11 @@ pub(crate) fn write_copy(
     dir: &Path,
 ) -> Result<bool, StorageError> {
     let Env { fs, runtime, .. } = env;
-    // In this order, the snapshot reaches at least to the start of the log.
+    // The state of the log is read before the snapshot. In the other order, the replica could compact its
+    // log in between, and the copy would lack the entries between the snapshot and the log.
     let (owner, state) = original.log()?;
-    // A busy group on a large host compacts its short log faster than the files below are created.
+    // The first entries are read before any file is created. A busy group on a large host may compact its
+    // short log in less time than the creation takes, and then every attempt would fail.
     let first =
         original.entries(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
     let image = original.image()?;
@@ -99,7 +104,7 @@ pub(crate) fn write_copy(
         empty.reset(&state.start);
         Wal::create(&**fs, &**runtime, &dir.join(LOG), &identity, &empty)?;
         let options = FileStorageOptions::new(dir, identity.cluster, identity.node);
-        // The source keeps each file open.
+        // The copy has only one segment, because the source of a backup keeps all its files open.
         let options =
             FileStorageOptions { segment_bytes: u64::MAX, preallocate_bytes: 0, ..options };
         let env = Env::new(options, Arc::clone(fs), Arc::clone(runtime));

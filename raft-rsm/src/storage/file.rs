@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
@@ -12,21 +11,19 @@ use raft_core::{
     Term, Write, WriteId,
 };
 
+use super::append::{AppendError, WRITE_AGAIN};
 use super::data_dir::{self, DataDir, Owner};
 use super::fs::{File, FileSystem};
 use super::log_state::LogState;
 use super::reserve::{self, Reserve};
 use super::snapshots::Snapshots;
-use super::wal::{Attempt, Replay, Wal};
+use super::wal::{Replay, Wal};
 use super::{
     Env, SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError, file_check, repair,
 };
 use crate::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::{Job, Runtime, blocking};
 use crate::sync::lock;
-
-/// The pause before the next attempt of a write that does not fit on the disk.
-const WRITE_AGAIN: Duration = Duration::from_millis(200);
 
 /// The options of a [`FileStorage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,21 +117,26 @@ impl Inner {
         self.snapshots.check()
     }
 
-    /// Carries out `write`, or returns it if the disk is full and the reserve is used up. `was_full`
-    /// says that the previous call has returned this write.
+    /// Carries out `write`, and returns `None` when it is durable. If the disk is full and the reserve is
+    /// used up, returns the write, so that the caller can try it again later. `was_full` says that this
+    /// call is such a repetition.
     fn write(
         &self,
         write: Write,
         reserve: &Reserve,
         mut was_full: bool,
     ) -> Result<Option<Write>, StorageError> {
-        while let Attempt::Full(error) =
-            self.wal.attempt(&write, was_full, |last| self.finish_repair(last))?
-        {
+        loop {
+            let full = match self.wal.attempt(&write, was_full, |last| self.finish_repair(last)) {
+                Ok(()) => break,
+                Err(full @ AppendError::Full(_)) => full,
+                Err(AppendError::Failed(error)) => return Err(error),
+            };
             if !reserve.is_watched() {
-                return Err(error);
+                return Err(full.into_cause());
             }
-            if !reserve.release() {
+            let has_freed_space = reserve.release();
+            if !has_freed_space {
                 return Ok(Some(write));
             }
             was_full = true;
@@ -145,8 +147,8 @@ impl Inner {
         Ok(None)
     }
 
-    /// Ends a repair if the log has all lost entries again. `last` is its last durable entry.
-    fn finish_repair(&self, last: EntryId) -> Result<(), StorageError> {
+    /// Ends a repair if the log has all lost entries again. `last` is the last durable entry of the log.
+    fn finish_repair(&self, last: EntryId) -> Result<(), AppendError> {
         let mut lost = lock(&self.lost);
         if lost.is_some_and(|lost| lost <= last) {
             self.dir.finish_repair(self.fs.as_ref())?;
@@ -157,8 +159,9 @@ impl Inner {
     }
 }
 
-/// Returns the first write of each node that founds a cluster automatically. All these nodes start
-/// in term 1, so no leader creates another entry with the same id.
+/// Returns the first write of a node that founds a cluster automatically. It stores the configuration as
+/// entry 1 of term 1. All founders make this same write, and an election leads to a later term, so no
+/// leader can create a different entry with the same id.
 pub(crate) fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));
     // A sole voter leads at once only if its configuration is committed.
@@ -191,9 +194,9 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
     /// `incarnation` that it has announced.
     ///
-    /// Such a node also writes its first configuration as entry 1. The configuration names all
-    /// incarnations already, so no leader would append it. Without the entry, the leader could not
-    /// send the configuration to a node that has lost it in a repair.
+    /// Such a node also writes its first configuration as entry 1. A leader would not append this
+    /// configuration by itself, because it names all incarnations already. But without the entry, the
+    /// leader could not send the configuration to a node that has lost it in a repair.
     pub(crate) async fn create_as(
         env: &Env,
         incarnation: Option<Incarnation>,
@@ -330,8 +333,8 @@ impl Storage for FileStorage {
 
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         self.blocking("load", |inner| {
-            // Only a node calls this method. A program that uses the storage without a node may have
-            // a runtime without tasks and timers.
+            // The background work starts here, because only a node calls this method. A program that uses
+            // the storage without a node may have a runtime without tasks and timers.
             inner.wal.start_background_work()?;
             inner.load()
         })
@@ -381,7 +384,8 @@ impl Storage for FileStorage {
     }
 
     fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        // The log contains the last entry of a snapshot that the node takes itself.
+        // If the node takes a snapshot itself, its log contains the snapshot's last entry. So a snapshot
+        // that ends after the log comes from the leader.
         let is_received = meta.last.index > self.inner.wal.last_index();
         self.inner.snapshots.create(meta, is_received).map_err(StorageError::in_running_node)
     }

@@ -1,7 +1,8 @@
 //! The parts of [`Storage::check`](super::Storage::check) that all kinds of files share.
 //!
-//! An open file accepts writes after its name is gone, so no write shows that an operator has
-//! removed or replaced it. The check looks for each file under its name again.
+//! An open file still accepts writes after its name is gone. If an operator removes or replaces the file,
+//! the node would go on acknowledging entries that its next start cannot find. No write shows this, so the
+//! check looks for each file under its name again.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;

@@ -13,9 +13,10 @@ use std::{fmt, fs, io};
 
 use super::advice::lacks_descriptors;
 
-/// How long an operation waits for a free descriptor. A longer shortage is probably a leak, which a
-/// restart of the process ends.
+/// How long an operation waits for a free file descriptor. A longer shortage is probably a leak, which only
+/// a restart of the process ends.
 const DESCRIPTOR_WAIT: Duration = Duration::from_secs(60);
+/// The pause between two attempts to get a file descriptor.
 const OPEN_AGAIN: Duration = Duration::from_millis(10);
 
 /// A file system that may lose data in a crash. After a crash, the disk may hold all, a part or
@@ -77,20 +78,21 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// dropped, or when the process ends for any reason.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 
-    /// Removes a directory with all its contents. A host needs this, and a database with subfolders.
+    /// Removes a directory with all its contents. Only hosts, and databases with subfolders, need this
+    /// method.
     #[doc(hidden)]
     fn remove_all(&self, _dir: &Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns how many more bytes the files in a directory can have, or `None` if this is not known.
+    /// Returns the free space for files in a directory, in bytes, or `None` if it is not known.
     fn available_bytes(&self, dir: &Path) -> Option<u64> {
         let _ = dir;
         None
     }
 
-    /// Returns the length of a file. A real file must not be opened for this: closing it would release
-    /// the POSIX locks that a database in this process holds on it.
+    /// Returns the length of a file. An implementation for a real disk must not open the file, because
+    /// closing it again would release the POSIX locks that a database in this process holds on it.
     ///
     /// # Errors
     /// As for [`FileSystem::open`].
@@ -157,6 +159,23 @@ pub(crate) fn read_up_to(file: &dyn File, data: &mut [u8], offset: u64) -> io::R
         }
     }
     Ok(done)
+}
+
+/// Creates a file, or empties the file that a failed attempt has left.
+pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
+    match fs.create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            fs.open(path).and_then(|file| file.set_len(0).map(|()| file))
+        }
+        created => created,
+    }
+}
+
+pub(crate) fn open_or_create(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
+    match fs.open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(path),
+        opened => opened,
+    }
 }
 
 /// Treats a missing file or directory like an empty one.

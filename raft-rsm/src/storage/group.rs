@@ -1,5 +1,5 @@
-//! What a replica must know about a storage that shares its log with other groups. A single node has no such
-//! storage, so a reader of one group can skip this file.
+//! The interface of a storage that shares its log with other groups. A single node has no such storage, so
+//! you can skip this file unless you read about hosts.
 
 use raft_core::NodeId;
 

@@ -1,9 +1,9 @@
 //! The marker of an incomplete copy.
 //!
-//! Without it, an interrupted backup or restore would look like the interrupted first start of a
-//! node, which the next start replaces by an empty directory. So the marker is durable before the
-//! first file of the copy exists, and is removed last. No node starts on a marked directory, and
-//! the next backup or restore into it replaces its contents.
+//! Without the marker, an interrupted backup or restore would look like the interrupted first start of a
+//! node, and the next start would replace it by an empty data directory. So the marker is durable before
+//! the first file of the copy exists, and is removed last. No node starts on a marked directory, and the
+//! next backup or restore into that directory replaces its contents.
 
 use std::io;
 use std::path::Path;
@@ -39,8 +39,8 @@ pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, Sto
     Ok(lock)
 }
 
-/// Gives up the earlier copy in the marked and locked directory `dir`, if there is one. Its identity
-/// says that all other files are there, so it must go before any of them changes.
+/// Invalidates an earlier copy in the marked and locked directory `dir`, by removing its file `identity`.
+/// That file says that all other files are complete, so it must be gone before any of them changes.
 pub(super) fn discard_earlier_copy(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let identity = dir.join(IDENTITY);
     empty_if_missing(fs.remove(&identity)).map_err(StorageError::io("remove", &identity))?;

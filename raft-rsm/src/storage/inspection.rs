@@ -1,8 +1,9 @@
 //! Checks a data directory without its lock, so the node may run meanwhile.
 //!
-//! A running node only appends records, and removes whole files. So the records that were read once
-//! stay as they are. The log is read before the snapshot, so the snapshot reaches at least to the
-//! start of the log.
+//! This is possible because a running node only appends records, and removes whole files. A record that was
+//! read once therefore does not change. The log is read before the snapshot. In the other order, the node
+//! could take a new snapshot and compact its log in between, and entries would seem to be missing between
+//! the two.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -73,8 +74,9 @@ impl Inspection {
     }
 
     pub(crate) fn within(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<Inspection, StorageError> {
-        // A record that the node is writing can look like damage, and a file that the node has just
-        // removed causes an error. A real problem is the same at the next attempt.
+        // A record that the node is writing can look like damage, and a file that the node has just removed
+        // causes an error. Such problems change from one attempt to the next. So a problem counts as real
+        // only if two attempts in a row report exactly the same one.
         let mut before = None;
         for _ in 0..ATTEMPTS_MAX {
             let read = Inspection::read(fs, dir);
@@ -95,7 +97,8 @@ impl Inspection {
         }
         if !names.iter().any(|name| name == IDENTITY) {
             let mut problem = data_dir::no_identity(&names).to_owned();
-            // Other programs copy a backup without the marker.
+            // A tool such as `cp` does not mark its target as incomplete. So a log without an identity may
+            // be an interrupted copy of a backup.
             if names.iter().any(|name| name == LOG) {
                 problem += "; if it is a backup, the copy is incomplete, so make it again";
             }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LogState {
     pub(crate) hard_state: HardState,
+    /// The last compacted entry, with the configuration at that entry. The log begins after it.
     pub(crate) start: SnapshotMeta,
     pub(crate) terms: TermRuns,
     /// The configurations in the entries after `start`, in ascending order, each with the index of
@@ -22,6 +23,7 @@ pub(crate) struct LogState {
 pub(crate) struct StoredState {
     hard_state: HardState,
     start: SnapshotMeta,
+    /// The last entry of each term in the log.
     runs: Vec<EntryId>,
     configurations: Vec<(LogIndex, Configuration)>,
 }
@@ -32,7 +34,7 @@ impl StoredState {
         StoredState { hard_state, start, runs: terms.runs().collect(), configurations }
     }
 
-    /// Returns `None` if the terms are not those of a log.
+    /// Returns `None` if no log can have these terms, for example because they decrease.
     pub(crate) fn into_state(self) -> Option<LogState> {
         let StoredState { hard_state, start, runs, configurations } = self;
         let mut terms = TermRuns::new(start.last);

@@ -1,5 +1,9 @@
 //! Repairs a damaged data directory with the entries of other nodes.
 //!
+//! The node must record what it has lost before it removes anything. Suppose that it cut its log first, and
+//! then crashed. After the restart it would look like an intact node with a short log, and could vote for a
+//! candidate that lacks a committed entry. So a repair has these steps:
+//!
 //! 1. `scan.rs` finds the damage. `wal/damage.rs` finds the last term and entry that the log had.
 //! 2. `start/restart.rs` makes sure that another voter has the entries.
 //! 3. `Damage::repair` copies the affected log files, in case that voter fails too. It records the
@@ -8,7 +12,8 @@
 //! 5. The node runs with [`raft_core::Node::set_lost`], and the leader sends it the missing entries
 //!    or a snapshot. When these are durable, `FileStorage` removes the values from `identity`.
 //!
-//! A stub without its database is a damaged snapshot, so the same steps rebuild a lost database.
+//! A stub whose database is lost counts as a damaged snapshot, so the same steps also rebuild a lost
+//! database.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,9 +22,9 @@ use raft_core::{Entries, EntryId, HardState, NodeId, Term, Write, WriteId};
 
 use super::advice::JOIN_AGAIN;
 use super::data_dir::{DAMAGED, DataDir, LOG, create_dirs};
-use super::fs::FileSystem;
+use super::fs::{FileSystem, create_empty};
 use super::scan::Scan;
-use super::wal::{Wal, create_empty};
+use super::wal::Wal;
 use super::{Env, FileStorage, StorageError, reserve};
 use crate::identity::Identity;
 
@@ -90,8 +95,8 @@ impl Damage {
         self.dir.owner.identity
     }
 
-    /// Fails if the disk has no room for the copies of the log files. The node then does not spend
-    /// its reserve on them in vain. This function blocks.
+    /// Fails if the disk has no room for the copies of the log files. Without this check, the node would
+    /// use up its reserve for copies that it cannot complete. This function blocks.
     pub(crate) fn check_room(&self, env: &Env) -> Result<(), StorageError> {
         let len = |path: &Path| env.fs.open(path).and_then(|file| file.len_bytes()).unwrap_or(0);
         let bytes = self.copies().map(|(from, to)| len(from).saturating_sub(len(&to))).sum();

@@ -1,14 +1,16 @@
 //! Disk space that the log can still use when the disk is full.
 //!
-//! An election needs a few small writes, and linearizable reads need a leader. Another program can
-//! take all free space at any time, so the reserve is a file.
+//! A node with a full disk must still be able to vote. An election needs a few small writes, and without a
+//! leader the cluster could not even answer linearizable queries. It is not enough to leave some space
+//! free, because another program can take it at any time. So the reserve is a file, which the node shortens
+//! when a write finds the disk full.
 //!
 //! A copy-on-write file system such as btrfs needs new space even to overwrite data. So any write
 //! may need the reserve, also those of a start.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::{io, mem};
 
 use super::data_dir::{LOG, SNAPSHOTS};
 use super::file_check::starts_with;
@@ -35,7 +37,8 @@ pub(super) struct Reserve {
 
 #[derive(Default)]
 struct State {
-    /// Whether a node watches the free space. Otherwise there is no reserve.
+    /// Whether a node has asked for the free space. Until then, the storage keeps no reserve, and a write
+    /// fails at once on a full disk.
     is_watched: bool,
     file: Option<Arc<dyn File>>,
     /// Whether a write of the log has found the disk full, and has not succeeded since.
@@ -53,7 +56,8 @@ impl Reserve {
         lock(&self.state).is_watched
     }
 
-    /// Completes the reserve if possible, and returns how many bytes of new entries fit on the disk.
+    /// Extends the reserve to its whole size if possible, and returns how many bytes of new entries fit on
+    /// the disk.
     pub(super) fn room_bytes(&self) -> u64 {
         let mut state = lock(&self.state);
         state.is_watched = true;
@@ -65,8 +69,12 @@ impl Reserve {
         if room() < 16 * self.bytes {
             self.spare.discard();
         }
+        if state.is_needed {
+            return 0;
+        }
         // If `fill` fails for another reason than a full disk, the node works without a reserve.
-        if state.is_needed || self.fill(&mut state, room).is_err_and(|error| is_full(&error)) {
+        let filled = self.fill(&mut state, room);
+        if filled.is_err_and(|error| is_full(&error)) {
             return 0;
         }
         room()
@@ -85,8 +93,9 @@ impl Reserve {
         }
     }
 
-    /// Syncs the file after each quarter, so that it has four extents. btrfs frees the space of an
-    /// extent only when all of it is cut off.
+    /// Extends the file from the length `held` to its whole size. btrfs frees the space of an extent only
+    /// when all of the extent is cut off. So the file is synced after each quarter, which gives it four
+    /// extents.
     fn extend(&self, file: &dyn File, mut held: u64) -> io::Result<()> {
         let quarter = (self.bytes / 4).next_multiple_of(BLOCK_BYTES);
         while held < self.bytes {
@@ -100,8 +109,8 @@ impl Reserve {
         Ok(())
     }
 
-    /// Frees a part of the reserve for a write that has found the disk full. Returns `false` if
-    /// nothing is left. The part is small, because other programs can take the space too.
+    /// Frees a part of the reserve for a write that has found the disk full. Returns `false` if nothing is
+    /// left. The part is small, because another program may take the freed space first.
     pub(super) fn release(&self) -> bool {
         if self.spare.discard() {
             return true;
@@ -117,7 +126,8 @@ impl Reserve {
     }
 }
 
-/// `has_room` tells whether the disk has room to write the whole reserve again.
+/// Opens or creates the file of the reserve. A file of zeroes from an older release is emptied, so that the
+/// caller fills it anew, but only if `has_room` says that the whole reserve fits on the disk again.
 pub(crate) fn open_or_create(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -148,7 +158,8 @@ fn shorten(file: &dyn File, reserve_bytes: u64) -> bool {
     held > 0 && file.set_len(kept).is_ok()
 }
 
-/// Returns the content of the reserve between two offsets. It comes from a xorshift generator.
+/// Returns the bytes for the reserve between two offsets. They come from a xorshift generator, so that they
+/// take their full space on a compressing file system too.
 pub(crate) fn incompressible(start: u64, end: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(end - start).unwrap_or(0)];
     let mut state = !start;
@@ -168,24 +179,34 @@ pub(crate) fn at_start<T>(
     mut step: impl FnMut() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
     let release = || open(env).is_some_and(|file| shorten(&*file, reserve_bytes(env)));
-    // A failed step may leave an unfinished file itself, whose removal gains no space.
-    let mut is_first = true;
-    let mut free = || (remove_unfinished(env) & mem::take(&mut is_first)) || release();
+    let mut is_first_attempt = true;
     loop {
-        match step() {
-            Err(error) if error.is_full() && free() => {}
+        let error = match step() {
+            Err(error) if error.is_full() => error,
             done => return done,
+        };
+        // Only the first removal counts as a gain. Later ones remove the files that the failed step has
+        // created itself, and counting them would repeat the step forever.
+        let has_removed_files = remove_unfinished(env);
+        let has_freed_space = (has_removed_files && is_first_attempt) || release();
+        if !has_freed_space {
+            return Err(error);
         }
+        is_first_attempt = false;
     }
 }
 
-/// Returns whether a start can write `bytes`, and still has half of its reserve for the log. The
-/// caller must have locked the directory.
+/// Returns whether a start can write `bytes`, and still keep half of the reserve for the log. Removes
+/// unfinished files if that is necessary. The caller must have locked the directory.
 pub(super) fn fits_at_start(env: &Env, bytes: u64) -> bool {
     let held = open(env).and_then(|file| file.len_bytes().ok()).unwrap_or(0);
     let missing = bytes.saturating_sub(held / 2);
     let fits = || env.fs.available_bytes(&env.options.dir).is_none_or(|free| free >= missing);
-    fits() || (remove_unfinished(env) && fits())
+    if fits() {
+        return true;
+    }
+    let has_removed_files = remove_unfinished(env);
+    has_removed_files && fits()
 }
 
 fn open(env: &Env) -> Option<Arc<dyn File>> {

@@ -1,7 +1,8 @@
 //! The room for commands on a disk that several replicas share.
 //!
-//! A measurement of its own would mislead each replica. Suppose that 1 MB is free, and a hundred leaders
-//! accept 100 KB each before any of them has written. Or a replica wakes with an old measurement.
+//! The replicas must share one account of the free space. Suppose that each replica measured it alone, and
+//! 1 MB is free. A hundred leaders could then accept 100 KB of commands each, before any of them has
+//! written a byte. Also, a replica that wakes from sleep would rely on an outdated measurement.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +25,8 @@ impl SharedRoom {
     }
 }
 
-/// The part of the room that one replica has promised to commands. It ends when the value is dropped.
+/// The part of the free space that one replica needs for commands that it has accepted, but not yet
+/// written. Dropping the value returns this part to the other replicas.
 pub(crate) struct Claim {
     room: Arc<SharedRoom>,
     bytes: u64,
@@ -33,6 +35,7 @@ pub(crate) struct Claim {
 impl Claim {
     pub(crate) fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
+            // If the claim shrinks, the difference wraps around, and so the addition subtracts.
             self.room.claimed_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
             self.bytes = bytes;
         }

@@ -33,7 +33,8 @@ impl Scan {
         Scan::read(fs, dir, owner, None)
     }
 
-    /// Like [`Scan::of`], for a node that starts. It also checks that its database reaches the snapshot.
+    /// Like [`Scan::of`], for a node that starts. If the snapshot is a stub, this function also checks that
+    /// the node's database contains the snapshot's last entry.
     pub(super) fn at_start(env: &Env, dir: &DataDir) -> Result<Scan, StorageError> {
         Scan::read(&*env.fs, &dir.path, &dir.owner, env.database)
     }
@@ -109,8 +110,10 @@ impl Scan {
     }
 }
 
-/// Returns whether the snapshot comes from another cluster than the log. A snapshot holds no cluster
-/// id, and two young clusters have equal entry ids. So this compares the incarnations of the voters.
+/// Returns whether the snapshot comes from another cluster than the log. A snapshot holds no cluster id,
+/// and entry ids prove nothing, because two young clusters have the same ones. So this function compares
+/// the incarnations of the voters in the snapshot with those in the log. The snapshot is foreign if all
+/// incarnations that both of them know are different.
 fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);

@@ -1,8 +1,8 @@
 //! The snapshots of one node, each in its own file. `Writer::make_durable` makes a snapshot durable.
 //!
-//! A snapshot is written to a temporary file and synced. Then the file gets its final name, the
-//! directory is synced, and older snapshots are removed. So a file with the name of a snapshot is
-//! always complete.
+//! A snapshot is written to a temporary file and synced. Then the file gets its final name, the directory
+//! is synced, and older snapshots are removed. So a file with the name of a snapshot is always complete. If
+//! an older snapshot were removed earlier, a crash could leave a compacted log without any snapshot.
 
 mod image;
 
@@ -32,7 +32,8 @@ pub(super) struct Snapshots {
     /// Keeps the data directory locked until the last snapshot writer is dropped. So if a writer
     /// outlives its node, the node cannot start again while the writer may still change files.
     _data_dir: Arc<DataDir>,
-    /// The newest complete snapshot. It is locked while the snapshot is replaced or opened.
+    /// The newest complete snapshot. The mutex is held while the snapshot is replaced or opened, so that
+    /// its file is not removed just before a reader opens it.
     newest: Mutex<Option<SnapshotMeta>>,
     /// The number in the name of the next temporary file.
     temporaries: AtomicU64,
@@ -173,8 +174,9 @@ pub(crate) struct Verified {
 
 /// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
 ///
-/// `database` is the last entry of the database in the data directory. The node does not need a snapshot
-/// up to that entry, so its image is not read. A later stub counts as damaged.
+/// `database` is the last entry in the node's database, if it has one. If the database contains a
+/// snapshot's last entry, the node does not need that image, so it is not read. A stub counts as damaged if
+/// the database lacks its last entry, because the state is then stored nowhere.
 pub(crate) fn verify(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -185,13 +187,17 @@ pub(crate) fn verify(
     let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
     for last in names.iter().rev().filter_map(|name| id(name)) {
         let path = dir.join(name(last));
-        let check = |image: ImageReader| match (
-            database.map(|saved| saved >= last.index),
-            image.len_bytes(),
-        ) {
-            (Some(false), STUB_BYTES) => Err(lost_database(&dir.with_file_name(STATE))),
-            (_, STUB_BYTES) | (Some(false) | None, _) => image.verify(),
-            (Some(true), _) => Ok(image.meta().clone()),
+        let database_is_behind = database.is_some_and(|saved| saved < last.index);
+        let database_covers_it = database.is_some_and(|saved| saved >= last.index);
+        let check = |image: ImageReader| {
+            let is_stub = image.len_bytes() == STUB_BYTES;
+            if is_stub && database_is_behind {
+                Err(lost_database(&dir.with_file_name(STATE)))
+            } else if !is_stub && database_covers_it {
+                Ok(image.meta().clone())
+            } else {
+                image.verify()
+            }
         };
         match read(fs, path.clone(), last).and_then(check) {
             Err(damage @ StorageError::Damaged { .. }) => verified.damaged.push((path, damage)),
@@ -201,7 +207,7 @@ pub(crate) fn verify(
     Ok(verified)
 }
 
-/// The error for a stub that the database in `folder` does not reach.
+/// The error for a database in `folder` that lacks the last entry of the newest stub.
 pub(crate) fn lost_database(folder: &Path) -> StorageError {
     let problem =
         "the database is lost or damaged, or comes from an old copy, or must still be moved here";

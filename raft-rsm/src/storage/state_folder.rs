@@ -53,8 +53,9 @@ impl StateFolder {
         create_dirs(&*self.fs, &self.path)
     }
 
-    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. Only a node with the file
-    /// `identity` can start without its state machine, so other replicas need no record.
+    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. A single node may
+    /// check its data before it has a state machine that could tell this. A replica without the file
+    /// `identity` always starts with its state machine, so it needs no record.
     pub(crate) fn mark_used(&self) -> Result<(), StorageError> {
         let path = self.path.with_file_name(USED);
         if self.clusters.is_some() || self.fs.len_bytes(&path).is_ok() {
@@ -67,7 +68,8 @@ impl StateFolder {
         }
     }
 
-    /// Returns whether the folder has had a database, and has no files now. It exists afterwards if so.
+    /// Returns whether the folder has had a database, but has no files now. If such a folder is missing,
+    /// this function creates it again, empty.
     pub(crate) fn has_lost_database(&self) -> Result<bool, StorageError> {
         if self.fs.len_bytes(&self.path.with_file_name(USED)).is_ok() {
             self.create()?;
@@ -84,10 +86,9 @@ impl StateFolder {
     /// Fails if the files of a running node's database are gone. `has_seen_files` remembers whether an earlier
     /// call has found some.
     pub(crate) fn check(&self, has_seen_files: &AtomicBool) -> Result<(), StorageError> {
-        if let Ok(is_empty) = self.is_empty()
-            && has_seen_files.fetch_or(!is_empty, Ordering::Relaxed)
-            && is_empty
-        {
+        let Ok(is_empty) = self.is_empty() else { return Ok(()) };
+        let had_files = has_seen_files.fetch_or(!is_empty, Ordering::Relaxed);
+        if had_files && is_empty {
             return file_check::unchanged(&self.path, Err(io::ErrorKind::NotFound.into()));
         }
         Ok(())
@@ -98,7 +99,8 @@ impl StateFolder {
         Ok(self.list(&self.path).map_err(StorageError::io("list", &self.path))?.is_empty())
     }
 
-    /// Returns whether the folder exists without files. A start leaves it so if the database is lost.
+    /// Returns whether the folder exists, but has no files. That is the sign of a lost database, because a
+    /// start creates the missing folder in that case.
     pub(super) fn is_emptied(&self) -> Result<bool, StorageError> {
         Ok(self.fs.list(&self.path).is_ok() && self.is_empty()?)
     }
@@ -162,7 +164,8 @@ impl StateFolder {
 }
 
 fn visible(dir: &Path, names: &[String]) -> Vec<PathBuf> {
-    // Some engines open their lock file without creating it, so a backup needs it.
+    // A file named `lock` is included, although it counts as clutter elsewhere. Some database engines do
+    // not create their lock file when they open a database, so a backup must contain it.
     let is_visible = |name: &&String| *name == LOCK || !is_clutter(name);
     names.iter().filter(is_visible).map(|name| dir.join(name)).collect()
 }

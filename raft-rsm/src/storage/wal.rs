@@ -1,6 +1,11 @@
 //! The write-ahead log. Each [`Write`] is one record in a segment, which is a file of limited size.
 //!
-//! `Wal::attempt` appends a write, and `Writer::sync` syncs it before it is acknowledged.
+//! A write is acknowledged only after its record is synced. `Wal::attempt` appends the record, and
+//! `Writer::sync` syncs it. With an earlier acknowledgement, a power failure could erase an entry that the
+//! leader has counted for a majority, or a vote.
+//!
+//! After a failed sync, the log refuses all further writes. `append.rs` gives the reason, and the other
+//! rules that this log shares with the log of a host.
 //!
 //! | file | contents |
 //! |---|---|
@@ -13,7 +18,7 @@
 //! | `reader.rs` | reads entries |
 //! | `replay.rs` | reads the whole log when a node starts, and tells a torn record from damage |
 //! | `damage.rs` | cuts a damaged log, for `storage/repair.rs` and for a disaster recovery |
-//! | `window.rs` | reads a segment in pieces, for the two files above |
+//! | `window.rs` | reads a segment through a buffer, for the two files above |
 //! | `file_check.rs` | notices files that are removed or replaced while the node runs |
 
 mod damage;
@@ -28,6 +33,7 @@ mod spare;
 mod sync_marker;
 mod window;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -38,14 +44,14 @@ pub(super) use self::reader::LogReader;
 use self::record::encode_write;
 use self::removal::Removal;
 pub(super) use self::replay::Replay;
-pub(crate) use self::segment::{create_empty, is_temporary};
+pub(crate) use self::segment::is_temporary;
 pub(super) use self::spare::Spare;
 pub(crate) use self::sync_marker::{MarkerFile, SyncMarker};
+use super::append::{self, AppendError};
 use super::data_dir::{LOG, Owner};
 use super::fs::{File, FileSystem};
 use super::log_state::LogState;
 use super::{Env, FileStorageOptions, StorageError};
-use crate::error::is_full;
 use crate::identity::Identity;
 use crate::runtime::Runtime;
 use crate::sync::lock;
@@ -57,15 +63,9 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-/// The same for records of the mean length in the segment. This limit also applies to the zeroes of
-/// the next segment.
+/// The log also writes no zeroes unless this many records of the segment's mean length fit into them. This
+/// condition also decides whether the next segment is filled with zeroes in advance.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
-
-pub(super) enum Attempt {
-    Durable,
-    /// The disk is full. No sync has failed, so the same write can be attempted again.
-    Full(StorageError),
-}
 
 pub(super) struct Wal {
     pub(super) reader: LogReader,
@@ -83,7 +83,7 @@ struct Writer {
     last: LastRecord,
     /// The last record of each earlier segment.
     closed: Vec<LastRecord>,
-    /// The last record at the time of the previous [`Wal::check`].
+    /// The record that was the last one when [`Wal::check`] ran the previous time.
     checked: Option<LastRecord>,
     /// The length of the file, in bytes. The bytes after the last record are zeroes.
     allocated: u64,
@@ -95,14 +95,18 @@ struct Writer {
     /// Set while a write runs. If the write fails or panics, this stays set, and every later write
     /// is refused. So a poisoned lock does no harm.
     failed: bool,
-    /// Whether the file may hold a torn record after the last one. The log must then stay in this
-    /// file, because only the last file may end with a torn record.
+    /// Whether a failed attempt may have left a part of a record after the last complete one. The log must
+    /// then not begin a new segment, because a start accepts a torn record only in the last segment.
     is_torn: bool,
-    /// Set from the sync of a record to the end of its write. If the disk is full in between, the
-    /// next attempt must not append the record again.
+    /// Set between the sync of a record and the end of its write. A later step, such as the write of the
+    /// sync marker, may find the disk full. The next attempt then continues with that step, and does not
+    /// append the record again.
     synced: Option<Synced>,
+    /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
     buffer: Vec<u8>,
+    /// The offset of each entry within `buffer`.
     offsets: Vec<u32>,
+    /// As many zeroes as the log writes ahead at a time.
     zeroes: Vec<u8>,
 }
 
@@ -114,8 +118,9 @@ struct Appended {
 }
 
 impl Appended {
-    /// Whether the records are so short on average that zeroes ahead of them save time. A single
-    /// record does not show this: under load, short records alternate with long ones.
+    /// Whether the records are so short on average that it saves time to write zeroes ahead of them. The
+    /// length of the latest record alone would mislead, because short and long records alternate under
+    /// load.
     fn are_short(&self, preallocate_bytes: u64) -> bool {
         self.bytes / self.records.max(1) <= preallocate_bytes / PREALLOCATE_MEAN_RECORDS_MIN
     }
@@ -136,7 +141,8 @@ impl Wal {
         identity: &Identity,
         state: &LogState,
     ) -> Result<(), StorageError> {
-        segment::create(fs, runtime, dir, identity, (1, 1), state, None).map(|_| ())
+        let created = segment::create(fs, runtime, dir, identity, (1, 1), state, None);
+        created.map(|_| ()).map_err(AppendError::into_cause)
     }
 
     /// Opens the log of `data_dir`. `replay` is the log, if the caller has read it already.
@@ -157,8 +163,8 @@ impl Wal {
             return Err(damage.unwrap_or_else(overflow));
         };
         segment::remove_unfinished(fs.as_ref(), &dir)?;
-        let allocated =
-            tail.settle(found.is_some_and(|found| found.sequence == marker.sequence))?;
+        let last_was_synced = found.is_some_and(|found| found.sequence == marker.sequence);
+        let allocated = tail.settle(last_was_synced)?;
         let writer = Writer {
             state,
             closed,
@@ -217,58 +223,60 @@ impl Wal {
 
     /// Appends `write`, and returns when it is durable. The sync is in [`Writer::sync`].
     pub(super) fn write(&self, write: &Write) -> Result<(), StorageError> {
-        match self.attempt(write, false, |_| Ok(()))? {
-            Attempt::Durable => Ok(()),
-            Attempt::Full(error) => Err(error),
-        }
+        self.attempt(write, false, |_| Ok(())).map_err(AppendError::into_cause)
     }
 
-    /// Like [`Wal::write`], and then calls `then` with the last entry. An error of `then` counts as
-    /// a failed write. `was_full` says that the previous call has returned [`Attempt::Full`] for the
-    /// same write.
+    /// Like [`Wal::write`], and then calls `then` with the last entry. An error of `then` counts as an
+    /// error of the write.
+    ///
+    /// After [`AppendError::Full`], the caller may attempt the same write again, with `was_full` set. After
+    /// any error, all other writes are refused.
     pub(super) fn attempt(
         &self,
         write: &Write,
         was_full: bool,
-        then: impl FnOnce(EntryId) -> Result<(), StorageError>,
-    ) -> Result<Attempt, StorageError> {
+        then: impl FnOnce(EntryId) -> Result<(), AppendError>,
+    ) -> Result<(), AppendError> {
         let mut guard = lock(&self.writer);
         let writer = &mut *guard;
         if writer.failed && !was_full {
-            return Err(StorageError::Stopped);
+            return Err(AppendError::Failed(StorageError::Stopped));
         }
         // The flag stays set if anything below fails or panics, and every later write is refused.
         // After a failed sync, the contents of the disk are unknown, and a later sync does not
         // report the loss (Rebello, ATC '20).
         writer.failed = true;
-        if was_full { self.removal.finish() } else { self.removal.check() }?;
-        match self.carry_out(writer, write, then) {
-            Err(error @ StorageError::Io { action: "create" | "write" | "rename", .. })
-                if error.is_full() =>
-            {
-                Ok(Attempt::Full(error))
-            }
-            Err(error) => Err(error),
-            Ok(()) => {
-                writer.failed = false;
-                writer.synced = None;
-                Ok(Attempt::Durable)
-            }
+        if was_full {
+            // The removal of compacted segments may free the space that the write needs.
+            self.removal.finish()?;
+        } else {
+            self.removal.check()?;
         }
+        self.carry_out(writer, write, then)?;
+        writer.failed = false;
+        writer.synced = None;
+        Ok(())
     }
 
+    /// Does the steps of a write. If an earlier attempt has synced the record, only the later steps are
+    /// repeated.
     fn carry_out(
         &self,
         writer: &mut Writer,
         write: &Write,
-        then: impl FnOnce(EntryId) -> Result<(), StorageError>,
-    ) -> Result<(), StorageError> {
-        let synced = writer.synced.map_or_else(|| self.append_and_sync(writer, write), Ok)?;
+        then: impl FnOnce(EntryId) -> Result<(), AppendError>,
+    ) -> Result<(), AppendError> {
+        let synced = match writer.synced {
+            Some(synced) => synced,
+            None => self.append_and_sync(writer, write)?,
+        };
         writer.synced = Some(synced);
         let marked = writer.mark(synced);
-        // The removal goes first if the marker needs its space.
-        let may_remove = marked.as_ref().err().is_none_or(StorageError::is_full);
-        if may_remove && (write.reset.is_some() || write.compact.is_some()) {
+        // If the disk is too full for the marker, the compacted segments are removed before the error is
+        // returned. That may free the space for the next attempt.
+        let may_remove = marked.as_ref().err().is_none_or(|error| error.cause().is_full());
+        let has_compacted = write.reset.is_some() || write.compact.is_some();
+        if may_remove && has_compacted {
             self.remove_compacted_segments(writer)?;
         }
         marked?;
@@ -276,11 +284,11 @@ impl Wal {
         then(writer.state.terms.last())
     }
 
-    fn append_and_sync(&self, writer: &mut Writer, write: &Write) -> Result<Synced, StorageError> {
+    fn append_and_sync(&self, writer: &mut Writer, write: &Write) -> Result<Synced, AppendError> {
         let mut state = writer.state.clone();
         state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
         self.roll_if_due(writer)?;
-        let bytes = writer.append(write, self.env.options.segment_bytes)?;
+        let bytes = writer.append(write, &self.env.options)?;
         let before = std::mem::replace(&mut writer.state, state);
         let offset = writer.last.end;
         writer.sync(bytes)?;
@@ -299,7 +307,8 @@ impl Wal {
         }
     }
 
-    fn roll_if_due(&self, writer: &mut Writer) -> Result<(), StorageError> {
+    /// Begins a new segment if the current one has reached its size.
+    fn roll_if_due(&self, writer: &mut Writer) -> Result<(), AppendError> {
         if writer.last.end < self.env.options.segment_bytes || writer.is_torn {
             return Ok(());
         }
@@ -323,7 +332,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes a durable write visible to reads.
+    /// Makes a durable write visible to reads. `before` is the last index before the write. `offset` and
+    /// `bytes` give the place of its record in the current segment.
     fn publish(&self, writer: &Writer, write: &Write, before: LogIndex, offset: u64, bytes: u64) {
         let mut view = lock(&self.reader.view);
         let mut last = before;
@@ -352,46 +362,54 @@ impl Drop for Wal {
 
 impl Writer {
     /// Writes one record into the file. Returns the length of the record in bytes.
-    fn append(&mut self, write: &Write, segment_bytes: u64) -> Result<u64, StorageError> {
+    fn append(&mut self, write: &Write, options: &FileStorageOptions) -> Result<u64, AppendError> {
         self.buffer.clear();
         self.offsets.clear();
         let LastRecord { salt, end: offset, .. } = self.last;
         encode_write(write, self.next_sequence, salt, &mut self.buffer, &mut self.offsets)?;
         let bytes = self.buffer.len() as u64;
         let end = offset + bytes;
-        let io = |action| StorageError::io(action, &self.path);
         self.is_torn = true;
-        self.file.write_at(&self.buffer, offset).map_err(io("write"))?;
+        append::write_at(&*self.file, &self.buffer, offset, || &self.path)?;
         if end > self.allocated {
             self.allocated = end;
-            // If a write extends the file, the next sync is slower, because it also commits the
-            // journal of the file system. So this code extends the file by many zeroes at once, and
-            // later records overwrite them without a commit. For long records, this does not pay:
-            // writing their bytes twice, first as zeroes, takes more time than the commit.
-            let ahead = (self.zeroes.len() as u64).min(segment_bytes.saturating_sub(end));
-            if bytes <= ahead / PREALLOCATE_RECORDS_MIN
-                && self.appended.are_short(self.zeroes.len() as u64)
-                && let Some(zeroes) = usize::try_from(ahead).ok().and_then(|n| self.zeroes.get(..n))
-            {
-                match self.file.write_at(zeroes, end) {
-                    Ok(()) => self.allocated = end + ahead,
-                    // The zeroes that did fit are not written again. On a copy-on-write file system,
-                    // that would use up the reserve.
-                    Err(error) if is_full(&error) => {
-                        self.allocated = self.file.len_bytes().unwrap_or(end);
-                    }
-                    Err(error) => return Err(io("write")(error)),
-                }
-            }
+            self.write_zeroes_after(offset..end, options)?;
         }
         Ok(bytes)
     }
 
-    /// Lets the sync marker name the last record.
-    fn mark(&mut self, synced: Synced) -> Result<(), StorageError> {
-        self.marker
-            .write(SyncMarker { sequence: self.next_sequence - 1, end: self.state.end() })?;
-        if synced.changes_vote { self.marker.sync() } else { Ok(()) }
+    /// Writes zeroes after a record that has extended the file, if they are likely to save time.
+    fn write_zeroes_after(
+        &mut self,
+        record: Range<u64>,
+        options: &FileStorageOptions,
+    ) -> Result<(), StorageError> {
+        if !self.appended.are_short(self.zeroes.len() as u64) {
+            return Ok(());
+        }
+        let end = record.end;
+        let Some(bytes) = append::zeroes_after(record, options, PREALLOCATE_RECORDS_MIN) else {
+            return Ok(());
+        };
+        let Some(zeroes) = usize::try_from(bytes).ok().and_then(|n| self.zeroes.get(..n)) else {
+            return Ok(());
+        };
+        let all_fit = append::write_zeroes(&*self.file, zeroes, end, || &self.path)?;
+        // On a full disk, the zeroes that did fit count as allocated, so that the log does not write them
+        // again. A copy-on-write file system would need new space for that, and would use up the reserve.
+        self.allocated = if all_fit { end + bytes } else { self.file.len_bytes().unwrap_or(end) };
+        Ok(())
+    }
+
+    /// Writes the number of the last record into the sync marker. After a new term or vote, it also syncs
+    /// the marker, so that damage to this record can never pass for a torn write.
+    fn mark(&mut self, synced: Synced) -> Result<(), AppendError> {
+        let marker = SyncMarker { sequence: self.next_sequence - 1, end: self.state.end() };
+        self.marker.write(marker)?;
+        if synced.changes_vote {
+            self.marker.sync()?;
+        }
+        Ok(())
     }
 
     /// Makes the appended record durable. `bytes` is its length.

@@ -1,5 +1,5 @@
-//! A backup of a group is an ordinary data directory. This file converts in both directions, and all its
-//! functions block.
+//! Exports a replica for a backup, and imports a restored backup as a replica. A backup of a group has the
+//! format of a single node's data directory. All functions block.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -45,13 +45,14 @@ impl Original for ReplicaStorage {
 }
 
 impl ReplicaStorage {
-    /// Opens a copy of the replica. Its files vanish with the result.
+    /// Writes a temporary copy of the replica, and opens it as the source of a backup. The files of the
+    /// copy are gone when the result is dropped.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
         self.export_with(None)
     }
 
-    /// Like [`ReplicaStorage::export`], for a replica that does not run. Its database can take no snapshot, so
-    /// the copy gets the files of that database.
+    /// Like [`ReplicaStorage::export`], for a replica that does not run. Without a running state machine,
+    /// no snapshot can be taken of its database, so the files of the database are copied instead.
     pub(crate) fn export_stopped(&self) -> Result<Source, StorageError> {
         self.export_with(Some(&self.state_folder()))
     }
@@ -73,34 +74,43 @@ impl ReplicaStorage {
         export(self, database, &self.log.env, &self.log.groups_dir())
     }
 
-    /// Makes the data directory in the folder of the group its replica. The snapshot and the database
-    /// stay in their files. The last change is the base, so a crash leaves a whole replica or none.
+    /// Turns a restored backup into the group's replica. The backup must be in the folder of the group. Its
+    /// entries are copied into the shared log, while its snapshot and its database stay in their files. The
+    /// base is written last, so a crash leaves a whole replica or none.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
-        // With another purpose, a later deletion could be written first, and `Clear` would erase its label.
+        // `Clear` has the purpose of a deletion, so that no later deletion of the group can overtake it on
+        // a full disk. Otherwise `Clear` would be written second, and would erase the label that the
+        // deletion has stored.
         let clear = || {
             Sections::default()
-                .with(self.lease.group, Change::Clear)
+                .with(self.claim.group, Change::Clear)
                 .with_purpose(Purpose::Deletion)
         };
-        self.log.write_now(clear(), &self.lease)?;
-        // Otherwise the entries that have filled the disk would count as live until the next start.
-        self.write_imported(label)
-            .inspect_err(|_| drop(self.log.submit(clear(), None, IfFull::Wait)))
+        self.log.write_now(clear(), &self.claim)?;
+        let imported = self.write_imported(label);
+        if imported.is_err() {
+            // The entries that were written so far may be what has filled the disk. Without this `Clear`,
+            // they would count as live data until the next start, and the log could not free their space.
+            drop(self.log.submit(clear(), None, IfFull::Wait));
+        }
+        imported
     }
 
     fn write_imported(&self, label: &[u8]) -> Result<(), StorageError> {
         let fs = &self.log.env.fs;
-        let group = self.lease.group;
+        let group = self.claim.group;
         let dir = self.dir();
         let mut found = Inspection::within(fs, &dir)?;
-        found.damage.take().map_or(Ok(()), Err)?;
+        if let Some(damage) = found.damage.take() {
+            return Err(damage);
+        }
         let restored = found.state.take().ok_or(StorageError::Stopped)?;
         let (state, snapshot) = LogState::of(restored);
         let mut next = state.start.last.index.next();
         while let Some(entries) = found.entries(next, LogIndex(u64::MAX), STEP_BYTES)? {
             let sections =
                 Sections::default().with_entries(group, Change::Entries(next), &entries)?;
-            self.log.write_now(sections, &self.lease)?;
+            self.log.write_now(sections, &self.claim)?;
             next = LogIndex(next.0.saturating_add(entries.len() as u64));
         }
         let former = std::mem::take(&mut found.owner.former);
@@ -109,7 +119,7 @@ impl ReplicaStorage {
         if let Some(meta) = snapshot {
             sections = sections.with(group, Change::Snapshot(meta));
         }
-        self.log.write_now(sections, &self.lease)?;
+        self.log.write_now(sections, &self.claim)?;
         // On Windows, a folder with an open file may be impossible to remove.
         drop(found);
         // The replica exists now, so a failure only leaves unused files.

@@ -1,7 +1,12 @@
 //! Verifies the data of a replica before it starts, and removes the damaged part.
 //!
-//! The steps are those of `storage/repair.rs`. But the lists still have the term and the last entry, and
-//! one record makes the whole change.
+//! A repaired replica must remember how far its log once reached, and must not vote again in an old term.
+//! Otherwise it could help to elect a leader that lacks an entry which the replica has acknowledged. So a
+//! repair stores the last entry as `lost`, and begins a new term.
+//!
+//! `storage/repair.rs` does the same for a single node. The work is simpler here for two reasons. Damage to
+//! a piece leaves the lists intact, so the term and the last entry are known. And one record makes the
+//! whole repair, so a crash cannot leave half of it.
 
 use std::sync::atomic::Ordering;
 
@@ -24,53 +29,64 @@ pub(crate) struct Damage {
     pub(crate) last: EntryId,
     /// The addresses of the members.
     pub(crate) members: Vec<(NodeId, String)>,
+    /// The change that removes the damaged data.
     repair: Sections,
 }
 
 impl ReplicaStorage {
-    /// Reads all data of the replica. `database` is the last entry of its database, if it has one in
-    /// its folder. This function blocks.
+    /// Reads all data of the replica, and returns the damage that needs a repair. If only the snapshot is
+    /// damaged and the log still has all entries, this function removes the snapshot, and returns `None`.
+    ///
+    /// `database` is the last entry in the replica's database, if the group's folder has a database. This
+    /// function blocks.
     pub(crate) fn verify(
         &self,
         database: Option<LogIndex>,
     ) -> Result<Option<Damage>, StorageError> {
-        let group = self.lease.group;
+        let group = self.claim.group;
         let snapshot = self.snapshot()?;
         let has_files =
             database.is_some() || snapshot.as_ref().is_some_and(|it| it.image.is_none());
-        self.lease.flags.has_files.store(has_files, Ordering::Relaxed);
+        self.claim.flags.has_files.store(has_files, Ordering::Relaxed);
         self.remove_old_images(true)?;
         let mut log = self.with(|_, log| log.clone())?;
+        // `cut` is the index of the first damaged entry, and `in_log` describes the damage.
         let (cut, in_log) = self.first_damaged_entry(&log.state)?.unzip();
-        let mut in_snapshot = match snapshot.as_ref().map(|it| self.verify_image(it, database)) {
+        let in_snapshot = match snapshot.as_ref().map(|it| self.verify_image(it, database)) {
             Some(Err(damage @ StorageError::Damaged { .. })) => Some(damage),
-            verified => verified.transpose().map(|_| None)?,
+            Some(Err(error)) => return Err(error),
+            Some(Ok(())) | None => None,
         };
         let mut repair = Sections::default().with_purpose(Purpose::Upkeep);
         let has_all_entries = log.state.start.last.index == LogIndex::ZERO;
         if let Some((damage, snapshot)) = in_snapshot.as_ref().zip(snapshot.as_ref()) {
             repair = repair.with(group, Change::NoSnapshot);
-            if has_all_entries && cut.is_none() && log.state.terms.contains(snapshot.meta.last) {
+            let can_rebuild =
+                has_all_entries && cut.is_none() && log.state.terms.contains(snapshot.meta.last);
+            if can_rebuild {
                 tracing::warn!(%group, %damage, "rebuilding the state from the log");
-                return self.log.write_now(repair, &self.lease).map(|()| None);
+                return self.log.write_now(repair, &self.claim).map(|()| None);
             }
         }
         let of_snapshot = snapshot.iter().map(|it| &it.meta.configuration);
         let members = of_snapshot.chain([log.state.configuration()]).flat_map(|it| it.members());
         let members = members.map(|member| (member.id, member.address.clone())).collect();
-        // Even an empty log has a configuration: see `start/restart.rs`.
+        // Even an empty log has a configuration, which the repair may remove. A replica without a
+        // configuration votes only if it is known to have lost an entry. So at least entry 1 counts as
+        // lost.
         let LogState { hard_state, terms, .. } = &log.state;
         let last = terms.last().max(log.lost.unwrap_or_default());
         let last = last.max(EntryId::new(Term(1), LogIndex(1)));
         let term = hard_state.term.max(last.term).next();
         let commit = hard_state.commit;
+        // The entries after a lost snapshot are useless without it, so the whole log is dropped then.
         if in_snapshot.is_some() && !has_all_entries {
             log.state = LogState::first_start(Configuration::default());
         } else if let Some(index) = cut {
             log.state.terms.truncate(index);
             log.state.configurations.retain(|(at, _)| *at < index);
         }
-        let Some(error) = in_log.or(in_snapshot.take()) else { return Ok(None) };
+        let Some(error) = in_log.or(in_snapshot) else { return Ok(None) };
         let commit = commit.min(log.state.terms.last().index);
         log.state.hard_state = HardState { term, vote: None, commit };
         let log = Log { lost: Some(last).filter(|last| *last > log.state.terms.last()), ..log };
@@ -81,7 +97,7 @@ impl ReplicaStorage {
 
     /// Removes the damaged data. The replica then gets it again from the leader.
     pub(crate) fn repair(&self, damage: Damage) -> impl Future<Output = Result<(), StorageError>> {
-        self.log.write(damage.repair, Some(&self.lease), IfFull::Wait)
+        self.log.write(damage.repair, Some(&self.claim), IfFull::Wait)
     }
 
     /// Returns the first damage in the entries or the snapshot, and changes nothing. This function blocks.
@@ -96,6 +112,7 @@ impl ReplicaStorage {
         }
     }
 
+    /// Returns the index of the first entry that is missing or lies in a damaged piece, with the damage.
     fn first_damaged_entry(
         &self,
         state: &LogState,
@@ -104,7 +121,7 @@ impl ReplicaStorage {
         while state.start.last.index < next && next <= state.terms.last().index {
             let found = self.with(|group, _| group.extents_from(next).next())?;
             let Some((key, extent)) = found else {
-                let problem = format!("entry {next} of group {} is missing", self.lease.group);
+                let problem = format!("entry {next} of group {} is missing", self.claim.group);
                 return Ok(Some((
                     next,
                     StorageError::damaged(&self.log.segments.dir, 0, &problem),
@@ -112,7 +129,8 @@ impl ReplicaStorage {
             };
             match self.log.segments.piece(&extent) {
                 Err(damage @ StorageError::Damaged { .. }) => return Ok(Some((next, damage))),
-                // Without a result, the piece has moved.
+                // `None` means that the piece has just moved to another segment. The loop then looks up the
+                // same entry again.
                 read => next = read?.map_or(next, |_| extent.end(key)),
             }
             if next.0 == u64::MAX {

@@ -12,7 +12,7 @@ use raft_core::{Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Write}
 use super::index::{Extent, Group, Log};
 use super::record::Sections;
 use super::request::IfFull;
-use super::{Lease, SharedLog};
+use super::{GroupClaim, SharedLog};
 use crate::codec::entry_codec::decode_entry;
 use crate::runtime::blocking;
 use crate::storage::backup::OpenSource;
@@ -28,27 +28,30 @@ use crate::sync::lock;
 #[derive(Clone)]
 pub(crate) struct ReplicaStorage {
     pub(super) log: Arc<SharedLog>,
-    pub(super) lease: Arc<Lease>,
+    pub(super) claim: Arc<GroupClaim>,
 }
 
 #[derive(Default)]
 pub(super) struct Flags {
-    /// Set during a write. It stays set if the write fails or is given up.
+    /// Set during a write. It stays set if the write fails or its future is dropped. All later writes are
+    /// then refused, because it is unknown whether that write is stored.
     is_writing: AtomicBool,
     /// Whether the group has its own files, which an operator could remove.
     pub(super) has_files: AtomicBool,
+    /// Whether an earlier check has seen files of a database.
     has_seen_database: AtomicBool,
 }
 
 impl ReplicaStorage {
     /// Returns the folder of the group, which need not exist.
     pub(super) fn dir(&self) -> PathBuf {
-        self.log.dir_of(self.lease.group)
+        self.log.dir_of(self.claim.group)
     }
 
+    /// Calls `read` with the group's data, while the index is locked. Fails if the replica is deleted.
     pub(super) fn with<T>(&self, read: impl FnOnce(&Group, &Log) -> T) -> Result<T, StorageError> {
         let index = lock(&self.log.index);
-        let group = index.groups.get(&self.lease.group);
+        let group = index.groups.get(&self.claim.group);
         let found = group.and_then(|group| Some(read(group, group.log()?)));
         found.ok_or_else(|| StorageError::refused(&self.dir(), "the replica is deleted"))
     }
@@ -80,6 +83,8 @@ impl ReplicaStorage {
         last: LogIndex,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
+        // If a segment is removed during the read, its pieces have moved. The read then starts over, with
+        // their new places.
         'moved: loop {
             let mut entries = Vec::new();
             let mut bytes = 0_usize;
@@ -104,7 +109,8 @@ impl ReplicaStorage {
         }
     }
 
-    /// Returns enough pieces for a read, and its last entry.
+    /// Returns the pieces that hold the entries from `first` to `last`, or enough of them for `bytes_max`.
+    /// Also returns `last`, lowered to the end of the log if necessary.
     fn extents(
         &self,
         first: LogIndex,
@@ -113,15 +119,22 @@ impl ReplicaStorage {
     ) -> Result<(Vec<(LogIndex, Extent)>, LogIndex), StorageError> {
         self.with(|group, Log { state, .. }| {
             let last = last.min(state.terms.last().index);
-            let mut bytes = 0;
+            let mut bytes = 0_u64;
             let mut extents = Vec::new();
-            let is_held = state.start.last.index < first && first <= last;
-            for (key, extent) in group.extents_from(first).take_while(|_| is_held) {
-                // An entry takes less than twice its cost. The read may need little of the first piece.
+            let is_in_log = state.start.last.index < first && first <= last;
+            if !is_in_log {
+                return (extents, last);
+            }
+            for (key, extent) in group.extents_from(first) {
+                // `bytes_max` limits the sum of `Entry::cost_bytes`. On the disk, an entry takes less than
+                // twice its cost, so pieces of twice `bytes_max` always hold enough entries. The first
+                // piece is not counted, because the read may need only a part of it.
                 if key > last || bytes / 2 > bytes_max as u64 {
                     break;
                 }
-                bytes += if key > first { u64::from(extent.piece.bytes) } else { 0 };
+                if key > first {
+                    bytes += u64::from(extent.piece.bytes);
+                }
                 extents.push((key, extent));
             }
             (extents, last)
@@ -129,7 +142,7 @@ impl ReplicaStorage {
     }
 
     fn check_files(&self) -> Result<(), StorageError> {
-        self.state_folder().check(&self.lease.flags.has_seen_database)?;
+        self.state_folder().check(&self.claim.flags.has_seen_database)?;
         file_check::readable(&self.dir(), self.open_snapshot().map(|_| true))
     }
 }
@@ -140,7 +153,7 @@ impl SharedStorage for ReplicaStorage {
     }
 
     fn has_files(&self) -> bool {
-        self.lease.flags.has_files.load(Ordering::Relaxed)
+        self.claim.flags.has_files.load(Ordering::Relaxed)
     }
 
     fn claim(&self) -> Claim {
@@ -173,12 +186,13 @@ impl Storage for ReplicaStorage {
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        if self.lease.flags.is_writing.swap(true, Ordering::Relaxed) {
+        let has_unfinished_write = self.claim.flags.is_writing.swap(true, Ordering::Relaxed);
+        if has_unfinished_write {
             return Err(StorageError::Stopped);
         }
-        let sections = Sections::default().with_write(self.lease.group, write)?;
-        self.log.write(sections, Some(&self.lease), IfFull::Wait).await?;
-        self.lease.flags.is_writing.store(false, Ordering::Relaxed);
+        let sections = Sections::default().with_write(self.claim.group, write)?;
+        self.log.write(sections, Some(&self.claim), IfFull::Wait).await?;
+        self.claim.flags.is_writing.store(false, Ordering::Relaxed);
         Ok(())
     }
 
@@ -196,14 +210,14 @@ impl Storage for ReplicaStorage {
     }
 
     fn log_bytes(&self) -> u64 {
-        self.lease.log_bytes.load(Ordering::Relaxed)
+        self.claim.log_bytes.load(Ordering::Relaxed)
     }
 
     async fn room_bytes(&self) -> Option<u64> {
         Some(self.log.usage().room_bytes)
     }
 
-    /// The host checks the shared files.
+    /// Checks only the group's own files. The writer of the shared log checks the files of that log.
     async fn check(&self) -> Result<(), StorageError> {
         if !self.has_files() {
             return Ok(());

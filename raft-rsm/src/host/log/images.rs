@@ -1,5 +1,9 @@
 //! The snapshots of a group. A small image is a piece of the shared log. A larger one is a file in the
 //! folder of the group, in the format of a single node. In both cases, the log names the newest snapshot.
+//!
+//! The file that the log names must always exist. So a new file is durable before the log names it, and
+//! older files are removed only afterwards. In any other order, a crash could leave a compacted log without
+//! its snapshot.
 
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -17,7 +21,8 @@ use crate::storage::snapshots::{self, ImageWriter};
 use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
 use crate::sync::lock;
 
-/// The longest image in the log. It is also at most a sixteenth of a segment.
+/// The maximum length of an image that is stored in the shared log. If a sixteenth of a segment is less
+/// than this, that is the limit instead.
 const SMALL_BYTES_MAX: u64 = 64 * 1024;
 
 impl ReplicaStorage {
@@ -30,13 +35,14 @@ impl ReplicaStorage {
     }
 
     pub(super) fn open_image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        let _files = lock(&self.lease.files);
+        let _files = lock(&self.claim.files);
         while let Some(Snapshot { meta, image, .. }) = self.snapshot()? {
             let Some(extent) = image else {
                 let path = self.snapshots_dir().join(snapshots::name(meta.last));
                 return Ok(Some(Box::new(snapshots::read(&*self.log.env.fs, path, meta.last)?)));
             };
-            // Otherwise the image has moved to another segment.
+            // `None` means that the image has just moved to another segment. The loop then looks it up
+            // again.
             if let Some(image) = self.log.segments.piece(&extent)? {
                 return Ok(Some(Box::new(Small { meta, image: Cursor::new(image) })));
             }
@@ -44,7 +50,8 @@ impl ReplicaStorage {
         Ok(None)
     }
 
-    /// Removes the files of all snapshots but the newest, and unfinished files if `is_idle`.
+    /// Removes the files of all snapshots except the newest one. `is_idle` says that no snapshot is being
+    /// written, so that unfinished files can be removed too.
     pub(super) fn remove_old_images(&self, is_idle: bool) -> Result<(), StorageError> {
         let fs = &self.log.env.fs;
         let dir = self.snapshots_dir();
@@ -65,7 +72,9 @@ impl ReplicaStorage {
 pub(super) struct Writer {
     storage: ReplicaStorage,
     meta: SnapshotMeta,
+    /// The image so far, while it is short enough for the shared log.
     small: Vec<u8>,
+    /// Writes the image into a file, once it has become too long for the shared log.
     large: Option<ImageWriter>,
     /// The file of `large`, until it has its final name.
     temporary: Option<PathBuf>,
@@ -88,7 +97,7 @@ impl Writer {
         let large = ImageWriter::new(env.fs.create(&path)?, is_received.unwrap_or(false));
         self.large = Some(large);
         self.temporary = Some(path);
-        self.storage.lease.flags.has_files.store(true, Ordering::Relaxed);
+        self.storage.claim.flags.has_files.store(true, Ordering::Relaxed);
         let small = std::mem::take(&mut self.small);
         io::Write::write_all(self, &small)
     }
@@ -118,10 +127,10 @@ impl SnapshotWriter for Writer {
         if let Some((large, path)) = self.large.take().zip(self.temporary.as_ref()) {
             large.finish(path, &meta)?;
         }
-        let ReplicaStorage { log, lease } = &storage;
-        let _files = lock(&storage.lease.files);
+        let ReplicaStorage { log, claim } = &storage;
+        let _files = lock(&storage.claim.files);
         let sections = match &self.temporary {
-            None => Sections::default().with_image(lease.group, meta, &self.small),
+            None => Sections::default().with_image(claim.group, meta, &self.small),
             Some(from) => {
                 let fs = &log.env.fs;
                 let dir = storage.snapshots_dir();
@@ -129,16 +138,18 @@ impl SnapshotWriter for Writer {
                 renamed.map_err(StorageError::io("rename", from))?;
                 self.temporary = None;
                 fs.sync_dir(&dir).map_err(StorageError::io("sync", &dir))?;
-                Sections::default().with(lease.group, Change::Snapshot(meta))
+                Sections::default().with(claim.group, Change::Snapshot(meta))
             }
         };
-        // A snapshot counts as upkeep if the compaction frees more than its image takes.
-        let gains = self.small.len() as u64 <= lease.log_bytes.load(Ordering::Relaxed);
+        // A snapshot lets the replica compact its log. If that frees at least as much space as the image
+        // takes in the shared log, the snapshot may use more of the reserve than commands may.
+        let gains = self.small.len() as u64 <= claim.log_bytes.load(Ordering::Relaxed);
         let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
-        // After any other error, only a restart shows whether the log names the new file.
-        let written = log.write_now(sections.with_purpose(purpose), lease);
+        let written = log.write_now(sections.with_purpose(purpose), claim);
+        // After a success the log names the new snapshot, and on a full disk it still names the old one.
+        // After any other error, only a restart shows which one it names, so both files must stay.
         let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
-        if is_known && lease.flags.has_files.load(Ordering::Relaxed) {
+        if is_known && claim.flags.has_files.load(Ordering::Relaxed) {
             storage.remove_old_images(false)?;
         }
         written

@@ -1,8 +1,12 @@
-//! The state of each group, and the places of its data. A running host and a starting host both build it
-//! with [`Index::apply`].
+//! The state of each group, and the places of its data in the segments.
 //!
-//! A base, a snapshot and a piece of entries each move to a new segment by themselves. So a starting host
-//! may see the entries of a group before the base that says which of them count.
+//! A running host and a starting host both build the index with [`Index::apply`], from the same sections in
+//! the same order. So a restart finds the state that the replicas saw before it.
+//!
+//! A group's base, its snapshot and its pieces of entries are moved independently of each other. After the
+//! segment with the old base is removed, a start can therefore meet entries of a group before it meets the
+//! moved base. The index keeps such entries, and the base then says which of them are still in the log. If
+//! the index rejected them, a restart after a move would lose entries.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -10,7 +14,7 @@ use std::sync::Weak;
 use raft_core::{EntryId, HardState, LogIndex, SnapshotMeta};
 use smallvec::SmallVec;
 
-use super::Lease;
+use super::GroupClaim;
 use super::record::{Change, Piece, Section, StoredLog, Written, listed_bytes};
 use crate::identity::{GroupMap, Identity};
 use crate::storage::log_state::{LogState, StoredState};
@@ -21,11 +25,12 @@ const LISTED_PIECE_BYTES: u64 = 48;
 #[derive(Default)]
 pub(super) struct Index {
     pub(super) groups: GroupMap<Box<Group>>,
-    /// About the size of a new log with the same contents.
+    /// An estimate of the size of all live data, including its share of the lists.
     pub(super) live_bytes: u64,
     /// The number of groups that have a replica.
     pub(super) replicas: u64,
-    /// How much longer the bases are than their records. A move writes the current terms and members.
+    /// How many bytes the bases would grow by if they were moved now. A move writes the current state of a
+    /// group's log, which may have more terms and configurations than the stored base.
     pub(super) grown_bytes: u64,
 }
 
@@ -34,20 +39,23 @@ pub(super) struct Group {
     pub(super) base: Option<Base>,
     /// The pieces with entries, by their first index. The first piece may begin with compacted entries.
     pub(super) extents: BTreeMap<LogIndex, Extent>,
-    /// The length of these pieces.
+    /// The total length of the pieces in `extents`.
     entry_bytes: u64,
     pub(super) snapshot: Option<Box<Snapshot>>,
-    pub(super) lease: Weak<Lease>,
+    /// The claim of the replica that uses this data, while there is one.
+    pub(super) claim: Weak<GroupClaim>,
 }
 
 pub(super) struct Base {
-    /// The host's own record of the group.
+    /// The group label: the host's own data about the group, which the log does not interpret.
     pub(super) label: Box<[u8]>,
+    /// The current state of the replica's log. `None` if the host has no replica of the group.
     pub(super) log: Option<Log>,
+    /// The segment that holds the latest stored form of this base.
     pub(super) segment: u64,
-    /// Its size in that segment.
+    /// The size of the base as it is stored in `segment`.
     written_bytes: u64,
-    /// The size that a move would give it.
+    /// The size that the base would have if it were moved now.
     bytes: u64,
 }
 
@@ -66,11 +74,14 @@ pub(super) struct Snapshot {
     pub(super) meta: SnapshotMeta,
     /// `None` if the image is in a file.
     pub(super) image: Option<Extent>,
+    /// The segment that holds the section of this snapshot.
     pub(super) segment: u64,
+    /// The size of that section, with the image if it is in the log.
     bytes: u64,
 }
 
-/// A piece in a segment. If the log was truncated, the piece has more entries than it says.
+/// The place of a piece in a segment. A truncation of the group's log only lowers `piece.entries`, so the
+/// stored piece may hold further entries, which no longer count.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) segment: u64,
@@ -82,7 +93,7 @@ pub(super) struct Extent {
 type Extents = SmallVec<[Extent; 1]>;
 
 impl Extent {
-    /// Returns the index after its last entry.
+    /// Returns the index after the last entry of the piece. `first` is the index of its first entry.
     pub(super) fn end(&self, first: LogIndex) -> LogIndex {
         LogIndex(first.0.saturating_add(self.piece.entries.into()))
     }
@@ -92,7 +103,8 @@ impl Index {
     /// Applies the sections of a record in `segment`, whose data begins at `offset`.
     ///
     /// # Errors
-    /// Why a section is not possible. The index must not be used afterwards.
+    /// The reason why a section does not follow from the state of its group. The index must not be used
+    /// afterwards, because a part of the record is applied.
     pub(super) fn apply(
         &mut self,
         sections: impl IntoIterator<Item = Section>,
@@ -108,18 +120,19 @@ impl Index {
             let extents: Extents = pieces.into_iter().map(place).collect();
             let group = self.groups.entry(id).or_default();
             self.live_bytes -= group.live_bytes();
-            self.replicas -= u64::from(group.log().is_some());
+            self.replicas -= group.replica_count();
             self.grown_bytes -= group.grown_bytes();
             let applied = group.apply(change, segment, extents);
             self.grown_bytes += group.grown_bytes();
-            self.replicas += u64::from(group.log().is_some());
+            self.replicas += group.replica_count();
             self.live_bytes += group.live_bytes();
             applied.map_err(|problem| format!("group {id}: {problem}"))?;
         }
         Ok(())
     }
 
-    /// Forgets the data that no base refers to. An interrupted restore leaves such data.
+    /// Forgets the data of all groups that have no base. A restore writes the base last, so a crash during
+    /// a restore leaves such data.
     pub(super) fn remove_unfinished(&mut self) {
         self.groups.retain(|_, group| group.base.is_some());
         self.live_bytes = self.groups.values().map(|group| group.live_bytes()).sum();
@@ -129,6 +142,10 @@ impl Index {
 impl Group {
     pub(super) fn log(&self) -> Option<&Log> {
         self.base.as_ref()?.log.as_ref()
+    }
+
+    fn replica_count(&self) -> u64 {
+        if self.log().is_some() { 1 } else { 0 }
     }
 
     fn grown_bytes(&self) -> u64 {
@@ -143,10 +160,9 @@ impl Group {
 
     /// The result of [`crate::Storage::log_bytes`].
     pub(super) fn log_bytes(&self) -> u64 {
-        let (Some(log), Some((first, extent))) = (self.log(), self.extents.first_key_value())
-        else {
-            return 0;
-        };
+        let Some(log) = self.log() else { return 0 };
+        let Some((first, extent)) = self.extents.first_key_value() else { return 0 };
+        // The first piece may begin with compacted entries. Their size is estimated from their number.
         let Piece { entries, bytes, .. } = extent.piece;
         let compacted = log.state.start.last.index.next().0.saturating_sub(first.0);
         let share = u64::from(bytes) * compacted.min(entries.into()) / u64::from(entries.max(1));
@@ -171,7 +187,7 @@ impl Group {
                 self.base =
                     Some(Base { label: label.into(), log, segment, written_bytes: bytes, bytes });
             }
-            // A task may outlive its replica.
+            // A task of a deleted replica may still finish a write or a snapshot. Such a change is ignored.
             Change::Write(_) | Change::Entries(_) | Change::Snapshot(_) if is_deleted => {}
             Change::Write(written) => self.write(&written, extents)?,
             Change::Entries(first) => self.insert(first, extents),
@@ -189,11 +205,13 @@ impl Group {
     }
 
     fn clear(&mut self) {
-        *self = Group { lease: std::mem::take(&mut self.lease), ..Group::default() };
+        *self = Group { claim: std::mem::take(&mut self.claim), ..Group::default() };
     }
 
     fn write(&mut self, written: &Written, extents: Extents) -> Result<(), String> {
         if let Some(Base { label, log: Some(log), bytes, .. }) = &mut self.base {
+            // Encoding the base takes time, so its size is computed again only if the write has changed the
+            // start of the log, the last term, or the number of configurations.
             let shape =
                 |it: &LogState| (it.start.last, it.terms.last().term, it.configurations.len());
             let before = shape(&log.state);
@@ -204,7 +222,8 @@ impl Group {
             }
         }
         if written.reset.is_some() {
-            (self.extents, self.entry_bytes) = Default::default();
+            self.extents = BTreeMap::new();
+            self.entry_bytes = 0;
         }
         if let Some(snapshot) = &written.compact {
             self.compact(snapshot.last.index);
@@ -255,7 +274,8 @@ impl Group {
         }
     }
 
-    /// Returns the pieces from the one that has the entry `first`, as far as there is no gap.
+    /// Returns the piece that holds the entry `first`, and the following pieces up to the first gap. Each
+    /// piece comes with the index of its first entry.
     pub(super) fn extents_from(&self, first: LogIndex) -> impl Iterator<Item = (LogIndex, Extent)> {
         let start = self.extents.range(..=first).next_back().map_or(first, |(key, _)| *key);
         let mut next = first;
@@ -283,8 +303,9 @@ pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
 }
 
 impl Written {
-    /// Returns whether the write only adds entries of the last term, or moves the commit index within the log.
-    /// [`Written::apply_to`] then succeeds, and leaves the term and the vote alone.
+    /// Returns whether the write does no more than append entries of the last term, and set a commit index
+    /// that lies within the log. [`Written::apply_to`] cannot fail for such a write, and changes neither
+    /// the term nor the vote. So the caller need not try the write on a copy of the state.
     pub(super) fn only_extends(&self, state: &LogState) -> bool {
         let last = state.terms.last();
         let added = match self.terms[..] {
@@ -307,15 +328,19 @@ impl Written {
 
     /// Like [`LogState::apply`].
     pub(super) fn apply_to(&self, state: &mut LogState) -> Result<(), String> {
-        self.reset.iter().for_each(|snapshot| state.reset(snapshot));
-        self.compact.iter().try_for_each(|snapshot| state.compact(snapshot))?;
+        if let Some(snapshot) = &self.reset {
+            state.reset(snapshot);
+        }
+        if let Some(snapshot) = &self.compact {
+            state.compact(snapshot)?;
+        }
         let mut index = self.first;
         if let Some((term, _)) = self.terms.first() {
             state.truncate(EntryId::new(*term, index))?;
         }
         for (term, count) in &self.terms {
             state.append(EntryId::new(*term, index))?;
-            // The first entry has shown that the term is possible.
+            // This cannot fail, because `append` has just accepted an entry of the same term.
             let _ = state.terms.extend(*term, count.saturating_sub(1).into());
             index = state.terms.last().index.next();
         }

@@ -1,9 +1,10 @@
-//! The lengths of the segments that get no further records. The writer needs their sum for each record, and a
-//! large log has thousands of them.
+//! The lengths of all segments except the newest one. Their sum and their maximum are cached, because the
+//! writer needs both for each record, and a large log has thousands of segments.
 
 use std::collections::BTreeMap;
 
 pub(super) struct Lengths {
+    /// The length of each segment in bytes, by the number of the segment.
     bytes: BTreeMap<u64, u64>,
     total: u64,
     longest: u64,
@@ -46,7 +47,8 @@ impl Lengths {
         self.bytes.keys().copied()
     }
 
-    /// Returns up to `count` segments with their lengths. The calls go round all segments.
+    /// Returns up to `count` segments with their lengths. Each call continues where the previous one has
+    /// ended, and after the last segment the next call begins with the first one again.
     pub(super) fn next_to_check(&mut self, count: usize) -> Vec<(u64, u64)> {
         let mut rest = self.bytes.range(self.unchecked..).map(|(segment, it)| (*segment, *it));
         let next = Vec::from_iter(rest.by_ref().take(count));

@@ -1,12 +1,17 @@
 //! A third copy of the header and the list of each record, in another file.
 //!
-//! Most records are shorter than a sector, so a lost sector takes both ends of several records. Their lists
-//! say which groups have lost terms, votes and entries. Without the lists, no replica of the host could
-//! trust its data.
+//! A record has its header and its list at both ends. But most records are shorter than a sector, so one
+//! lost sector destroys both ends of several records. Only their lists say which groups had terms, votes
+//! and entries in these records. Without the third copy, any group might have lost a vote, so no replica of
+//! the host could trust its data.
 //!
-//! A record gets its copy only after its sync. Otherwise a copy could describe a write that was torn, or
-//! that was replaced after a full disk. The copies are synced only twice a second, because a start renews
-//! them from the segments. So the latest records lack this protection if the power fails too.
+//! A list is copied only after its record is synced, because a start takes a copy as the proof of that
+//! sync. An earlier copy could describe a record that was torn, or that did not fit on the disk and was
+//! replaced by another one.
+//!
+//! The copies themselves are synced only twice a second, because a start can write missing copies again
+//! from the segments. So the latest records are unprotected only if a power failure and a lost sector come
+//! together.
 //!
 //! Release 0.1.2 ignores these files, and the start after an upgrade writes them.
 
@@ -19,10 +24,12 @@ use super::record::Frame;
 use super::segments::{Contents, Segments};
 use super::unchanged;
 use crate::storage::StorageError;
-use crate::storage::data_dir::create_dirs;
-use crate::storage::fs::{File, FileSystem, empty_if_missing};
+use crate::storage::append::{self, AppendError};
+use crate::storage::data_dir::{create_dirs, try_create_dirs};
+use crate::storage::fs::{File, FileSystem, empty_if_missing, open_or_create};
 
-/// The folder beside that of the log. Each file has the name of its segment.
+/// The name of the folder for the copies, beside the folder of the segments. It has one file for each
+/// segment, with the same name as the segment.
 const LISTS: &str = "lists";
 
 fn folder(segments: &Segments) -> PathBuf {
@@ -42,7 +49,8 @@ pub(super) fn read(segments: &Segments, segment: u64) -> Result<Contents, Storag
     }
 }
 
-/// Returns the intact copies in the result of [`read`], by their sequences.
+/// Returns the intact copies in `bytes`, the contents of a file of copies, by their sequence numbers. After
+/// a damaged copy, the search continues at the next byte.
 pub(super) fn parse(mut bytes: &[u8], salt: u64) -> BTreeMap<u64, Frame<'_>> {
     let mut frames = BTreeMap::new();
     while !bytes.is_empty() {
@@ -62,14 +70,8 @@ pub(super) fn renew(segments: &Segments, segment: u64, copies: &[u8]) -> Result<
     written.map_err(StorageError::io("write", &path))
 }
 
-fn open_or_create(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
-    match fs.open(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => fs.create(path),
-        opened => opened,
-    }
-}
-
-/// Like [`renew`], for a file that the disk cannot read. A write into a lost block would fail too.
+/// Like [`renew`], for a file that the disk cannot read. A write into an unreadable block would fail too,
+/// so this function writes a new file, and renames it.
 pub(super) fn replace(
     segments: &Segments,
     segment: u64,
@@ -95,7 +97,7 @@ fn write_whole(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()>
 /// Appends the copies while the host runs. All methods block.
 #[derive(Default)]
 pub(super) struct Lists {
-    /// The file for the latest segment, with that segment.
+    /// The number of the newest segment, and its open file of copies.
     open: Option<(u64, Arc<dyn File>)>,
     /// The length of the file for each segment that has one.
     lengths: BTreeMap<u64, u64>,
@@ -104,7 +106,7 @@ pub(super) struct Lists {
 }
 
 impl Lists {
-    /// Also removes the files whose segments are gone.
+    /// Finds the files of copies, and removes those whose segments no longer exist.
     pub(super) fn open(segments: &Segments) -> Result<Lists, StorageError> {
         let fs = &*segments.fs;
         let dir = folder(segments);
@@ -128,11 +130,10 @@ impl Lists {
         segments: &Segments,
         segment: u64,
         copy: &[u8],
-    ) -> Result<(), StorageError> {
+    ) -> Result<(), AppendError> {
         let file = self.file_for(segments, segment)?;
         let length = self.lengths.entry(segment).or_default();
-        let failed = |error| StorageError::io("write", &path(segments, segment))(error);
-        file.write_at(copy, *length).map_err(failed)?;
+        append::write_at(&*file, copy, *length, || path(segments, segment))?;
         *length += copy.len() as u64;
         self.has_unsynced_copies = true;
         Ok(())
@@ -142,31 +143,32 @@ impl Lists {
         &mut self,
         segments: &Segments,
         segment: u64,
-    ) -> Result<Arc<dyn File>, StorageError> {
+    ) -> Result<Arc<dyn File>, AppendError> {
         if let Some((_, file)) = self.open.as_ref().filter(|(open, _)| *open == segment) {
             return Ok(Arc::clone(file));
         }
         self.sync(segments)?;
-        create_dirs(&*segments.fs, &folder(segments))?;
-        let path = path(segments, segment);
-        let file = open_or_create(&*segments.fs, &path);
-        let file = file.map_err(StorageError::io("create", &path))?;
+        try_create_dirs(&*segments.fs, &folder(segments))?;
+        let file = append::open_or_create(&*segments.fs, &path(segments, segment))?;
         self.open = Some((segment, Arc::clone(&file)));
         self.has_unsynced_name = true;
         Ok(file)
     }
 
-    /// Some file systems report a full disk only now. The next start then writes the copies again.
+    /// Syncs the copies. Some file systems report a full disk only at the sync. That error is ignored,
+    /// because no answer depends on the copies, and the next start writes the missing ones again.
     pub(super) fn sync(&mut self, segments: &Segments) -> Result<(), StorageError> {
         self.try_sync(segments).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
     }
 
     fn try_sync(&mut self, segments: &Segments) -> Result<(), StorageError> {
         let Some((segment, file)) = &self.open else { return Ok(()) };
-        if std::mem::take(&mut self.has_unsynced_copies) {
+        if self.has_unsynced_copies {
+            self.has_unsynced_copies = false;
             file.sync().map_err(StorageError::io("sync", &path(segments, *segment)))?;
         }
-        if std::mem::take(&mut self.has_unsynced_name) {
+        if self.has_unsynced_name {
+            self.has_unsynced_name = false;
             let dir = folder(segments);
             segments.fs.sync_dir(&dir).map_err(StorageError::io("sync", &dir))?;
         }

@@ -1,4 +1,10 @@
-//! Frees the oldest segment, by copying its live data into the next records. So no group pins a segment.
+//! Frees the oldest segment, by copying its live data into the next records. Without these moves, one idle
+//! group that never compacts its log would keep the segment, and the shared log would grow forever.
+//!
+//! A move must write the data as it is at the time of the move. Suppose that a group replaces an entry
+//! after the log has begun to free the segment. If the old entry were copied later, it would overwrite the
+//! new one. So [`Moves`] remembers only which items to move, and each step looks them up in the index
+//! again.
 
 use std::collections::VecDeque;
 
@@ -23,14 +29,17 @@ enum Item {
     Entries(LogIndex),
 }
 
-/// The moves of one record.
+/// The moves that go into one record.
 #[derive(Default)]
 pub(super) struct Step {
     pub(super) sections: Sections,
+    /// An estimate of the space that the moves take in the record.
     pub(super) bytes: u64,
     /// Whether the segment is no longer needed after this step.
     pub(super) is_last: bool,
+    /// The old places of the pieces, from which [`Step::read`] reads their data.
     extents: Vec<Extent>,
+    /// The number of items at the front of [`Moves`] that this step has moved or skipped.
     items: usize,
 }
 
@@ -48,10 +57,12 @@ impl Moves {
         Moves { segment, items }
     }
 
-    /// Plans the next moves, of about `bytes_max`. It skips the data that was replaced in the meantime.
+    /// Plans the next moves, until they take about `bytes_max`. Items that their groups have replaced or
+    /// removed in the meantime are skipped.
     pub(super) fn plan(&self, index: &Index, bytes_max: u64) -> Step {
         let mut step = Step::default();
-        // The group and the index at which the last section ends, if it has entries.
+        // If the last section holds entries: their group, and the index after the last of them. A piece
+        // that continues at this index joins the section, which keeps the list short.
         let mut next = None;
         for (id, item) in &self.items {
             if step.bytes >= bytes_max {
@@ -71,7 +82,8 @@ impl Moves {
                 continue;
             };
             let first = if let Item::Entries(first) = item { Some(*first) } else { None };
-            if next.is_none() || next != first.map(|first| (*id, first)) {
+            let continues_section = next.is_some() && next == first.map(|first| (*id, first));
+            if !continues_section {
                 step.bytes += 2 * listed_bytes(&(id, &change));
                 step.sections.list.push(Section { group: *id, change, pieces: Default::default() });
             }
@@ -92,7 +104,8 @@ impl Moves {
 }
 
 impl Step {
-    /// Reads the data. A damaged piece keeps its checksum, so its replica still finds the damage.
+    /// Reads the data of the pieces, without verifying it. Each piece keeps its old checksum, so its
+    /// replica can still detect damage after the move.
     pub(super) fn read(mut self, segments: &Segments) -> Result<Step, StorageError> {
         for extent in &self.extents {
             if !segments.salvage(extent, &mut self.sections.data)? {

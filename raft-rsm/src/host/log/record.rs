@@ -14,9 +14,9 @@
 //! data: the pieces of all sections, each with entries or with the image of a snapshot
 //! ```
 //!
-//! The list has all terms, votes and indexes, and the data has none of them. So damage to one end of a
-//! record loses nothing, and damage to a piece loses only entries of one group. `lists.rs` covers the loss
-//! of both ends.
+//! All terms, votes and indexes can be read from the list alone, and the list is stored at both ends of the
+//! record. So damage to one end loses nothing. Damage to a piece loses only entries or the image of one
+//! group, and the list still says which ones. For the loss of both ends, `lists.rs` keeps a third copy.
 
 use bytes::{Buf, BufMut};
 use raft_core::{
@@ -35,10 +35,12 @@ use crate::storage::{StorageError, salted_checksum};
 pub(super) const HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = *b"grp\x01";
 
-/// A read verifies whole pieces. So a piece with several entries is at most this long.
+/// The maximum length of a piece with several entries. It is limited because a read of one entry must read
+/// and verify the whole piece.
 const PIECE_BYTES_MAX: usize = 256 * 1024;
 
-/// The longest change, and the longest segment before its last record. All offsets then fit into 32 bits.
+/// The maximum length of the entries of one change, and the maximum offset at which a record begins in its
+/// segment. With these limits, all offsets fit into 32 bits.
 pub(super) const BYTES_MAX: usize = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
@@ -52,22 +54,27 @@ pub(super) struct Section {
 pub(super) enum Change {
     /// A [`Write`] of the replica. The pieces have its entries.
     Write(Written),
-    /// The pieces have the entries from this index on. The state of the log stays as it is.
+    /// Entries that a move or a restore writes. The pieces hold the entries from this index on. Unlike a
+    /// `Write`, this change leaves the state of the group's log as it is.
     Entries(LogIndex),
-    /// The only piece is the image. Without a piece, the image is in a file.
+    /// A new snapshot. The section's only piece is the image. If the section has no piece, the image is in
+    /// a file in the folder of the group.
     Snapshot(SnapshotMeta),
     /// Removes the snapshot.
     NoSnapshot,
-    /// Replaces the label, and the state of the log. A group without a replica has no log.
+    /// Replaces the group label and the state of the group's log. `log` is `None` if the host has no
+    /// replica of the group, for example after a deletion.
     Base { label: Vec<u8>, log: Option<Box<StoredLog>> },
     /// Removes all data of the group.
     Clear,
 }
 
+/// A [`Write`] without the commands of its entries, which are in the pieces.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) reset: Option<SnapshotMeta>,
     pub(super) compact: Option<SnapshotMeta>,
+    /// The index of the first entry, or zero if the write has no entries.
     pub(super) first: LogIndex,
     /// The terms of the entries, each with the number of its entries.
     pub(super) terms: SmallVec<[(Term, u32); 1]>,
@@ -75,6 +82,7 @@ pub(super) struct Written {
     pub(super) hard_state: Option<HardState>,
 }
 
+/// The stored form of `Log` in `index.rs`, which documents the fields.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredLog {
     pub(super) identity: Identity,
@@ -83,8 +91,10 @@ pub(super) struct StoredLog {
     pub(super) lost: Option<EntryId>,
 }
 
+/// Describes consecutive entries of one group, or one small image, in the data of a record.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Piece {
+    /// The number of entries in the piece. It is 0 for an image.
     pub(super) entries: u32,
     pub(super) bytes: u32,
     checksum: [u8; 4],
@@ -106,7 +116,8 @@ impl Piece {
 pub(super) struct Sections {
     pub(super) list: Vec<Section>,
     pub(super) data: Vec<u8>,
-    /// Decides how much of the reserve they may use on a full disk. The record does not store it.
+    /// Decides how much of the reserve the writer may use for these sections on a full disk. The purpose is
+    /// not stored in the record.
     pub(super) purpose: Purpose,
 }
 
@@ -193,7 +204,7 @@ fn too_long<E>(_: E) -> StorageError {
     StorageError::Inconsistent { problem: "it is longer than 1 GiB".to_owned() }
 }
 
-/// Returns the length of `value` in a list.
+/// Returns how many bytes `value` takes when it is encoded in the list of a record.
 pub(super) fn listed_bytes(value: &impl Serialize) -> u64 {
     postcard::experimental::serialized_size(value).unwrap_or(0) as u64
 }
@@ -209,12 +220,14 @@ pub(super) struct Header {
 
 /// A decoded record, without its data.
 pub(super) struct List {
+    /// The oldest segment that the log still needs after this record.
     pub(super) oldest: u64,
     pub(super) sections: Vec<Section>,
 }
 
 impl Header {
-    /// Returns the first or the second header of a record, if one begins at the offset `at`.
+    /// Returns the header that begins at the offset `at`, if there is a valid one. It may be the header at
+    /// the start of a record, or the one at its end.
     pub(super) fn at(segment: &[u8], at: usize, salt: u64) -> Option<Header> {
         let header = Header::decode(segment.get(at..)?, salt)?;
         let places = [header.offset.into(), header.end() - HEADER_BYTES as u64];
@@ -267,7 +280,7 @@ impl Header {
         self.data_offset() + u64::from(self.data_bytes)
     }
 
-    /// Returns the frame, if one of the two lists in the segment is intact.
+    /// Returns this header together with its list, if one of the record's two lists in `segment` is intact.
     pub(super) fn frame<'s>(&self, segment: &'s [u8]) -> Option<Frame<'s>> {
         let first = self.list_at(segment, u64::from(self.offset) + HEADER_BYTES as u64);
         let list = first.or_else(|| self.list_at(segment, self.data_end()))?;
@@ -323,7 +336,8 @@ impl<'b> Frame<'b> {
         (data_bytes == u64::from(self.header.data_bytes)).then_some(List { oldest, sections })
     }
 
-    /// Returns the headers and the lists that are damaged in the segment: each offset with its right bytes.
+    /// Compares the record's two headers and two lists in `segment` with this intact pair. Returns the
+    /// offset of each one that differs, with the correct bytes.
     pub(super) fn damaged_parts(&self, segment: &[u8], salt: u64) -> Vec<(u64, Vec<u8>)> {
         let header = self.header.encode(salt);
         let start = u64::from(self.header.offset);

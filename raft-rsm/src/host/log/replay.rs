@@ -1,9 +1,17 @@
 //! Reads the lists of all records when a host starts, and tells a torn record from damage.
 //!
-//! A record is known to have been synced if a later record, a later segment, the sync marker or a copy of
-//! its list says so. Such a record needs only one header and one list, from the segment or from that copy.
-//! Each replica verifies its own pieces when it starts. Any other record is the last one. It counts only if
-//! it is whole.
+//! A start must never drop a record that was synced, because its changes may have been acknowledged.
+//! Suppose that a start took a damaged record for a torn one. A replica could then forget its vote, and
+//! vote again in the same term.
+//!
+//! A record is known to have been synced if a later record or a later segment exists, if the sync marker
+//! names it, or if its list was copied (`lists.rs`). To apply such a record, the start needs one intact
+//! header and one intact list, from the segment or from the copy. If all are lost, the host refuses to
+//! start. The pieces are not verified here, because each replica verifies its own pieces when it starts
+//! (`damage.rs`).
+//!
+//! Only the last record can lack such a proof. It is applied if all its parts are intact. Otherwise it
+//! counts as torn, and is dropped.
 
 use std::collections::BTreeMap;
 
@@ -16,25 +24,28 @@ use crate::storage::StorageError;
 #[derive(Default)]
 pub(super) struct Replay {
     pub(super) index: Index,
-    /// The length of each segment. That of the last one ends with its last record.
+    /// The length of each segment in bytes, by its number. For the last segment, this is the end of its
+    /// last valid record.
     pub(super) lengths: BTreeMap<u64, u64>,
     pub(super) next_sequence: u64,
-    /// The oldest segment that the last record needs.
+    /// The oldest segment that the log needs, as the last record names it. It reveals a missing first file.
     oldest: u64,
-    /// The header and the bytes of the last record, if it may exist only in the cache of the system.
+    /// The header and the bytes of the last record, unless it is known to have been synced. Such a record
+    /// may exist only in the page cache, so the writer writes it again.
     pub(super) unsynced: Option<(Header, Vec<u8>)>,
 }
 
-/// The writes that give each synced record of a segment its three lists again.
+/// The writes that restore the damaged headers and lists of one segment. Afterwards each synced record has
+/// three intact lists again: two in the segment, and one in the file of copies.
 pub(super) struct Mending {
     segment: u64,
-    /// The damaged headers and lists in the segment: each offset with its right bytes.
+    /// The offset of each damaged header or list in the segment, with the correct bytes.
     parts: Vec<(u64, Vec<u8>)>,
-    /// The right contents of the file with the copies, if that file has others.
+    /// The correct contents of the file of copies, if that file must be written again.
     copies: Option<Vec<u8>>,
-    /// Whether the disk cannot read all of that file.
+    /// Whether the disk fails to read some part of the file of copies.
     has_unreadable_copies: bool,
-    /// The free space without which the copies are not written.
+    /// The copies are written only if the disk has at least this much free space.
     needed_bytes: u64,
 }
 
@@ -47,9 +58,11 @@ impl Mending {
         old_copies: &Contents,
     ) -> Mending {
         let has_unreadable_copies = !old_copies.is_whole();
-        // An unreadable block cannot be mended, so its copies must be durable.
+        // An unreadable block of the segment cannot be overwritten, so the copies are the only lists of its
+        // records. They are then written and synced again even if they look correct.
         let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
-        // After an upgrade, the reserve for moving this segment does not exist yet, and matters more.
+        // A segment from an older release has no copies yet, and the reserve has no room yet to move its
+        // live data. That room is more important, so the first copies are written only if both fit.
         let is_first = old_copies.bytes.is_empty();
         let needed_bytes = if is_first { copies.len() + 2 * contents.bytes.len() } else { 0 };
         Mending {
@@ -62,7 +75,8 @@ impl Mending {
         }
     }
 
-    /// Makes the writes, so that damage does not add up over several starts. A full disk leaves them to the next start.
+    /// Carries out the writes. Without them, damage would accumulate over time until all three lists of
+    /// some record are lost. If the disk is full, the next start tries again.
     pub(super) fn write(self, segments: &Segments) -> Result<(), StorageError> {
         let path = segments.path(self.segment);
         let write = || {
@@ -90,7 +104,8 @@ impl Mending {
 }
 
 impl Replay {
-    /// `marked` is the record that the sync marker names. `mend` is called after each segment.
+    /// Reads all segments. `marked` is the sequence number in the sync marker. After each segment, `mend`
+    /// is called with the writes that would restore its damaged headers and lists.
     pub(super) fn read(
         segments: &Segments,
         marked: u64,
@@ -103,7 +118,9 @@ impl Replay {
         let mut replay = Replay { next_sequence: first, oldest: 1, ..Replay::default() };
         for (at, segment) in all.iter().enumerate() {
             let synced = all.get(at + 1).map_or(marked, |next| next - 1);
-            mend(replay.read_segment(segments, *segment, synced, at + 1 == all.len())?)?;
+            let is_last = at + 1 == all.len();
+            let mending = replay.read_segment(segments, *segment, synced, is_last)?;
+            mend(mending)?;
         }
         if replay.oldest < first {
             return Err(missing("its oldest file is missing"));
@@ -112,7 +129,8 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Reads the records up to `synced`, and in the last segment all further ones.
+    /// Applies the records of one segment to the index. All records up to the sequence number `synced` are
+    /// known to have been synced. An older segment ends with that record, but the last one may have more.
     fn read_segment(
         &mut self,
         segments: &Segments,
@@ -134,7 +152,8 @@ impl Replay {
         while is_last || self.next_sequence <= synced {
             let sequence = self.next_sequence;
             let damaged = |text: &str| StorageError::damaged(&path, at as u64, text);
-            // A failed write may have left headers of earlier records.
+            // Searches the rest of the segment for a header. The search skips headers with lower sequence
+            // numbers, which a write that failed on a full disk may have left behind.
             let find = |sequence_min: u64| {
                 let mut headers = (at..bytes.len()).filter_map(|at| Header::at(bytes, at, salt));
                 headers.find(|header| header.sequence >= sequence_min)
@@ -142,6 +161,7 @@ impl Replay {
             let is_next = |it: &Header| it.sequence == sequence && it.offset as usize == at;
             let first = Header::at(bytes, at, salt).filter(is_next);
             let own = |header: Option<Header>| header?.frame(bytes);
+            // The header can come from three places: the start of the record, its copy, and its end.
             let frame = own(first)
                 .or_else(|| copied.get(&sequence).copied().filter(|copy| is_next(&copy.header)))
                 .or_else(|| own(find(sequence).filter(is_next)));
@@ -172,10 +192,13 @@ impl Replay {
             at = end;
         }
         if is_last {
-            // The error may pass, and the block may have a record that was acknowledged.
+            // An unreadable block after the last valid record may hold further records, which were
+            // acknowledged. So the start fails, and does not cut the log here. The disk may be able to read
+            // the block at a later start.
             contents.check_from(at, &path)?;
         }
-        self.lengths.insert(segment, if is_last { at } else { bytes.len() } as u64);
+        let length = if is_last { at } else { bytes.len() };
+        self.lengths.insert(segment, length as u64);
         Ok(Mending::new(segment, &contents, parts, copies, &old_copies))
     }
 }

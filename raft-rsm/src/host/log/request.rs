@@ -1,42 +1,50 @@
-//! A change that waits for its record.
+//! A change of one group that waits to be written to the shared log.
 
 use std::sync::Arc;
 
 use futures::channel::oneshot;
 
-use super::Lease;
+use super::GroupClaim;
 use super::index::Index;
 use super::record::{Change, Section, Sections};
 use crate::storage::StorageError;
 
-/// The fate of a change that does not fit on the disk.
+/// What the log does with a change that does not fit on the disk.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum IfFull {
+    /// The change stays in the queue until the disk has room.
     Wait,
+    /// The caller gets an error, and nothing of the change is stored.
     Fail,
 }
 
 pub(super) struct Request {
     pub(super) sections: Sections,
     /// Keeps the group from starting again while this change may still take effect.
-    pub(super) lease: Option<Arc<Lease>>,
+    pub(super) claim: Option<Arc<GroupClaim>>,
     pub(super) if_full: IfFull,
     pub(super) reply: oneshot::Sender<Result<(), StorageError>>,
 }
 
 impl Request {
     pub(super) fn answer(self, result: Result<(), StorageError>) {
-        drop(self.lease);
+        // The claim is released first, because the caller may start the group again as soon as it has the
+        // answer.
+        drop(self.claim);
         let _ = self.reply.send(result);
     }
 
     /// Returns whether the change comes from a replica that has stopped without waiting for it.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.lease.is_some() && self.reply.is_canceled()
+        self.claim.is_some() && self.reply.is_canceled()
     }
 
-    /// Fails unless the change follows from the state of its group. Returns whether its answer must wait for
-    /// a sync of the marker, as all answers do except those for entries and snapshots.
+    /// Fails if the change does not follow from the state of its group. Otherwise returns whether the sync
+    /// marker must be durable before the change is answered.
+    ///
+    /// That is the case for a new term or vote, and for a change that replaces the state of a group, such
+    /// as a creation, a deletion or a repair. Entries and snapshots do not wait for the marker, because a
+    /// second sync would double the time of each write.
     pub(super) fn check(&self, index: &Index) -> Result<bool, String> {
         let Some(Section { group, change, .. }) = self.sections.list.first() else {
             return Ok(false);
@@ -51,7 +59,8 @@ impl Request {
         }
         let mut after = before.clone();
         written.apply_to(&mut after)?;
-        let [before, after] = [before, &after].map(|it| (it.hard_state.term, it.hard_state.vote));
-        Ok(before != after)
+        let changes_term = after.hard_state.term != before.hard_state.term;
+        let changes_vote = after.hard_state.vote != before.hard_state.vote;
+        Ok(changes_term || changes_vote)
     }
 }

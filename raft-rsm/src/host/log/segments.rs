@@ -1,7 +1,10 @@
 //! The files of the shared log.
 //!
-//! A segment has no header, which damage could destroy. Its name has the sequence of its first record,
-//! by which the code refers to it, and a random salt for the checksums of its headers.
+//! A segment has no header, because damage to a header would make the whole file useless. Instead, the name
+//! of the file holds two numbers. The first is the sequence number of the segment's first record, and
+//! serves as the number of the segment. The second is a random salt, which is part of the checksum of each
+//! record's header. A client does not know the salt, so it cannot send a command whose bytes look like a
+//! record.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,11 +16,12 @@ use raft_core::Incarnation;
 
 use super::index::Extent;
 use crate::storage::StorageError;
+use crate::storage::append::{self, AppendError};
 use crate::storage::fs::{File, FileSystem, read_up_to};
 use crate::storage::reserve::BLOCK_BYTES;
 use crate::sync::lock;
 
-/// The most files that stay open for reads.
+/// The maximum number of segments that are kept open for reads.
 const OPEN_MAX: usize = 32;
 
 pub(super) struct Segments {
@@ -33,11 +37,21 @@ struct State {
     open: BTreeMap<u64, Arc<dyn File>>,
 }
 
+/// The result of reading a piece.
+enum PieceRead {
+    Done,
+    /// The segment no longer exists. If the piece is still live, the index has its new place.
+    SegmentRemoved,
+    /// The disk reports a lost sector.
+    Unreadable,
+}
+
 fn name(segment: u64, salt: u64) -> String {
     format!("{segment:020}-{salt:016x}.log")
 }
 
-/// Returns the segment and the salt in the name of a file.
+/// Returns the number of the segment and the salt from the name of a file, or `None` if the file is not a
+/// segment.
 pub(super) fn parse(text: &str) -> Option<(u64, u64)> {
     let (segment, salt) = text.strip_suffix(".log")?.split_once('-')?;
     let segment = segment.parse().ok()?;
@@ -75,25 +89,30 @@ impl Segments {
         self.dir.join(self.name(segment))
     }
 
-    /// Returns the salt of the checksums. With the incarnation in it, the files of other hosts do not pass.
+    /// Returns the salt for the checksums in a segment. It includes the incarnation of the host, so the
+    /// records in a file from another host fail their checksums.
     pub(super) fn salt(&self, segment: u64) -> u64 {
         lock(&self.state).salts.get(&segment).map_or(0, |salt| salt ^ self.incarnation.0)
     }
 
-    /// Creates an empty segment durably. The call can be repeated after an error.
-    pub(super) fn create(&self, segment: u64, salt: u64) -> Result<Arc<dyn File>, StorageError> {
+    /// Creates an empty segment durably. A repeated call keeps the salt of the first one, so that it does not
+    /// leave two files for one segment.
+    pub(super) fn create(&self, segment: u64, salt: u64) -> Result<Arc<dyn File>, AppendError> {
         let salt = *lock(&self.state).salts.entry(segment).or_insert(salt);
         let path = self.dir.join(name(segment, salt));
-        let file = crate::storage::wal::create_empty(&*self.fs, &path);
-        let file = file.map_err(StorageError::io("create", &path))?;
-        self.sync_names().map(|()| file)
+        let file = append::create_empty(&*self.fs, &path)?;
+        self.sync_names()?;
+        Ok(file)
     }
 
     pub(super) fn remove(&self, segment: u64) -> Result<(), StorageError> {
         let path = self.path(segment);
         let mut state = lock(&self.state);
-        let closed = (state.salts.remove(&segment), state.open.remove(&segment));
-        drop((state, closed));
+        state.salts.remove(&segment);
+        let file = state.open.remove(&segment);
+        // Closing a file may block, so the lock is released first.
+        drop(state);
+        drop(file);
         self.fs.remove(&path).map_err(StorageError::io("remove", &path))?;
         self.sync_names()
     }
@@ -117,24 +136,32 @@ impl Segments {
         Ok(state.open.get(&segment).cloned())
     }
 
-    /// Appends a piece to `out`, unverified. Returns `false` if its segment was removed.
-    pub(super) fn read(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<bool, StorageError> {
-        let Some(file) = self.open(extent.segment)? else { return Ok(false) };
+    /// Appends a piece to `out`, without verifying its checksum.
+    fn read(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<PieceRead, StorageError> {
+        let Some(file) = self.open(extent.segment)? else { return Ok(PieceRead::SegmentRemoved) };
         let start = out.len();
         out.resize(start + extent.piece.bytes as usize, 0);
-        let read = read_up_to(&*file, &mut out[start..], extent.offset.into());
-        read.map(|_| true)
-            .map_err(|error| StorageError::io("read", &self.path(extent.segment))(error))
+        match read_up_to(&*file, &mut out[start..], extent.offset.into()) {
+            Ok(_) => Ok(PieceRead::Done),
+            Err(error) if is_unreadable(&error) => Ok(PieceRead::Unreadable),
+            Err(error) => Err(StorageError::io("read", &self.path(extent.segment))(error)),
+        }
     }
 
-    /// Like [`Segments::read`], but a piece that the disk fails to read twice keeps zeroes in its lost part.
+    /// Appends a piece to `out` for a move, without verifying it. Returns `false` if its segment was
+    /// removed.
+    ///
+    /// If the disk fails to read the piece twice, the unreadable part stays filled with zeroes. The move
+    /// then goes on, so that one lost sector does not stop all groups. The replica that owns the piece
+    /// finds the damage later, by the checksum.
     pub(super) fn salvage(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<bool, StorageError> {
         let start = out.len();
         for _ in 0..2 {
             out.truncate(start);
-            match self.read(extent, out) {
-                Err(error) if is_lost(&error) => {}
-                read => return read,
+            match self.read(extent, out)? {
+                PieceRead::Done => return Ok(true),
+                PieceRead::SegmentRemoved => return Ok(false),
+                PieceRead::Unreadable => {}
             }
         }
         tracing::error!(path = %self.path(extent.segment).display(), "the disk cannot read a part of the log; replace it");
@@ -144,12 +171,11 @@ impl Segments {
     /// Returns a verified piece, or `None` if its segment was removed.
     pub(super) fn piece(&self, extent: &Extent) -> Result<Option<Vec<u8>>, StorageError> {
         let mut data = Vec::new();
-        match self.read(extent, &mut data) {
-            Err(error) if is_lost(&error) => Err(self.damaged(extent, "the disk cannot read it")),
-            Ok(true) if !extent.piece.matches(&data) => {
-                Err(self.damaged(extent, "its checksum is wrong"))
-            }
-            read => Ok(read?.then_some(data)),
+        match self.read(extent, &mut data)? {
+            PieceRead::Done if extent.piece.matches(&data) => Ok(Some(data)),
+            PieceRead::Done => Err(self.damaged(extent, "its checksum is wrong")),
+            PieceRead::SegmentRemoved => Ok(None),
+            PieceRead::Unreadable => Err(self.damaged(extent, "the disk cannot read it")),
         }
     }
 
@@ -208,10 +234,6 @@ impl Contents {
             None => Ok(()),
         }
     }
-}
-
-fn is_lost(error: &StorageError) -> bool {
-    matches!(error, StorageError::Io { action: "read", source, .. } if is_unreadable(source))
 }
 
 /// Returns whether the error is `EIO`, with which a disk reports a lost sector.

@@ -1,10 +1,13 @@
-//! Divides the disk of a host, so that commands never take the room that ends a shortage.
+//! Keeps disk space in reserve for the writes by which a host recovers from a full disk.
 //!
-//! A log shrinks only by writing: a deletion is a record, and the live data of a segment is copied before
-//! the segment goes. If commands had taken the last byte, the log would stay full however much of it is
-//! dead. Other programs can take free space too, so the room for these writes is held in the file `reserve`.
+//! The shared log can shrink only by writing more. A deletion is a record, and the live data of a segment
+//! must be copied before the segment is removed. Suppose that commands had taken the last free byte. The
+//! log would then stay full forever, even if most of its data were dead. Other programs can take free space
+//! too, so the log holds the room for these writes in the file `reserve`.
 //!
-//! A write that finds the disk full shortens this file, but only down to the floor of its [`Purpose`]:
+//! A write that finds the disk full shortens this file, but only down to the *floor* of its [`Purpose`].
+//! The file has the following parts. A write may use the part for its own purpose, and all parts to the
+//! right of that one:
 //!
 //! ```text
 //! 0 | deletions | moves | votes and changes of members | commands that were already accepted |
@@ -19,10 +22,11 @@ use crate::storage::Env;
 use crate::storage::fs::{File, FileSystem};
 use crate::storage::reserve::{BLOCK_BYTES, incompressible, open_or_create, reserve_bytes};
 
-/// The room for the deletion of one replica in a record of its own, and also for one election of it.
+/// The room that the reserve holds for the deletion of one replica, if the deletion needs a record of its
+/// own. The reserve holds the same amount again for one election of the replica.
 const REPLICA_BYTES: u64 = 192;
 
-/// Why the log writes. A later purpose may use more of the reserve.
+/// The reason for a write. The variants are ordered by urgency: a later one may use more of the reserve.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     /// Commands, and all other data by which the live data grows.
@@ -30,32 +34,41 @@ pub(super) enum Purpose {
     Commands,
     /// Votes, changes of members, compactions and repairs.
     Upkeep,
+    /// Copies of live data, which allow the removal of a segment.
     Moves,
+    /// The deletion of a replica, which turns all its data into dead data.
     Deletion,
 }
 
-/// All methods block. All sizes are in bytes.
+/// The file `reserve` of a host. All methods block. All sizes are in bytes.
 pub(super) struct Space {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     file: Option<Arc<dyn File>>,
-    /// The size of the reserve of a single node. The fixed parts of this reserve are fractions of it.
+    /// The size that the reserve of a single node would have with the same options. The parts of this
+    /// reserve that do not depend on the data are fractions of this size.
     unit: u64,
+    /// The configured size of a segment.
     pub(super) segment: u64,
     /// The length of the file.
     held: u64,
-    /// The greatest length of the file so far. On a small disk, the floors shrink with it.
+    /// The greatest length that the file has had since the start. If the disk is too small for the whole
+    /// reserve, the floors are lowered to fit this length.
     peak: u64,
+    /// The part of the reserve that suffices to delete all replicas.
     for_deletions: u64,
+    /// The part of the reserve that suffices to move the live data of any one segment.
     for_moves: u64,
-    /// The part of `for_moves` that the moves in progress have used. It returns when their segment is removed.
+    /// How much of `for_moves` the moves out of the oldest segment have written so far. The reserve may be
+    /// shorter by this amount until that segment is removed.
     moved: u64,
-    /// Whether the latest attempt to complete the file has found the disk full. Under a quota, the free space
-    /// does not show that.
+    /// Whether the disk was full at the latest attempt to extend the file to its whole size. This reveals a
+    /// quota that is used up, which the free space of the file system does not show.
     is_incomplete: bool,
 }
 
-/// Returns the room that moves need for this much live data. It includes the copies of the lists.
+/// Returns the room that is needed to move this much live data. The additional half is an allowance for the
+/// third copies of the lists (`lists.rs`).
 fn with_copies(live_bytes: u64) -> u64 {
     live_bytes + live_bytes / 2
 }
@@ -80,7 +93,7 @@ impl Space {
     /// Sets the size of the reserve. No segment has more than `movable_bytes` of live data.
     pub(super) fn plan(&mut self, replicas: u64, movable_bytes: u64) {
         self.for_deletions = replicas * REPLICA_BYTES;
-        // The last part is for the headers of the records.
+        // The quarter of `unit` is for the headers of the records that carry the moves.
         self.for_moves = with_copies(movable_bytes) + self.unit / 4;
     }
 
@@ -94,10 +107,12 @@ impl Space {
         self.renew();
     }
 
+    /// Returns the length below which a write with this purpose may not shorten the file.
     fn floor(&self, purpose: Purpose) -> u64 {
         let below_votes = self.for_deletions + self.for_moves.saturating_sub(self.moved);
         let for_votes = self.for_deletions + self.unit / 2;
-        // If the file has never had its whole size, votes and deletions each get at most a quarter of it.
+        // On a small disk, the file may never have reached its whole size. Votes and deletions are then
+        // each limited to a quarter of its greatest length, so that room for moves remains.
         let quarter = self.peak / 4;
         match purpose {
             Purpose::Commands => below_votes + for_votes,
@@ -107,6 +122,8 @@ impl Space {
         }
     }
 
+    /// Returns the length that the file should have. The part above the floor of commands is for the
+    /// commands that were accepted before the disk became full.
     fn whole(&self) -> u64 {
         self.floor(Purpose::Commands) + self.unit / 2
     }
@@ -115,13 +132,15 @@ impl Space {
         self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether a write may begin. Commands must wait while the reserve is below their floor.
+    /// Returns whether a write may begin. Commands must wait while the file is shorter than their floor and
+    /// cannot be extended, because they would take the space that the reserve needs back.
     pub(super) fn admits(&mut self, purpose: Purpose) -> bool {
-        purpose > Purpose::Commands
-            || self.held >= self.floor(purpose)
-            // If the file fails for another reason than a full disk, the log works without a reserve.
-            || !self.fill().is_err_and(|error| is_full(&error))
-            || self.held >= self.floor(purpose)
+        if purpose > Purpose::Commands || self.held >= self.floor(purpose) {
+            return true;
+        }
+        // If `fill` fails for another reason than a full disk, the log works without a reserve.
+        let disk_is_full = self.fill().is_err_and(|error| is_full(&error));
+        !disk_is_full || self.held >= self.floor(purpose)
     }
 
     /// On a disk that is nearly full, frees the part of the reserve that the log no longer needs.
@@ -131,7 +150,7 @@ impl Space {
         }
     }
 
-    /// Gives the reserve its size, as far as the disk has room.
+    /// Brings the file to its planned size, as far as the disk has room.
     pub(super) fn renew(&mut self) {
         self.shrink();
         self.is_incomplete = self.fill().is_err_and(|error| is_full(&error));
@@ -155,7 +174,8 @@ impl Space {
         while held < self.whole() {
             let end = (held + piece).min(self.whole());
             file.write_at(&incompressible(held, end), held)?;
-            // btrfs frees an extent only when all of it is cut off. A sync ends an extent.
+            // btrfs frees the space of an extent only when all of the extent is cut off. Each sync ends an
+            // extent, so the syncs allow the file to be freed in parts.
             if end < self.whole() {
                 file.sync()?;
             }
@@ -164,8 +184,9 @@ impl Space {
         Ok(())
     }
 
-    /// Frees a part of the reserve for a write of `bytes` that has found the disk full. Returns `false` if
-    /// nothing is left for its purpose. The part is small, because other programs can take the space too.
+    /// Frees a part of the reserve, because a write has found the disk full. Returns `false` if nothing is
+    /// left for this purpose. The part has about `bytes`, and normally at least a sixteenth of `unit`. It
+    /// is kept small, because another program may take the freed space first.
     pub(super) fn release(&mut self, purpose: Purpose, bytes: u64) -> bool {
         let mut kept = self.held.saturating_sub(bytes.max(self.unit / 16));
         // A cut within a block rewrites that block, which may need space.
@@ -193,8 +214,9 @@ impl Space {
         // hosts accept before they learn that this disk is full.
         let kept = self.whole() + self.segment + self.unit;
         let free = self.available().saturating_add(self.held).saturating_sub(kept);
-        // Until the live data fills a segment, each two bytes of commands add three to the reserve. So
-        // the reserve takes three fifths of the free space, until it has stopped growing.
+        // While the live data is less than one segment, new commands also make the reserve grow: by three
+        // bytes for each two bytes of commands (`with_copies`). So three fifths of the free space are set
+        // aside for the reserve, but no more than it can still grow.
         let growth = with_copies(self.segment).saturating_sub(self.for_moves);
         free - growth.min(free / 5 * 3)
     }

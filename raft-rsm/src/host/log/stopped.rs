@@ -20,7 +20,8 @@ use crate::storage::{Env, FileStorageOptions, Inspection, StorageError};
 
 pub(crate) struct StoppedLog {
     pub(crate) log: Arc<SharedLog>,
-    /// Keeps the host from starting. A copy of the directory may lack the file for this lock.
+    /// Keeps the host from starting while its log is read. `None` if the file for the lock is missing, as
+    /// it may be in a copy of the directory.
     _lock: Option<Box<dyn Lock>>,
 }
 
@@ -41,7 +42,7 @@ impl StoppedLog {
             locked => locked.map_err(StorageError::io("lock", &shared))?,
         };
         let identity = read_identity(&ReadOnly, &shared.join(IDENTITY))?.identity;
-        // Only the path in these options has a meaning.
+        // A log that is only read uses just the path in these options, so the ids are placeholders.
         let options = FileStorageOptions::new(shared, ClusterId(0), NodeId(0));
         let env = Env::new(options, Arc::new(ReadOnly), Arc::new(ThreadRuntime::new()));
         let (segments, replay) = read_log(&env, identity, |_, _| Ok(()))?;
@@ -50,10 +51,11 @@ impl StoppedLog {
     }
 
     pub(crate) fn storage(&self, group: GroupId) -> Result<ReplicaStorage, StorageError> {
-        self.log.lease(group, None)
+        self.log.claim_group(group, None)
     }
 
-    /// Writes a backup of a replica to `to`. It passes through the private directory `staging`.
+    /// Writes a backup of a replica into the directory `to`. The replica is first exported into `staging`,
+    /// a private temporary directory, and copied from there.
     pub(crate) fn back_up(
         &self,
         label: GroupLabel,

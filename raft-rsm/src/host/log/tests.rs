@@ -51,7 +51,8 @@ fn crash_at_each_file_operation_loses_no_acknowledged_change() {
                 operations = dies_after;
                 break 'crashes;
             }
-            // After a kill, the next start must make durable whatever it has seen.
+            // A kill keeps the data that was not synced. The next start must make all data that it has seen
+            // durable, so the crash after that start must change nothing.
             let is_killed = dies_after % 2 == 0;
             if is_killed {
                 disk.kill()
@@ -222,12 +223,13 @@ fn unreadable_piece_does_not_stop_the_moves() {
     assert!(idle.first_damage().unwrap().is_some() && busy.first_damage().unwrap().is_none());
 }
 
-/// `lose` damages a block, and returns whether the host must start afterwards.
+/// Damages each block of the log in turn, and checks which groups need a repair. `lose` damages one block,
+/// and returns whether the host must still be able to start.
 fn lose_each_block(lose: impl Fn(&TestDisk, &Path, std::ops::Range<usize>) -> bool) {
     const BLOCK_BYTES: usize = 4096;
     let good = TestDisk::new(0);
     let host = Host::with_segments_of(&good, 5 * BLOCK_BYTES as u64).unwrap();
-    // A group writes for a while, so most blocks have the data of only a few.
+    // The groups write one after the other, so most blocks hold the data of only a few groups.
     for group in (0..24).map(|group| host.create(GroupId(group))) {
         (2..8).for_each(|index| host.run(group.write(write_of(index, &[7; 150]))).unwrap());
     }
@@ -432,7 +434,7 @@ fn full_disk_refuses_a_backup_and_ends_without_a_write() {
     let check = || (0..2).for_each(|_| _ = host.log.flush(&mut lock(&host.log.writer), true));
     disk.set_free_bytes(Some(0));
     let sections = Sections::default().with_write(GroupId(1), write_of(2, &[7; 10_000])).unwrap();
-    assert!(host.log.write_now(sections, &group.lease).unwrap_err().is_full());
+    assert!(host.log.write_now(sections, &group.claim).unwrap_err().is_full());
     check();
     assert!(group.export().err().unwrap().to_string().contains("needs room"));
     disk.set_free_bytes(None);
@@ -454,7 +456,7 @@ fn restore_that_fills_the_disk_leaves_no_live_data() {
         disk.set_free_bytes(Some(free_bytes));
         let is_restored = new.import(b"restored").is_ok();
         disk.set_free_bytes(None);
-        while host.log.flush(&mut lock(&host.log.writer), false) == Some(true) {}
+        while host.log.flush(&mut lock(&host.log.writer), false) == Flushed::Record {}
         assert_eq!(host.log.usage().live_bytes > live_bytes, is_restored, "{free_bytes}");
         is_restored
     };
@@ -486,7 +488,7 @@ fn removed_file_stops_the_log() {
     }
 }
 
-/// One group, and the task of the log on threads.
+/// The storage of one group for the conformance suite. The task of the shared log runs on real threads.
 struct OnThreads(TestDisk, Option<Arc<SharedLog>>);
 
 impl OnThreads {
@@ -506,7 +508,8 @@ impl Drop for OnThreads {
 impl StorageUnderTest for OnThreads {
     fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
         let storage = self.start();
-        // A founder would also write its configuration as entry 1.
+        // `ReplicaStorage::create` would also write the configuration as entry 1, but the suite expects an
+        // empty log. So the base is written directly.
         let state = LogState::first_start(configuration);
         let log = Log { identity: identity(NodeId(1)), former: Vec::new(), state, lost: None };
         let sections = Sections::default().with(GroupId(1), base(LABEL, Some(&log)));

@@ -1,8 +1,23 @@
 //! Appends the waiting changes of all groups as one record, with one sync. All methods block.
+//!
+//! [`Writer::flush`] keeps this order:
+//!
+//! 1. It writes the record, and syncs it.
+//! 2. It copies the record's list (`lists.rs`), and applies the record to the index, where reads see it.
+//! 3. It writes the sync marker. It also syncs the marker if the record has a vote, for example.
+//! 4. It answers the changes.
+//! 5. It removes the oldest segment, if the record has moved the last live data out of it.
+//!
+//! Suppose that step 4 came before step 3, and that the record of a vote was then damaged. The next start
+//! would take the record for a torn write and remove it, so the replica could vote twice in one term. If
+//! step 5 came before step 1, a crash would lose the moved data.
+//!
+//! `storage/append.rs` explains which failed steps may be repeated.
 
+use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::{io, mem};
 
 use super::index::Index;
 use super::lengths::Lengths;
@@ -13,32 +28,39 @@ use super::replay::Replay;
 use super::request::{IfFull, Request};
 use super::segments::Segments;
 use super::space::{Purpose, Space};
-use super::{SharedLog, Usage, unchanged};
-use crate::error::is_full;
+use super::{Flushed, SharedLog, Usage, unchanged};
+use crate::storage::append::{self, AppendError};
 use crate::storage::data_dir::{DataDir, LOCK};
 use crate::storage::fs::File;
 use crate::storage::wal::{MarkerFile, SyncMarker};
 use crate::storage::{Env, StorageError, file_check};
 use crate::sync::lock;
 
-/// A record takes no further change beyond this much data.
+/// The writer adds no further change to a record once the record has this many bytes of data.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Zeroes ahead of the log save time only if they have room for this many records.
+/// The log writes zeroes after a record only if at least this many records of the same length fit into the
+/// zeroes. For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 8;
 
-/// An idle log writes its sync marker again after this many checks. Only a write shows that a disk hangs.
+/// After this many checks without a record, the log writes and syncs its sync marker again. Without any
+/// write, an idle host would not notice that its disk hangs.
 const IDLE_CHECKS_MAX: u32 = 10;
 
-/// One check looks at this many of the older segments, because writes wait for it.
+/// The maximum number of older segments that one check looks at. The number is limited because writes wait
+/// during a check.
 const CHECKED_SEGMENTS_MAX: usize = 64;
 
-/// On a full disk, a step of moves has at least this size. Otherwise its headers could outweigh the gain.
+/// On a nearly full disk, each record moves at least this many bytes. With smaller steps, the headers of
+/// the new records could take more space than the removal of the segment frees.
 const SHORT_STEP_BYTES_MIN: u64 = 4096;
 
 pub(super) struct Writer {
+    /// The file of the newest segment, to which the writer appends.
     file: Arc<dyn File>,
+    /// The number of the newest segment.
     segment: u64,
+    /// The position of the next record.
     next: Place,
     /// The length of `file`, with the zeroes at its end.
     length: u64,
@@ -49,28 +71,35 @@ pub(super) struct Writer {
     space: Space,
     /// The changes of the next record.
     batch: Vec<Request>,
-    /// Whether the sync marker must be durable before the next answers, because they report a vote.
+    /// Whether the sync marker must be synced before the batch is answered: see [`Request::check`].
     syncs_marker: bool,
-    /// Whether the batch is durable, and waits only for the sync marker.
+    /// Whether the record of the batch is durable already, but the disk had no room for the sync marker.
+    /// The next flush then continues with the marker, and does not append the batch again.
     is_synced: bool,
+    /// The remaining moves, while the log frees a segment.
     moves: Option<Moves>,
-    /// A segment that the last record no longer needs.
+    /// The segment whose last live data the latest record has moved. It is removed as soon as the sync
+    /// marker is durable.
     freed: Option<u64>,
-    /// Whether some change waits for room.
+    /// Whether the latest write has found the disk full. The log then reports that it has no room.
     is_full: bool,
-    /// Set during a flush. If a flush panics, it stays set.
+    /// Set during a flush. It stays set if the flush panics, and the next flush then stops the log.
     pub(super) is_busy: bool,
-    /// The number of checks since the last sync.
+    /// The number of checks since the last record, modulo [`IDLE_CHECKS_MAX`].
     idle_checks: u32,
     usage: Usage,
+    /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
     buffer: Vec<u8>,
+    /// The file on which `dir` holds its lock, if it can be opened. A check notices if it is removed.
     lock_file: Option<Arc<dyn File>>,
-    /// The last field, so the lock is released after the files are closed.
+    /// The locked directory. This must stay the last field: Rust drops fields in order, so the lock is
+    /// released after all files are closed.
     pub(super) dir: Arc<DataDir>,
 }
 
 impl Writer {
-    /// Removes a torn record, and makes the rest of the log durable.
+    /// Removes a torn record, and makes the rest of the log durable. `storage/append.rs` explains why the
+    /// last record may have to be written again.
     pub(super) fn open(
         env: &Env,
         dir: &Arc<DataDir>,
@@ -80,10 +109,8 @@ impl Writer {
         let (&segment, &offset) = replay.lengths.last_key_value().ok_or(StorageError::Stopped)?;
         let path = segments.path(segment);
         let file = segments.open(segment)?.ok_or(StorageError::Stopped)?;
-        // After a failed sync, the system takes the cached record for written.
         if let Some((header, record)) = &replay.unsynced {
-            file.write_at(record, header.offset.into())
-                .map_err(StorageError::io("write", &path))?;
+            append::write_last_record_again(&*file, record, header.offset.into(), &path)?;
         }
         file.set_len(offset).map_err(StorageError::io("cut", &path))?;
         file.sync().map_err(StorageError::io("sync", &path))?;
@@ -131,8 +158,9 @@ impl Writer {
             return Ok(());
         }
         match self.marker.write(SyncMarker::of(self.next.sequence - 1)) {
-            Err(error) if may_repeat(&error) => Ok(()),
-            written => written.and_then(|()| self.marker.sync()),
+            Ok(()) => self.marker.sync(),
+            Err(AppendError::Full(_)) => Ok(()),
+            Err(AppendError::Failed(error)) => Err(error),
         }
     }
 
@@ -151,10 +179,12 @@ impl Writer {
         self.lists.check(&log.segments, self.segment)
     }
 
-    /// Sizes the reserve for the live data, with `new_bytes` more of it.
+    /// Sets the size of the reserve, so that the log can always move the live data of its largest segment.
+    /// `new_bytes` is the size of the data that is about to be written.
     fn plan_reserve(&mut self, index: &Index, new_bytes: u64) {
-        // The last record of a segment exceeds its size. The reserve grows for that excess only after the
-        // write, because the admission of its commands has not counted it.
+        // The last record of a segment can reach beyond the configured size of a segment. That excess is
+        // left out here, and counts only after the write. The leaders did not allow for it when they
+        // accepted the commands, so a larger reserve could take the room that these commands need.
         let planned = (self.next.offset + new_bytes).min(self.space.segment);
         let movable_bytes =
             self.lengths.longest().max(self.length).max(planned) + index.grown_bytes;
@@ -166,14 +196,15 @@ impl Writer {
         self.usage.room_bytes = if self.is_full { 0 } else { self.space.room_bytes() };
         log.room.set(self.usage.room_bytes);
         let before = mem::replace(&mut *lock(&log.usage), self.usage);
-        if self.usage.room_bytes == 0
-            && (before.room_bytes > 0 || before.bytes == 0)
-            && self.usage.bytes > 0
-        {
+        // The state of an empty log is never reported, and neither is the initial value of `log.usage`.
+        let is_full = |usage: Usage| usage.room_bytes == 0 && usage.bytes > 0;
+        if is_full(self.usage) && !is_full(before) {
             tracing::error!(host = %log.identity.node, "the disk is full; free some space, or move or destroy groups");
         }
     }
 
+    /// Updates the usage that other threads see. The free space is measured again only if the files have
+    /// changed their length, which saves a system call for most records.
     fn publish(&mut self, log: &SharedLog) {
         if self.usage.bytes == self.lengths.total() + self.length {
             *lock(&log.usage) = self.usage;
@@ -183,40 +214,49 @@ impl Writer {
     }
 
     fn set_full(&mut self, log: &SharedLog, is_full: bool) {
-        if mem::replace(&mut self.is_full, is_full) != is_full {
+        if self.is_full != is_full {
+            self.is_full = is_full;
             self.measure_room(log);
         }
     }
 
-    /// Writes one record, if there is anything to write. Returns whether it has written one, or `None`
-    /// if the disk is full.
-    pub(super) fn flush(&mut self, log: &SharedLog) -> Result<Option<bool>, StorageError> {
+    /// Writes one record, if there is anything to write. After an error, the caller must stop the log.
+    pub(super) fn flush(&mut self, log: &SharedLog) -> Result<Flushed, StorageError> {
         if !self.is_synced {
             self.take_requests(log);
             let step = self.plan_moves(log)?;
             if self.batch.is_empty() && step.is_none() {
-                // The caller of a write that did not fit may have given up.
+                // No change waits for room any more. The replica whose write did not fit may have stopped.
                 self.set_full(log, false);
-                return Ok(Some(false));
+                return Ok(Flushed::Nothing);
             }
             let fits = self.append(log, step)?;
             self.set_full(log, !fits);
-            if !fits && !self.append_urgent(log)? {
-                log.refuse_impatient();
-                return Ok(None);
+            let has_record = fits || self.append_urgent(log)?;
+            if !has_record {
+                log.fail_requests_that_cannot_wait();
+                return Ok(Flushed::Full);
             }
         }
         let marker = SyncMarker::of(self.next.sequence - 1);
-        if !self.with_reserve(Purpose::Deletion, |writer| writer.marker.write(marker))? {
-            // The changes are durable, so these callers must not report a failure.
-            let impatient = self.batch.extract_if(.., |request| request.if_full == IfFull::Fail);
-            impatient.for_each(|request| request.answer(Ok(())));
+        // The record is durable already, so its marker may use the whole reserve.
+        let marked = self.with_reserve(Purpose::Deletion, |writer| writer.marker.write(marker))?;
+        if marked.is_none() {
+            // Some callers cannot wait for room for the marker. They get a success, because their changes
+            // are durable, and an error would tell them that nothing was stored.
+            for request in self.batch.extract_if(.., |request| request.if_full == IfFull::Fail) {
+                request.answer(Ok(()));
+            }
             self.set_full(log, true);
-            log.refuse_impatient();
-            return Ok(None);
+            log.fail_requests_that_cannot_wait();
+            return Ok(Flushed::Full);
         }
-        // Until then, damage to the last record would look like a torn write.
-        if mem::take(&mut self.syncs_marker) || self.freed.is_some() {
+        // Until the marker is durable, a start could take damage to this record for a torn write, and
+        // silently remove the record. That must not happen to a vote, or to data that was moved out of a
+        // segment which is about to be removed.
+        let needs_durable_marker = self.syncs_marker || self.freed.is_some();
+        self.syncs_marker = false;
+        if needs_durable_marker {
             self.marker.sync()?;
             self.usage.syncs += 1;
         }
@@ -229,31 +269,40 @@ impl Writer {
             self.space.end_moves();
             self.measure_room(log);
         }
-        Ok(Some(true))
+        Ok(Flushed::Record)
     }
 
-    /// Lets votes, deletions and moves pass the changes that do not fit, because they may free the room for
-    /// these. Returns whether it has written a record. Otherwise all changes are back in the queue.
+    /// Writes the urgent changes alone, after the whole batch did not fit on the disk. They may use more of
+    /// the reserve, and they may free the room that the other changes need. The function tries all changes
+    /// except commands, then only the deletions, and then only moves. Returns whether it has written a
+    /// record. If not, all changes are back in the queue.
     ///
-    /// A replica has one write at a time. Only a deletion or a snapshot can pass a write of its own group, and
-    /// neither depends on that write.
+    /// This changes the order of the changes, which is safe because a replica has only one write in
+    /// progress at a time. Within one group, only a deletion or a snapshot can therefore overtake a write,
+    /// and neither depends on that write.
     fn append_urgent(&mut self, log: &SharedLog) -> Result<bool, StorageError> {
         for least in [Purpose::Upkeep, Purpose::Deletion] {
             self.select(log, |purpose| purpose >= least);
-            if !self.batch.is_empty() && self.append(log, None)? {
+            if self.batch.is_empty() {
+                continue;
+            }
+            let fits = self.append(log, None)?;
+            if fits {
                 return Ok(true);
             }
         }
         self.select(log, |_| false);
-        let step = self.plan_moves(log)?;
-        Ok(step.is_some() && self.append(log, step)?)
+        let Some(step) = self.plan_moves(log)? else { return Ok(false) };
+        self.append(log, Some(step))
     }
 
-    /// Makes the waiting changes with these purposes the batch, and leaves the others in the queue.
+    /// Forms a new batch from all waiting changes whose purpose `is_wanted`. The others return to the
+    /// queue.
     fn select(&mut self, log: &SharedLog, is_wanted: impl Fn(Purpose) -> bool) {
         let mut queue = lock(&log.queue);
         let all = self.batch.drain(..).chain(mem::take(&mut queue.requests));
-        // An abandoned write would keep the files of its group in use.
+        // The changes of stopped replicas are dropped. Each of them holds the claim on its group, so the
+        // group could not start again while the disk is full.
         let awaited = all.filter(|request| !request.is_abandoned());
         let (wanted, others): (Vec<_>, _) = awaited.partition(|it| is_wanted(it.sections.purpose));
         queue.requests = others.into();
@@ -275,12 +324,14 @@ impl Writer {
         self.add_to_batch(log, taken);
     }
 
+    /// Adds the requests to the batch. A request that does not follow from the state of its group gets an
+    /// error instead.
     fn add_to_batch(&mut self, log: &SharedLog, requests: Vec<Request>) {
         let index = lock(&log.index);
         for request in requests {
             match request.check(&index) {
-                Ok(is_vote) => {
-                    self.syncs_marker |= is_vote;
+                Ok(needs_durable_marker) => {
+                    self.syncs_marker |= needs_durable_marker;
                     self.batch.push(request);
                 }
                 Err(problem) => request.answer(Err(StorageError::Inconsistent { problem })),
@@ -288,14 +339,18 @@ impl Writer {
         }
     }
 
+    /// Returns the moves for the next record, with their data, if the log frees a segment or should begin
+    /// to.
     fn plan_moves(&mut self, log: &SharedLog) -> Result<Option<Step>, StorageError> {
-        // On a small disk, the only segment may have to be freed. The next write then begins a new one.
+        // On a small disk, the log may have only one segment, and must free that one. `Writer::write` then
+        // begins a new segment for the moved data.
         let latest = (self.next.offset > 0).then_some(self.segment);
         let oldest = self.lengths.segments().next().or(latest);
         let Some(oldest) = oldest.filter(|_| self.moves.is_some() || log.may_free()) else {
             return Ok(None);
         };
-        // The moves are faster than the writes, so the log stays below three times its live bytes.
+        // Each record moves at least four times as many bytes as it adds. The log thus frees segments
+        // faster than it fills new ones, and stays below about three times the size of its live data.
         let new_bytes: usize = self.batch.iter().map(|it| it.sections.data.len()).sum();
         let step_bytes = (4 * new_bytes.min(BATCH_BYTES_MAX) as u64)
             .max(log.env.options.segment_bytes / 16)
@@ -307,22 +362,25 @@ impl Writer {
         step.read(&log.segments).map(Some)
     }
 
-    /// Makes the batch and the moves durable. Returns `false` if the disk has no room for their purpose.
+    /// Writes the batch and the moves of `step` as one record, syncs it, and applies it to the index.
+    /// Returns `false` if the record does not fit on the disk.
     fn append(&mut self, log: &SharedLog, step: Option<Step>) -> Result<bool, StorageError> {
+        // The record may use only as much of the reserve as its least urgent change may.
         let purposes = self.batch.iter().map(|request| request.sections.purpose);
         let purpose = purposes.chain(step.as_ref().map(|_| Purpose::Moves)).min();
         let purpose = purpose.unwrap_or_default();
         let new_bytes = self.batch.iter().map(|it| it.sections.data.len() as u64).sum();
         self.plan_reserve(&lock(&log.index), new_bytes);
-        let mut header = None;
-        let write = |writer: &mut Writer| {
-            writer.write(log, step.as_ref()).map(|written| header = Some(written))
+        let is_admitted = self.space.admits(purpose);
+        let written = match is_admitted {
+            true => self.with_reserve(purpose, |writer| writer.write(log, step.as_ref()))?,
+            false => None,
         };
-        let is_written = self.space.admits(purpose) && self.with_reserve(purpose, write)?;
-        let Some(header) = header.filter(|_| is_written) else {
+        let Some(header) = written else {
             self.plan_reserve(&lock(&log.index), 0);
             return Ok(false);
         };
+        // The sync is outside `with_reserve`, so it is never repeated, and its failure stops the log.
         let synced = self.file.sync();
         synced
             .map_err(|error| StorageError::io("sync", &log.segments.path(self.segment))(error))?;
@@ -343,18 +401,19 @@ impl Writer {
         self.apply(log, step, header.data_offset()).map(|()| true)
     }
 
-    /// If the reserve has no room for the copy, the next start writes it.
+    /// Appends `copy`, the header and the list of a synced record, to the file of copies. If it does not
+    /// fit on the disk even with the reserve, it is left out, and the next start writes it.
     fn copy_list(
         &mut self,
         segments: &Segments,
         copy: &[u8],
         purpose: Purpose,
     ) -> Result<(), StorageError> {
-        let append = |writer: &mut Writer| writer.lists.append(segments, writer.segment, copy);
-        self.with_reserve(purpose.max(Purpose::Upkeep), append).map(drop)
+        let write = |writer: &mut Writer| writer.lists.append(segments, writer.segment, copy);
+        self.with_reserve(purpose.max(Purpose::Upkeep), write).map(drop)
     }
 
-    /// Lets reads see the last record.
+    /// Applies the synced record to the index, so that reads see it. `at` is the offset of its data.
     fn apply(&mut self, log: &SharedLog, step: Option<Step>, at: u64) -> Result<(), StorageError> {
         let moved = step.into_iter().flat_map(|step| step.sections.list);
         let new = self.batch.iter_mut().flat_map(|it| mem::take(&mut it.sections).list);
@@ -362,20 +421,21 @@ impl Writer {
         let applied = index.apply(moved.chain(new), self.segment, at);
         applied.map_err(|problem| StorageError::Inconsistent { problem })?;
         self.usage.live_bytes = index.live_bytes;
-        for lease in self.batch.iter().filter_map(|request| request.lease.as_ref()) {
-            let bytes = index.groups.get(&lease.group).map_or(0, |group| group.log_bytes());
-            lease.log_bytes.store(bytes, Ordering::Relaxed);
+        for claim in self.batch.iter().filter_map(|request| request.claim.as_ref()) {
+            let bytes = index.groups.get(&claim.group).map_or(0, |group| group.log_bytes());
+            claim.log_bytes.store(bytes, Ordering::Relaxed);
         }
         self.plan_reserve(&index, 0);
         Ok(())
     }
 
     /// Writes the next record, without a sync. The call can be repeated on a full disk.
-    fn write(&mut self, log: &SharedLog, step: Option<&Step>) -> Result<Header, StorageError> {
+    fn write(&mut self, log: &SharedLog, step: Option<&Step>) -> Result<Header, AppendError> {
         let Env { options, runtime, .. } = &log.env;
         let is_being_freed = self.moves.as_ref().is_some_and(|it| it.segment == self.segment);
         if self.next.offset >= options.segment_bytes || is_being_freed {
-            // The zeroes may not have fitted on the disk, and the check of the files needs the true length.
+            // `self.length` is too great if the zeroes did not fit on the disk. The check of the files
+            // would then take the segment for one that was cut short, so it needs the true length.
             let length = self.file.len_bytes().unwrap_or(self.next.offset);
             let segment = self.next.sequence;
             self.file = log.segments.create(segment, runtime.random())?;
@@ -384,55 +444,64 @@ impl Writer {
             self.segment = segment;
             self.length = 0;
         }
-        let freed = usize::from(step.is_some_and(|step| step.is_last));
-        let oldest = self.lengths.segments().nth(freed).unwrap_or(self.segment);
+        // The record names the oldest segment that the log needs once this record is durable.
+        let frees_oldest = step.is_some_and(|step| step.is_last);
+        let freed_segments = if frees_oldest { 1 } else { 0 };
+        let oldest = self.lengths.segments().nth(freed_segments).unwrap_or(self.segment);
         let parts = step.map(|it| &it.sections).into_iter();
         let parts = parts.chain(self.batch.iter().map(|it| &it.sections));
         let header = record::encode(self.next, oldest, parts, &mut self.buffer)?;
-        let failed = |error| StorageError::io("write", &log.segments.path(self.segment))(error);
-        self.file.write_at(&self.buffer, self.next.offset).map_err(failed)?;
+        let offset = self.next.offset;
+        append::write_at(&*self.file, &self.buffer, offset, || log.segments.path(self.segment))?;
         let end = header.end();
         if end > self.length {
-            // A sync is faster if its record has replaced zeroes: see `wal.rs`.
-            let ahead = options.preallocate_bytes.min(options.segment_bytes.saturating_sub(end));
-            let is_small = self.buffer.len() as u64 <= ahead / PREALLOCATE_RECORDS_MIN;
-            let room_bytes = self.usage.room_bytes.saturating_sub(ahead);
-            let pays = is_small && !log.is_short(Usage { room_bytes, ..self.usage });
-            self.length = end + if pays { ahead } else { 0 };
-            match write_zeroes(&*self.file, end, self.length - end) {
-                Err(error) if !is_full(&error) => return Err(failed(error)),
-                Err(_) | Ok(()) => {}
-            }
+            self.length = end;
+            self.write_zeroes_after(log, offset..end)?;
         }
         Ok(header)
     }
 
-    /// Frees parts of the reserve until `write` succeeds. Returns `false` if that is not enough.
-    fn with_reserve(
+    /// Writes zeroes after a record that has extended the file, if they are likely to save time, and the
+    /// disk has enough room.
+    fn write_zeroes_after(
+        &mut self,
+        log: &SharedLog,
+        record: Range<u64>,
+    ) -> Result<(), StorageError> {
+        let end = record.end;
+        let options = &log.env.options;
+        let Some(bytes) = append::zeroes_after(record, options, PREALLOCATE_RECORDS_MIN) else {
+            return Ok(());
+        };
+        let room_bytes = self.usage.room_bytes.saturating_sub(bytes);
+        if log.is_short(Usage { room_bytes, ..self.usage }) {
+            return Ok(());
+        }
+        // The length counts all zeroes even if they do not fit, so the log does not try them again.
+        self.length = end + bytes;
+        let Ok(len) = usize::try_from(bytes) else { return Ok(()) };
+        let zeroes = vec![0; len];
+        append::write_zeroes(&*self.file, &zeroes, end, || log.segments.path(self.segment))?;
+        Ok(())
+    }
+
+    /// Calls `write`. While it finds the disk full, frees a part of the reserve and calls it again. Returns
+    /// `None` if the part of the reserve that `purpose` may use is not enough.
+    fn with_reserve<T>(
         &mut self,
         purpose: Purpose,
-        mut write: impl FnMut(&mut Writer) -> Result<(), StorageError>,
-    ) -> Result<bool, StorageError> {
+        mut write: impl FnMut(&mut Writer) -> Result<T, AppendError>,
+    ) -> Result<Option<T>, StorageError> {
         loop {
             match write(self) {
-                Err(error) if may_repeat(&error) => {}
-                written => return written.map(|()| true),
+                Ok(written) => return Ok(Some(written)),
+                Err(AppendError::Failed(error)) => return Err(error),
+                Err(AppendError::Full(_)) => {}
             }
-            if !self.space.release(purpose, self.buffer.len() as u64 / 4) {
-                return Ok(false);
+            let has_freed_space = self.space.release(purpose, self.buffer.len() as u64 / 4);
+            if !has_freed_space {
+                return Ok(None);
             }
         }
-    }
-}
-
-/// After a failed sync, the contents of the disk are unknown, even if the cause is a full disk.
-fn may_repeat(error: &StorageError) -> bool {
-    error.is_full() && matches!(error, StorageError::Io { action: "create" | "write", .. })
-}
-
-fn write_zeroes(file: &dyn File, offset: u64, bytes: u64) -> io::Result<()> {
-    match usize::try_from(bytes) {
-        Ok(0) | Err(_) => Ok(()),
-        Ok(bytes) => file.write_at(&vec![0; bytes], offset),
     }
 }

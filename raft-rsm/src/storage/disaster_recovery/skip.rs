@@ -41,7 +41,8 @@ pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime)
         return Draft::recovered((1 << 32) + (runtime.random() >> 32));
     }
     match skipped {
-        // Older programs can read only this form.
+        // If the number of skipped indexes is known, the entry stores how many more to skip. Older programs
+        // can read only this form, and not the one that stores the target.
         Some(_) => Draft::recovered(Skip::To(to).count(index)),
         None => Draft::recovered_to(to),
     }

@@ -37,8 +37,9 @@ const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The writer syncs the file each time it has written this many bytes. A single sync at the end of
 /// a large image would take long, and the syncs of the log would have to wait for it.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
-/// The same for a snapshot from the leader. The node writes no entries until it has this snapshot,
-/// but each sync pauses the transfer. In between, the writer only starts the write-back.
+/// Replaces [`SYNC_BYTES`] for a snapshot that the node receives from the leader. No sync of the log has to
+/// wait then, because the node writes no entries until it has the snapshot. Each sync pauses the transfer,
+/// so syncs are rarer. Between them, the writer only asks the operating system to begin writing.
 const RECEIVED_SYNC_BYTES: u64 = 8 * SYNC_BYTES;
 
 fn meta_checksum(meta: &[u8], lengths: &[u8]) -> u32 {
@@ -64,7 +65,9 @@ pub(crate) struct ImageWriter {
     written: u64,
     /// The number of bytes whose write-back has begun.
     flushed: u64,
+    /// The number of bytes that were synced.
     synced: u64,
+    /// The number of bytes between two syncs.
     sync_bytes: u64,
     /// The data of the current block. It is written to the file when the block is full.
     block: Vec<u8>,

@@ -1,5 +1,9 @@
-//! Finds the last term and entry that a damaged log had, and cuts the log at its damage. These are
-//! the steps of `storage/repair.rs` that need the format of the log.
+//! Finds the last term and entry that a damaged log had, and cuts the log at its damage. These are the
+//! steps of `storage/repair.rs` that need the format of the log.
+//!
+//! The term and the entry must be proven, and never guessed. With a term that is too low, the repaired node
+//! could vote twice in one term. With an entry that is too early, it could vote for a candidate that lacks
+//! a committed entry.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +30,8 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Continues after the record `sequence`. All records on the way are unreadable.
+    /// Skips the unreadable records up to and including the record `sequence`. They may have changed the
+    /// term and the last entry, so both become unknown, unless the sync marker names exactly that record.
     fn skip_to(&mut self, sequence: u64, marker: Option<SyncMarker>) {
         if let Some(SyncMarker { end, .. }) = marker.filter(|marker| marker.sequence == sequence) {
             *self = Evidence { sequence, term: Some(end.term), last: Some(end.last) };
@@ -52,7 +57,7 @@ impl Replay {
     /// Returns the term and the last entry that the log had before it was damaged. Returns `None` if
     /// the remaining records and the sync marker do not prove them.
     ///
-    /// Only the last segment is read, because its first record holds the state after all others.
+    /// Only the last segment is read, because its first record holds the state after all earlier segments.
     pub(in super::super) fn end_before_damage(
         &self,
         fs: &dyn FileSystem,
@@ -81,7 +86,8 @@ impl Replay {
                 evidence.skip_to(previous, self.marker);
                 evidence.add(record);
             } else if window.is_zero_from(offset)? {
-                // The last record may be torn.
+                // Only zeroes follow this bad record, so it may be torn. It proves only that the record
+                // before it was synced.
                 synced = synced.max(previous);
                 break;
             }

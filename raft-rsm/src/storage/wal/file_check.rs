@@ -39,8 +39,9 @@ impl Wal {
     pub(in super::super) fn check(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
         writer.marker.check()?;
-        // If a file is cut short or overwritten, later writes put the last record into it again. So
-        // the check also looks for the record that was the last one at the previous check.
+        // Suppose that the file was cut short or overwritten, and the log has appended to it since. The
+        // file then has the last record, but lacks earlier ones. So the check also looks for the record
+        // that was the last one at the previous check.
         let last = writer.last;
         let previous = writer.checked.replace(last);
         let records: Vec<_> = writer.closed.iter().copied().chain(previous).chain([last]).collect();

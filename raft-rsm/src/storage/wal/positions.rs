@@ -83,7 +83,8 @@ impl Positions {
         entry_offsets: &[u32],
     ) {
         let extent_bytes = (self.bytes / EXTENT_SHARE).clamp(EXTENT_BYTES_MIN, EXTENT_BYTES);
-        if let (true, Some(last)) = (self.open, self.extents.back_mut())
+        if self.open
+            && let Some(last) = self.extents.back_mut()
             && last.whole_records
             && last.segment == segment
             && last.offset + last.bytes == offset

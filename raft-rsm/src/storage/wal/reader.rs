@@ -118,8 +118,8 @@ impl LogReader {
             }
             Err(error) => {
                 let live = lock(&self.view).positions.first().map(|extent| extent.segment);
-                if error.kind() == io::ErrorKind::NotFound && live.is_none_or(|live| number < live)
-                {
+                let is_compacted = live.is_none_or(|live| number < live);
+                if error.kind() == io::ErrorKind::NotFound && is_compacted {
                     return Ok(None);
                 }
                 Err(StorageError::io("open", &path)(error))

@@ -1,8 +1,9 @@
 //! Removes the segments before the first one that still holds an entry of the log.
 //!
-//! Nothing else is lost with them, because the first record of each segment repeats the hard state
-//! and everything else that the earlier segments held, except the entries. The oldest segment is
-//! removed first, and each removal is synced, so a crash leaves no gap between the segments.
+//! These segments are not needed for a restart, because the first record of each segment repeats the hard
+//! state and the rest of the log's state. The oldest segment is removed first, and each removal is synced
+//! before the next one. Otherwise a crash could leave a gap between the segments, which the next start
+//! would report as damage.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,7 @@ use crate::sync::lock;
 pub(super) struct Removal {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    /// The number of the oldest segment, or `None` after an error. It is locked during a removal.
+    /// The number of the oldest segment, or `None` after an error. The mutex is held during a removal.
     oldest: Mutex<Option<u64>>,
     /// The number of the first segment that must stay.
     needed: AtomicU64,
@@ -67,7 +68,8 @@ impl Removal {
         lock(&self.error).take().map_or(Ok(()), Err)
     }
 
-    /// Returns when no thread will remove a file any more. Another process may then use the directory.
+    /// Ends all removals, and waits for the one that is in progress. Afterwards another process may use the
+    /// directory.
     pub(super) fn stop(&self) {
         self.needed.store(0, Ordering::SeqCst);
         drop(lock(&self.oldest));
@@ -80,9 +82,12 @@ impl Removal {
         {
             match segment::remove(&*self.fs, &self.dir, number) {
                 Ok(()) => *oldest = Some(number + 1),
-                // After a crash, this segment may exist again. Removing later ones would then leave
-                // a gap.
-                Err(error) => (*oldest, *lock(&self.error)) = (None, Some(error)),
+                // The failed removal may not be durable, so this segment may exist after a crash. No later
+                // segment is removed, because that could leave a gap.
+                Err(error) => {
+                    *oldest = None;
+                    *lock(&self.error) = Some(error);
+                }
             }
         }
     }

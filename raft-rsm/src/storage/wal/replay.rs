@@ -1,8 +1,11 @@
 //! Reads the log up to its end or its first damage, without changing it.
 //!
-//! Only one write runs at a time, so a crash can tear only the last record. A bad record is torn if
-//! no data follows it, and the sync marker does not show that it was synced. Any other bad
-//! record is damaged, and may have been acknowledged (Alagappan, FAST '18).
+//! Only one write runs at a time, so a crash can tear only the last record. A bad record counts as torn
+//! only if no data follows it, and the sync marker does not show that it was synced. Any other bad record
+//! is damaged, and may have been acknowledged (Alagappan, FAST '18).
+//!
+//! Suppose that a start cut the log at any bad record. One flipped bit would then silently remove
+//! acknowledged entries, and the node could help to elect a leader that lacks them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use raft_core::{EntryId, LogIndex};
 use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem, empty_if_missing};
 use super::super::log_state::LogState;
-use super::super::{DataFile, StorageError};
+use super::super::{DataFile, StorageError, append};
 use super::file_check::LastRecord;
 use super::positions::Positions;
 use super::record::{self, Header, Meta, Record, decode_record};
@@ -51,10 +54,8 @@ pub(super) struct Tail {
 impl Tail {
     /// Removes a torn record, and makes the other records durable. Returns the length of the file.
     ///
-    /// If a sync failed before the restart, the last record may exist only in the page cache of the
-    /// operating system. The operating system may consider the cached pages clean. A new sync would
-    /// then not write them. So this function writes the last record again before the sync, unless
-    /// `was_synced` says that the sync marker names it.
+    /// `was_synced` says that the sync marker names the last record. Otherwise the record may exist only in
+    /// the page cache, so it is written again before the sync. `append.rs` gives the reason.
     pub(super) fn settle(&self, was_synced: bool) -> Result<u64, StorageError> {
         let Tail { file, path, last: LastRecord { offset, end, .. }, .. } = self;
         if self.torn {
@@ -64,7 +65,7 @@ impl Tail {
         if !was_synced {
             let mut window = Window::new(file.as_ref(), path, *end);
             let record = window.read(*offset, end - offset)?;
-            file.write_at(record, *offset).map_err(StorageError::io("write", path))?;
+            append::write_last_record_again(file.as_ref(), record, *offset, path)?;
         }
         file.sync().map_err(StorageError::io("sync", path))?;
         file.len_bytes().map_err(StorageError::io("read", path))
@@ -101,15 +102,16 @@ impl Replay {
         Some(SyncMarker { sequence: self.next_sequence?.checked_sub(1)?, end })
     }
 
-    /// Checks that the segments hold the first entries of the log.
+    /// Records damage if the segments lack the first entries of the log, because an older file is missing.
     fn check_start(&mut self, dir: &Path) {
         let problem = match &self.state {
             None => "the log is missing".to_owned(),
             Some(state) => {
                 let start = state.start.last.index;
-                if state.terms.last().index == start
-                    || self.positions.first().is_some_and(|extent| extent.first <= start.next())
-                {
+                let is_empty = state.terms.last().index == start;
+                let has_first_entry =
+                    self.positions.first().is_some_and(|extent| extent.first <= start.next());
+                if is_empty || has_first_entry {
                     return;
                 }
                 format!("the log starts after entry {start}, which must be in earlier files")
@@ -142,7 +144,9 @@ impl Replay {
             if tail.last.end > RECORDS_OFFSET {
                 let last = self.state.as_ref().map(|state| state.terms.last()).unwrap_or_default();
                 self.files.push(DataFile { path: tail.path.clone(), bytes: tail.last.end, last });
-                self.closed.extend(self.tail.replace(tail).map(|before| before.last));
+                if let Some(previous) = self.tail.replace(tail) {
+                    self.closed.push(previous.last);
+                }
             }
             read?;
         }
@@ -158,6 +162,7 @@ impl Replay {
                 "it begins with record {}, but the file before it ends before record {expected}",
                 header.first_sequence
             );
+            // 48 is the offset of the first sequence number in the header of the segment.
             return Err(StorageError::damaged(path, 48, &problem));
         }
         let file_bytes = tail.file.len_bytes().map_err(StorageError::io("read", path))?;
@@ -182,11 +187,13 @@ impl Replay {
         let is_zero = window.is_zero_from(tail.last.end)?;
         // Only the last segment can end with a torn record. The first record of a segment cannot be
         // torn: it was durable before the segment got its name.
-        if tail.last.end == RECORDS_OFFSET || !(is_last || is_zero) {
+        let is_first_record = tail.last.end == RECORDS_OFFSET;
+        if is_first_record || (!is_last && !is_zero) {
             return damaged(&bad.problem);
         }
-        if is_last && self.marker.is_some_and(|marker| Some(marker.sequence) >= self.next_sequence)
-        {
+        let was_synced =
+            self.marker.is_some_and(|marker| Some(marker.sequence) >= self.next_sequence);
+        if is_last && was_synced {
             return damaged(&format!("{}, although the record was synced", bad.problem));
         }
         if !is_zero {

@@ -26,6 +26,7 @@ use raft_core::NodeId;
 
 use super::super::StorageError;
 use super::super::advice::JOIN_AGAIN;
+use super::super::append::{self, AppendError};
 use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem, read_up_to};
 use super::super::log_state::LogState;
@@ -90,18 +91,8 @@ pub(super) fn temporary_path(dir: &Path, number: u64) -> PathBuf {
     path(dir, number).with_extension(&TEMPORARY_SUFFIX[1..])
 }
 
-/// Creates a file, or empties the one that a failed attempt has left.
-pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> std::io::Result<Arc<dyn File>> {
-    match fs.create(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            fs.open(path).and_then(|file| file.set_len(0).map(|()| file))
-        }
-        created => created,
-    }
-}
-
-/// Creates a segment that begins with `state`, in the file `spare` if there is one. Returns the
-/// open file, its path, and the position of its only record.
+/// Creates a segment whose first record holds `state`. If `spare` is given, that prepared file becomes the
+/// segment. Returns the open file, its path, and the position of its only record.
 ///
 /// The segment and its name are durable when this function returns. A crash leaves a complete
 /// segment or none.
@@ -116,7 +107,7 @@ pub(super) fn create(
     (number, first_sequence): (u64, u64),
     state: &LogState,
     spare: Option<Filled>,
-) -> Result<(Arc<dyn File>, PathBuf, LastRecord), StorageError> {
+) -> Result<(Arc<dyn File>, PathBuf, LastRecord), AppendError> {
     let path = path(dir, number);
     let salt = runtime.random();
     let mut bytes = Vec::new();
@@ -127,13 +118,13 @@ pub(super) fn create(
         Some(spare) => spare,
         None => {
             let temporary = temporary_path(dir, number);
-            let file = create_empty(fs, &temporary);
-            (file.map_err(StorageError::io("create", &temporary))?, temporary)
+            let file = append::create_empty(fs, &temporary)?;
+            (file, temporary)
         }
     };
-    file.write_at(&bytes, 0).map_err(StorageError::io("write", &temporary))?;
+    append::write_at(&*file, &bytes, 0, || &temporary)?;
     file.sync().map_err(StorageError::io("sync", &temporary))?;
-    fs.rename(&temporary, &path).map_err(StorageError::io("rename", &temporary))?;
+    append::rename(fs, &temporary, &path)?;
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
     let end = bytes.len() as u64;
     Ok((file, path, LastRecord { segment: number, salt, offset: RECORDS_OFFSET, end }))
@@ -175,8 +166,8 @@ pub(super) fn read_header(
     decode_header(&bytes, path, owner, number)
 }
 
-/// Like [`read_header`], but accepts damage in the magic and the format version. The checksum does
-/// not cover them, so it still proves the other fields.
+/// Like [`read_header`], but accepts damage in the magic and the format version. The checksum covers only
+/// the other fields, so it can still verify these.
 pub(super) fn read_header_fields(
     file: &dyn File,
     path: &Path,

@@ -1,12 +1,13 @@
 //! The sync marker: a small file beside the log that names the last synced record.
 //!
-//! A torn record and a damaged last record look the same. The marker tells them apart, because it is
-//! written after the sync of a record, and before the write is acknowledged. It also shows if the
-//! end of the log is missing.
+//! A torn record and a damaged last record look the same. A start may remove a torn record, but a damaged
+//! one may have been acknowledged. The marker tells them apart, because it is written after the sync of a
+//! record, and before the write is acknowledged. It also shows if the end of the log is missing.
 //!
-//! A second sync would double the time of a write. So only the write of a new term or vote waits for
-//! the sync of the marker. Otherwise a task syncs it a little later. After a power failure, the marker
-//! may name an earlier record, or be torn. It never names a record that was not durable.
+//! The marker must never name a record that was not durable, or a start would report a torn record as
+//! damage. But the marker may lag behind. Syncing it for each write would double the time of the write, so
+//! only a new term or vote waits for that sync. Otherwise a task syncs the marker a little later. After a
+//! power failure, the marker may therefore name an earlier record, or be torn itself.
 //!
 //! ```text
 //! 36 bytes, little-endian
@@ -27,6 +28,7 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use raft_core::{EntryId, Incarnation, LogIndex, Term};
 
+use super::super::append::{self, AppendError};
 use super::super::data_dir::SYNC_MARKER;
 use super::super::file_check::{starts_with, unchanged};
 use super::super::fs::{File, FileSystem, read_up_to};
@@ -115,7 +117,7 @@ impl MarkerFile {
             opened => opened.map_err(StorageError::io("open", &path))?,
         };
         let mut opened = MarkerFile { file, path, incarnation, bytes: None, written: None };
-        opened.write(marker)?;
+        opened.write(marker).map_err(AppendError::into_cause)?;
         opened.sync()?;
         Ok(opened)
     }
@@ -141,8 +143,8 @@ impl MarkerFile {
             while writes.next().await.is_some() {
                 for_task.sleep(SYNC_AFTER).await;
                 let file = Arc::clone(&file);
-                if let Ok(Err(error)) = blocking(&*for_task, "sync mark", move || file.sync()).await
-                {
+                let synced = blocking(&*for_task, "sync mark", move || file.sync()).await;
+                if let Ok(Err(error)) = synced {
                     // No acknowledged data depends on this sync, and the next write replaces the
                     // whole content.
                     tracing::warn!(path = %path.display(), %error, "cannot sync");
@@ -153,10 +155,11 @@ impl MarkerFile {
         self.written = Some(written);
     }
 
-    pub(crate) fn write(&mut self, marker: SyncMarker) -> Result<(), StorageError> {
+    /// Replaces the marker, without a sync. The record that `marker` names must be durable already.
+    pub(crate) fn write(&mut self, marker: SyncMarker) -> Result<(), AppendError> {
         let bytes = marker.encode(self.incarnation);
         self.bytes = None;
-        self.file.write_at(&bytes, 0).map_err(StorageError::io("write", &self.path))?;
+        append::write_at(&*self.file, &bytes, 0, || &self.path)?;
         self.bytes = Some(bytes);
         if let Some(written) = &mut self.written {
             // If the channel is full, a sync is due already.

@@ -1,4 +1,4 @@
-//! Reads a segment in pieces.
+//! Reads a segment through a buffer, so that a start needs few system calls and little memory.
 
 use std::path::Path;
 
@@ -6,13 +6,14 @@ use super::super::StorageError;
 use super::super::fs::{File, read_up_to};
 use super::record::{HEADER_BYTES, Header};
 
-/// The log is read in pieces of this many bytes. A longer record is read as one piece.
+/// The number of bytes that one read puts into the buffer. A longer record is read at once.
 const WINDOW_BYTES: usize = 256 * 1024;
 
 pub(super) struct Window<'a> {
     file: &'a dyn File,
     pub(super) path: &'a Path,
     pub(super) file_bytes: u64,
+    /// The offset in the file at which `bytes` begins.
     offset: u64,
     bytes: Vec<u8>,
 }

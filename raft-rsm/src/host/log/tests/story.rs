@@ -1,4 +1,4 @@
-//! Draws changes of a few groups, and knows which state each group must have.
+//! Makes random changes to a few groups, and keeps a model of the state that each group must have.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write as _};
@@ -15,7 +15,7 @@ use raft_core::{
     SnapshotMeta, Term, Vote, Write, WriteId,
 };
 
-use super::super::{ReplicaStorage, SharedLog};
+use super::super::{Flushed, ReplicaStorage, SharedLog};
 use super::disk::{TestDisk, mix};
 use crate::identity::{ClusterId, GroupId, Identity};
 use crate::storage::{Env, FileStorageOptions, MemoryStorage, StorageError, file};
@@ -130,7 +130,7 @@ impl Host {
         if let Some(result) = work.now_or_never() {
             return Some(result);
         }
-        while self.log.flush(&mut lock(&self.log.writer), false) == Some(true) {}
+        while self.log.flush(&mut lock(&self.log.writer), false) == Flushed::Record {}
         work.now_or_never()
     }
 
@@ -170,7 +170,7 @@ pub(super) struct Story {
     random: u64,
     /// The state after the latest step.
     models: BTreeMap<GroupId, Option<MemoryStorage>>,
-    /// The state before it.
+    /// The state before the latest step.
     before: Views,
 }
 
@@ -192,7 +192,8 @@ impl Story {
         self.models.iter().map(|(id, model)| (*id, model.as_ref().map(|it| view(it)))).collect()
     }
 
-    /// The latest step has failed, so it must have its whole effect or none. Returns the state.
+    /// Checks that the latest step, which a crash has interrupted, has had its whole effect or none.
+    /// Returns the state of the host.
     pub(super) fn check_after_crash(&self, host: &Host) -> Views {
         let found = host.views();
         assert!(found == self.before || found == self.views(), "{found:#?}\n{:#?}", self.before);
@@ -240,7 +241,8 @@ impl Story {
     ) -> Result<(), StorageError> {
         let mut last =
             log.terms.last().max(log.snapshot.as_ref().map_or(EntryId::ZERO, |it| it.last));
-        // An equal name would replace the file before the log names it.
+        // The new snapshot must not end at the same entry as the old one. It would get the same file name,
+        // and so replace the old file before the log names the new snapshot.
         if self.below(4) == 0 || log.snapshot.as_ref().is_some_and(|it| it.last == last) {
             last = EntryId::new(last.term.max(log.hard_state.term), LogIndex(last.index.0 + 3));
         }

@@ -1,0 +1,211 @@
+//! The rules for appending a record. They hold for the log of a single node (`wal.rs`), and for the log
+//! that the groups of a host share (`host/log/writer.rs`).
+//!
+//! # A write may be repeated, but a failed sync stops the log
+//!
+//! If the disk is full when a log creates, writes or renames a file, no data is lost. The log frees some
+//! space or waits, and then writes the same place in the file again.
+//!
+//! A failed sync is different, even if its cause is a full disk. The operating system may mark the
+//! unwritten pages as clean, and it reports the error only once (Rebello, ATC '20). Suppose that the log
+//! synced again. That sync would succeed without writing the pages, the node would acknowledge the record,
+//! and a power failure would lose it.
+//!
+//! [`AppendError`] keeps the two cases apart. Only the functions of this file can construct its case
+//! `Full`, and each of them performs its file operation itself. `?` turns every other error into `Failed`.
+//! None of these functions syncs a file of a log. One of them, [`rewrite`], syncs a temporary file, and
+//! explains why that is safe.
+//!
+//! # Only zeroes follow the last record
+//!
+//! If a write extends a file, the next sync is slow, because it must also commit the journal of the file
+//! system. So a log extends its file by many zeroes at once, and later records overwrite them. The zeroes
+//! only save time: a start never takes them for a record, and a write succeeds even if they do not fit on
+//! the disk. For long records the zeroes are omitted, because writing each byte twice would take longer
+//! than the commit of the journal.
+//!
+//! The logs differ in when they expect a gain. A single node wants room for four more records of the same
+//! length, and also looks at the mean length of its records. A host wants room for eight, and writes no
+//! zeroes when its disk is nearly full.
+//!
+//! # A start makes the last record durable, or removes it
+//!
+//! A log syncs each record before it writes the next one, so a crash can tear only the last record. A torn
+//! record was never acknowledged, and a start cuts it off.
+//!
+//! A last record that looks whole is not always durable. Suppose that its sync failed, and the process was
+//! restarted. The start then reads the record from the page cache, although it is not on the disk, and the
+//! node goes on to acknowledge it. So unless the record is known to have been synced, the start writes it
+//! again ([`write_last_record_again`]), and then syncs the file. Because each attempt writes the record
+//! again, this step is safe to repeat even after a failed sync. `reserve::at_start` does so on a full disk.
+//!
+//! The logs differ in the details, so each has its own function for this step:
+//!
+//! - A single node (`Tail::settle`) cuts the file only if it ends with a torn record, and so keeps its
+//!   zeroes. It cuts before it writes. Only the sync marker shows that the last record was synced.
+//! - A host (`Writer::open`) always cuts the file after the last record. It writes before it cuts. The copy
+//!   of a record's list also shows that the record was synced.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fs::{self, File, FileSystem};
+use super::{FileStorageOptions, StorageError};
+use crate::error::is_full;
+
+/// The pause before the next attempt of a write that does not fit on the disk.
+pub(crate) const WRITE_AGAIN: Duration = Duration::from_millis(200);
+
+/// Why a step of an append has failed.
+#[derive(Debug)]
+pub(crate) enum AppendError {
+    /// The disk is full. The step has synced no part of the record, so it may be repeated.
+    Full(DiskFull),
+    /// Any other error. The contents of the disk are unknown, so the log must refuse all further writes.
+    Failed(StorageError),
+}
+
+/// The error within [`AppendError::Full`]. Its field is private, so that no other file can construct it.
+#[derive(Debug)]
+pub(crate) struct DiskFull(StorageError);
+
+impl From<StorageError> for AppendError {
+    fn from(error: StorageError) -> AppendError {
+        AppendError::Failed(error)
+    }
+}
+
+impl AppendError {
+    pub(crate) fn cause(&self) -> &StorageError {
+        match self {
+            AppendError::Full(DiskFull(error)) | AppendError::Failed(error) => error,
+        }
+    }
+
+    /// Returns the plain error, for a caller that does not repeat the step.
+    pub(crate) fn into_cause(self) -> StorageError {
+        match self {
+            AppendError::Full(DiskFull(error)) | AppendError::Failed(error) => error,
+        }
+    }
+}
+
+/// The only place that constructs [`AppendError::Full`]. `describe` adds the operation and the path.
+fn classify(error: io::Error, describe: impl FnOnce(io::Error) -> StorageError) -> AppendError {
+    if is_full(&error) {
+        AppendError::Full(DiskFull(describe(error)))
+    } else {
+        AppendError::Failed(describe(error))
+    }
+}
+
+/// Writes `bytes` without a sync. `path` is called only after an error, because it may allocate.
+pub(crate) fn write_at<P: AsRef<Path>>(
+    file: &dyn File,
+    bytes: &[u8],
+    offset: u64,
+    path: impl FnOnce() -> P,
+) -> Result<(), AppendError> {
+    let Err(error) = file.write_at(bytes, offset) else { return Ok(()) };
+    let path = path();
+    Err(classify(error, StorageError::io("write", path.as_ref())))
+}
+
+/// Creates a file that does not exist yet.
+pub(crate) fn create(fs: &dyn FileSystem, path: &Path) -> Result<Arc<dyn File>, AppendError> {
+    fs.create(path).map_err(|error| classify(error, StorageError::io("create", path)))
+}
+
+/// Creates a file, or empties the file that an earlier attempt has left.
+pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> Result<Arc<dyn File>, AppendError> {
+    fs::create_empty(fs, path).map_err(|error| classify(error, StorageError::io("create", path)))
+}
+
+pub(crate) fn open_or_create(
+    fs: &dyn FileSystem,
+    path: &Path,
+) -> Result<Arc<dyn File>, AppendError> {
+    fs::open_or_create(fs, path).map_err(|error| classify(error, StorageError::io("create", path)))
+}
+
+pub(crate) fn rename(fs: &dyn FileSystem, from: &Path, to: &Path) -> Result<(), AppendError> {
+    fs.rename(from, to).map_err(|error| classify(error, StorageError::io("rename", from)))
+}
+
+/// Returns whether a directory exists, for a caller that would otherwise create it.
+pub(crate) fn dir_exists(fs: &dyn FileSystem, dir: &Path) -> Result<bool, AppendError> {
+    match fs.list(dir) {
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(classify(error, StorageError::io("create", dir))),
+    }
+}
+
+/// Creates a directory. Returns `false` if it exists already. `describe` words the error.
+pub(crate) fn create_dir(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    describe: impl FnOnce(io::Error) -> StorageError,
+) -> Result<bool, AppendError> {
+    match fs.create_dir(dir) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        Err(error) => Err(classify(error, describe)),
+    }
+}
+
+/// Replaces the whole contents of a temporary file, and syncs it. The write that completes a repair needs
+/// this for the new file `identity`.
+///
+/// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
+/// all bytes again, so it does not rely on any page of a failed attempt.
+pub(crate) fn rewrite(file: &dyn File, bytes: &[u8], path: &Path) -> Result<(), AppendError> {
+    let attempt = || {
+        file.set_len(0)?;
+        file.write_at(bytes, 0)?;
+        file.sync()
+    };
+    attempt().map_err(|error| classify(error, StorageError::io("write", path)))
+}
+
+/// Returns how many zeroes to write after a record that has extended its segment. `record` is the record's
+/// range in the file. Returns `None` if fewer than `records_min` records of this length fit into the zeroes.
+pub(crate) fn zeroes_after(
+    record: Range<u64>,
+    options: &FileStorageOptions,
+    records_min: u64,
+) -> Option<u64> {
+    let rest_of_segment = options.segment_bytes.saturating_sub(record.end);
+    let zero_bytes = options.preallocate_bytes.min(rest_of_segment);
+    let record_bytes = record.end - record.start;
+    (record_bytes <= zero_bytes / records_min).then_some(zero_bytes)
+}
+
+/// Writes zeroes after the last record. Returns `false` if the disk has no room for all of them. That is no
+/// error, because the record itself is complete.
+pub(crate) fn write_zeroes<P: AsRef<Path>>(
+    file: &dyn File,
+    zeroes: &[u8],
+    offset: u64,
+    path: impl FnOnce() -> P,
+) -> Result<bool, StorageError> {
+    match write_at(file, zeroes, offset, path) {
+        Ok(()) => Ok(true),
+        Err(AppendError::Full(_)) => Ok(false),
+        Err(AppendError::Failed(error)) => Err(error),
+    }
+}
+
+/// Writes the last record over itself at a start. This marks its pages as dirty, so the caller's next sync
+/// writes them to the disk even if an earlier sync has failed.
+pub(crate) fn write_last_record_again(
+    file: &dyn File,
+    record: &[u8],
+    offset: u64,
+    path: &Path,
+) -> Result<(), StorageError> {
+    file.write_at(record, offset).map_err(StorageError::io("write", path))
+}
