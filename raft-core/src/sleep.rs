@@ -1,10 +1,16 @@
-//! Lets an idle group stop its heartbeats. `raft-rsm` uses this on hosts. It is not part of the public
-//! interface.
+//! Lets an idle group stop its heartbeats and election timers. `raft-rsm` uses this on *hosts*, which are
+//! processes that run replicas of many groups. It is not part of the public interface.
 //!
-//! A leader and each follower exchange *promises*: "I will send you a *notice* when I see another term
-//! or leader, or when I stop". A promise holds for one session of the [`Contact`] between their hosts.
-//! Within a session no notice is lost, so the beats of the other host can replace the messages of the
-//! other replica.
+//! Invariant: a replica that relies on a peer sleeps only as long as it would be told of a change of this
+//! peer. Suppose that a leader steps down, and that its followers are not told. They have no election
+//! timers, so the group would stay without a leader for ever.
+//!
+//! The hosts send each other regular *beats*. A beat shows that a host runs, but says nothing about a
+//! particular group. So a leader and each follower also exchange *promises*: "I will send you a *withdrawal
+//! notice* when I see another term or leader, or when I stop". A promise holds for one *host session*,
+//! which is a period in which the two hosts hear each other and lose no withdrawal notice: see [`Contact`].
+//! During a host session, the hosts are *in contact*, and each beat counts as a message of the replica
+//! that has promised.
 //!
 //! | replica | needs no timer if |
 //! |---|---|
@@ -12,10 +18,11 @@
 //! | leader | it has no work, a quorum has promised and has the whole log, and all other members are out of contact |
 //! | without a leader | no quorum is in contact |
 //!
-//! A leader sleeps after the last acknowledgement, although the message with the commit index may still be lost.
-//! A follower that waits too long for this index sends a *reminder*: it repeats its promise. After each promise,
-//! a leader stays awake until the follower has answered a heartbeat with the last commit index. If the follower's
-//! host sends no reminders, the leader waits for such an answer after each entry.
+//! After a write, the leader sleeps as soon as it has the last acknowledgement. Its message with the new
+//! commit index may still be lost, and no heartbeat would repeat it. So a follower that waits too long for
+//! this index sends a *reminder*: it repeats its promise. After each promise of a follower, the leader stays
+//! awake until this follower has answered a heartbeat with the latest commit index. Hosts of an earlier
+//! release send no reminders, so the leader waits for such an answer of their followers after each entry.
 //!
 //! Sleep only moves timers. It extends no lease and confirms no read, so it cannot affect safety.
 
@@ -32,14 +39,16 @@ use crate::progress::{Progress, ProgressState};
 use crate::quorum::Tally;
 use crate::{LogIndex, Member, Node, NodeId, Term};
 
-/// For this many election timeouts, beats replace the responses to a leader that is awake. So an
-/// overloaded host causes no elections, but a leader still notices a replica that never responds.
+/// A leader that is awake accepts the beats of a follower's host in place of the follower's responses, but
+/// only for this many election timeouts. So an overloaded host causes no elections, but the leader still
+/// notices a replica that never responds.
 const GRACE_TIMEOUTS: u32 = 8;
 
 /// A leader delays a heartbeat or a commit index by at most this many election timeouts.
 const DELAY_TIMEOUTS: u32 = GRACE_TIMEOUTS / 2;
 
-/// A follower sends a reminder after this many election timeouts.
+/// A follower sends a reminder when it has waited for the commit index for this many election timeouts.
+/// This is longer than the leader may delay the index.
 const REMINDER_TIMEOUTS: u32 = DELAY_TIMEOUTS + 1;
 
 /// A message between two replicas about their sleep.
@@ -47,30 +56,32 @@ const REMINDER_TIMEOUTS: u32 = DELAY_TIMEOUTS + 1;
 pub enum Signal {
     /// The sender leads this term, or follows the receiver in it.
     Promise(Term),
-    /// The sender withdraws its promise.
+    /// The withdrawal notice: the sender's promise no longer holds.
     Notice,
 }
 
 /// Something that the driver of a [`Sleeper`] must do or know.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Send the signal. A promise must be dropped if the session has changed.
+    /// Send the signal. The driver must drop a promise if the host session `session` has ended meanwhile.
     Send {
         /// The receiver.
         to: NodeId,
-        /// The number of the session.
+        /// The [`Session::number`] of the host session with the receiver.
         session: u64,
         /// The content.
         signal: Signal,
     },
-    /// The peer has kept its promise until this time.
+    /// The peer counts as alive at this time, because it has promised and its host has sent beats.
     Heard(NodeId, Duration),
     /// Give the node [`crate::Input::Disconnected`] after its tick.
     Disconnected(NodeId),
 }
 
-/// The promises of one replica. In each round, its driver calls [`Sleeper::begin_round`] before the tick,
-/// [`Sleeper::receive`] after the messages, and [`Sleeper::end_round`] after the drain.
+/// The promises that one replica has given and received.
+///
+/// In each round, the driver calls [`Sleeper::begin_round`] before the node's tick, [`Sleeper::receive`] after
+/// the node has got the messages, and [`Sleeper::end_round`] after it has taken the node's effects.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub struct Sleeper {
@@ -78,34 +89,47 @@ pub struct Sleeper {
     view: (Term, Option<NodeId>),
     /// The other members, and the leader.
     peers: Vec<Peer>,
-    /// When a leader repeats the promises that have no answer.
+    /// When a leader next repeats its promise to the peers that have not answered it with their own.
     repeat_at: Duration,
-    /// The last entry of a leader, and its latest heartbeat round when it first saw that this entry was
-    /// committed and stored by all. The response to a later round shows that a follower knows this.
-    settled: Option<(LogIndex, u64)>,
+    /// Set when a leader first sees that its last entry is committed, and stored by all followers in contact.
+    settled: Option<Settled>,
     /// The latest heartbeat round of a leader, and when [`Sleeper::await_responses`] first saw it.
     latest_round: Option<(u64, Duration)>,
     /// The index of the node's last entry in the previous round.
     last: Option<LogIndex>,
-    /// When a follower sends a reminder, unless it learns before that its log is committed.
+    /// When a follower sends a reminder, unless it learns earlier that its whole log is committed.
     remind_at: Option<Duration>,
+    /// See [`Sleeper::omit_reminders`].
     omits_reminders: bool,
     is_asleep: bool,
+    /// Whether [`Sleeper::throttle`] has stopped the timers until the next round.
     is_throttled: bool,
+}
+
+/// The moment at which a leader had nothing left to do but to tell its followers the commit index.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "model", derive(Hash))]
+struct Settled {
+    /// The index of the leader's last entry, which was committed.
+    last: LogIndex,
+    /// The leader's latest heartbeat round. A follower that answers a later round knows the commit index.
+    round: u64,
 }
 
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 struct Peer {
     id: NodeId,
+    /// The host session with the peer's host, as this replica has seen it in its latest round.
     session: Session,
     /// Whether this replica has the peer's promise.
     has_promised: bool,
-    /// Whether the peer may have this replica's promise.
+    /// Whether the peer may have this replica's promise, and must therefore get a withdrawal notice.
     expects_notice: bool,
-    /// Whether the peer has known the last commit index at some time after its latest promise.
+    /// Whether the peer has answered a heartbeat with the then latest commit index since its latest promise.
     was_up_to_date: bool,
-    /// When the peer last sent a message, or needed to send none.
+    /// When the peer last responded to this leader, or when the leader last slept or was throttled, and so
+    /// expected no response. [`GRACE_TIMEOUTS`] counts from this time.
     answered_at: Duration,
 }
 
@@ -115,6 +139,7 @@ impl Peer {
         emit(Event::Send { to: self.id, session: self.session.number, signal });
     }
 
+    /// Forgets the peer's promise, and withdraws the promise of this replica.
     fn withdraw(&mut self, emit: &mut impl FnMut(Event)) {
         self.has_promised = false;
         if self.expects_notice {
@@ -155,9 +180,9 @@ impl Sleeper {
         }
     }
 
-    /// Stops the timers of a node that is awake until its next round, and returns whether it has done so.
-    /// A leader keeps them for a read or a transfer, or if it may have to step down. Follows
-    /// [`Sleeper::end_round`].
+    /// Stops the timers of a node that is awake. They stay stopped until the node's next round. Returns
+    /// whether it has stopped them: a leader keeps its timers during a read or a transfer, and if it may have
+    /// to step down because it lacks a quorum of promises. Call this after [`Sleeper::end_round`].
     pub fn throttle(&mut self, node: &Node) -> bool {
         let needs_timers = |leader: &Leader| {
             leader.transfer.is_some()
@@ -182,7 +207,8 @@ impl Sleeper {
         }
     }
 
-    /// Returns the peers. The replica needs a round after each change of its contact with one of them.
+    /// Returns the other members and the leader. The driver must run a round whenever a host session with one
+    /// of them begins or ends.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers.iter().map(|peer| peer.id)
     }
@@ -203,8 +229,8 @@ impl Sleeper {
         self.peers.iter().find(|peer| peer.id == id)
     }
 
-    /// Counts the beats as messages of the peers that have promised, and ends the promises of sessions that
-    /// have ended. `session_of` returns the latest session with a host.
+    /// Counts the beats as messages of the peers that have promised, and ends the promises of host sessions
+    /// that have ended. `session_of` returns the latest host session with a host.
     pub fn begin_round(
         &mut self,
         node: &mut Node,
@@ -223,7 +249,8 @@ impl Sleeper {
                 peer.answered_at = now;
             }
             let is_same = session.number == before.number;
-            // The same process is back. Its replica has probably not changed, and gets time to say so.
+            // The peer's host has a new host session, but has not restarted. Its replica has probably not
+            // changed, so the timers move once more, which gives the replica time to promise again.
             let is_back = !is_same && session.is_open && session.run == before.run;
             if peer.has_promised && (is_same || is_back) {
                 peer.hear(node, session.heard_at.min(now), &mut emit);
@@ -232,7 +259,9 @@ impl Sleeper {
                 has_changed = true;
                 has_returned |= session.is_open;
                 peer.withdraw(&mut emit);
-                if before.is_open && !(is_back && node.leader == Some(peer.id)) {
+                // A follower that is told of a lost leader campaigns at once.
+                let is_leader_back = is_back && node.leader == Some(peer.id);
+                if before.is_open && !is_leader_back {
                     emit(Event::Disconnected(peer.id));
                 }
             }
@@ -247,8 +276,9 @@ impl Sleeper {
         }
     }
 
-    /// Returns whether a leader can serve its callers without the peers that were out of contact in its last
-    /// round. Its driver may then hide their new sessions from it for some time.
+    /// Returns whether this node leads, and can serve its callers without the peers that were out of contact
+    /// in its last round. If so, the driver may delay the catch-up of these peers when their hosts return, by
+    /// passing on the old, closed host sessions for some time.
     pub fn can_do_without_absent(
         &self,
         node: &Node,
@@ -272,7 +302,7 @@ impl Sleeper {
             && self.is_quorum(node, is_reliable)
     }
 
-    /// Returns the session with `peer` that the replica has seen in its last round, if it was closed.
+    /// Returns the host session with `peer` as the replica saw it in its last round, if it was closed then.
     #[must_use]
     pub fn closed_session(&self, peer: NodeId) -> Option<Session> {
         self.peer(peer).map(|peer| peer.session).filter(|session| !session.is_open)
@@ -285,7 +315,8 @@ impl Sleeper {
         }
     }
 
-    /// Takes the latest signal of a peer, which has arrived in the session with the number `session`.
+    /// Handles the latest signal of the peer `from`. It has arrived in the host session with the number
+    /// `session`.
     pub fn receive(
         &mut self,
         node: &Node,
@@ -296,11 +327,12 @@ impl Sleeper {
         self.follow(node, session_of, &mut emit);
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) else { return };
         let leads = node.leader == Some(node.id());
-        // A follower may promise only in answer, so a leader that does not expect this has withdrawn.
+        // A follower promises only in answer to the promise of its leader. If the leader has withdrawn that
+        // promise meanwhile, the answer is outdated.
         let is_expected = if leads { peer.expects_notice } else { node.leader == Some(from) };
-        peer.has_promised = is_expected
-            && signal == Signal::Promise(node.term)
-            && (peer.session.number, peer.session.is_open) == (session, true);
+        let is_current_session = peer.session.is_open && peer.session.number == session;
+        peer.has_promised =
+            is_expected && signal == Signal::Promise(node.term) && is_current_session;
         // The peer may have restarted, and forgotten the commit index.
         self.settled = None;
         peer.was_up_to_date = false;
@@ -309,7 +341,7 @@ impl Sleeper {
         }
     }
 
-    /// Sends promises and notices, and decides whether the node sleeps.
+    /// Sends promises and withdrawal notices, and decides whether the node sleeps.
     pub fn end_round(
         &mut self,
         node: &Node,
@@ -328,17 +360,20 @@ impl Sleeper {
         self.await_commit(node, emit);
     }
 
-    /// Lets a follower remind its leader of entries that are not committed. [`Sleeper::end_round`] calls this. A
-    /// follower that still has its leader's promise, and has got no signal, needs only this call.
+    /// Sends a reminder if this follower has waited too long for the commit of its last entry.
+    ///
+    /// [`Sleeper::end_round`] calls this. If a follower still has its leader's promise, and has got no signal
+    /// in this round, the driver may call this method alone.
     pub fn await_commit(&mut self, node: &Node, mut emit: impl FnMut(Event)) {
         if self.omits_reminders {
             return;
         }
         let last = node.log.last().index;
-        let has_new_entries = self.last.replace(last).is_some_and(|before| before != last);
+        let last_before = self.last.replace(last);
+        let has_new_entries = last_before.is_some_and(|before| before != last);
         let is_leader = |peer: &&mut Peer| node.leader == Some(peer.id) && peer.has_promised;
-        let Some(leader) = self.peers.iter_mut().find(is_leader).filter(|_| node.commit < last)
-        else {
+        let awaits_commit = node.commit < last;
+        let Some(leader) = self.peers.iter_mut().find(is_leader).filter(|_| awaits_commit) else {
             self.remind_at = None;
             return;
         };
@@ -363,15 +398,18 @@ impl Sleeper {
         node.options.election_timeout.saturating_mul(DELAY_TIMEOUTS)
     }
 
-    /// Lets a leader send its next heartbeat `wait` after the latest responses of its followers, as long as
-    /// it only replicates entries to followers that have promised. Follows [`Sleeper::end_round`].
+    /// Delays a leader's next heartbeat until one of the followers in contact has not responded for the time
+    /// `wait`. It does so only while all these followers have promised and are in the state of steady
+    /// replication, and no read, transfer or change of members is in progress. Call this after
+    /// [`Sleeper::end_round`].
     pub fn delay_heartbeat(&self, node: &mut Node, wait: Duration) {
         let wait = wait.min(Sleeper::delay_max(node));
         let usual = node.now().saturating_add(node.options.heartbeat_interval);
         let may_wait = wait > node.options.heartbeat_interval
             && !node.changes_members()
             && self.is_quorum(node, |peer| peer.has_promised);
-        // The leader checks its own disk only at a heartbeat.
+        // The leader notices a stalled write of its own only at a heartbeat, so new responses must not keep
+        // delaying the heartbeat while a write is in progress.
         let check_at = node.disk.busy_since().map_or(Duration::MAX, |it| it.saturating_add(wait));
         let Some(leader) = node.leader_state() else { return };
         let due_for = |it: &Progress| {
@@ -379,6 +417,7 @@ impl Sleeper {
             let peer = self.peer(it.id).filter(|peer| peer.has_promised && is_steady);
             peer.map_or(Duration::ZERO, |peer| peer.answered_at.saturating_add(wait))
         };
+        // Undo the delay of an earlier round, whose conditions may no longer hold.
         leader.heartbeat_due = leader.heartbeat_due.min(usual);
         if may_wait && leader.transfer.is_none() && leader.reads.is_empty() {
             let in_contact = leader.peers.iter().filter(|it| self.is_in_contact(it));
@@ -389,7 +428,7 @@ impl Sleeper {
 
     /// Lets a leader with a quorum of promises wait for the responses to its last heartbeat before it sends the
     /// next one, for at most half an election timeout. Otherwise a slow host would get more heartbeats the
-    /// longer its queues are. Follows [`Sleeper::delay_heartbeat`].
+    /// longer its queues are. Call this after [`Sleeper::delay_heartbeat`].
     pub fn await_responses(&mut self, node: &mut Node) {
         let RoleState::Leader(leader) = &node.role else { return };
         self.latest_round.take_if(|(round, _)| *round != leader.round);
@@ -410,14 +449,20 @@ impl Sleeper {
     }
 
     /// Lets a leader send a heartbeat now, if it needs only the responses to that heartbeat to fall asleep.
-    /// Returns whether this is the case. Follows [`Sleeper::await_responses`].
+    /// Returns whether this is the case. Call this after [`Sleeper::await_responses`].
     pub fn confirm_at_once(&self, node: &mut Node) -> bool {
         let now = node.now();
         let last = node.log.last().index;
-        let is_settled = |leader: &&mut Leader| self.settled == Some((last, leader.round));
-        node.leader_state().filter(is_settled).map(|leader| leader.heartbeat_due = now).is_some()
+        let Some(leader) = node.leader_state() else { return false };
+        let needs_only_heartbeat = self.settled == Some(Settled { last, round: leader.round });
+        if needs_only_heartbeat {
+            leader.heartbeat_due = now;
+        }
+        needs_only_heartbeat
     }
 
+    /// A removed follower always counts as in contact. It is no peer, so its host session is unknown, and
+    /// the leader must stay awake to tell it of its removal.
     fn is_in_contact(&self, follower: &Progress) -> bool {
         follower.leaving.is_some() || self.reaches(follower.id)
     }
@@ -428,7 +473,8 @@ impl Sleeper {
         self.is_asleep = false;
     }
 
-    /// Follows the node's term, leader and members.
+    /// Withdraws all promises if the node's term or leader has changed, and updates the list of peers from
+    /// the node's configuration.
     fn follow(
         &mut self,
         node: &Node,
@@ -436,7 +482,8 @@ impl Sleeper {
         emit: &mut impl FnMut(Event),
     ) {
         let view = (node.term, node.leader);
-        if core::mem::replace(&mut self.view, view) != view {
+        if self.view != view {
+            self.view = view;
             self.peers.iter_mut().for_each(|peer| peer.withdraw(emit));
             self.repeat_at = Duration::ZERO;
             self.settled = None;
@@ -462,6 +509,8 @@ impl Sleeper {
         }
     }
 
+    /// Sends a leader's promise to each peer in contact that has not promised, at most once in a heartbeat
+    /// interval.
     fn promise(&mut self, node: &Node, emit: &mut impl FnMut(Event)) {
         if node.now() < self.repeat_at {
             return;
@@ -472,6 +521,7 @@ impl Sleeper {
         }
     }
 
+    /// Returns whether the leader may sleep. Also records which followers know the commit index.
     fn is_idle(&mut self, node: &Node, leader: &Leader) -> bool {
         let last = node.log.last().index;
         let has_work = node.commit < last
@@ -481,29 +531,34 @@ impl Sleeper {
             || leader.transfer.is_some()
             || !leader.reads.is_empty();
         let is_in_contact = |it: &&Progress| self.is_in_contact(it);
-        // A peer may stay `Restarted` until the next entry. Its response to a round after its promise, which
-        // is required below, counts only if the peer still has the whole log.
+        // A peer may stay `Restarted` until the next entry, which an idle group may never get. It is safe to
+        // trust such a peer here: the loop below requires its response to a heartbeat after its promise, and
+        // this response counts only if the peer still has the whole log.
         let has_all = |it: &Progress| {
             let is_trusted = matches!(it.trust, Trust::Intact | Trust::Restarted);
             self.has_promise_of(it.id) && it.matched == last && is_trusted
         };
-        if has_work
-            || !leader.peers.iter().filter(is_in_contact).all(has_all)
-            || !self.is_quorum(node, |peer| peer.has_promised)
-        {
-            // A read changes nothing that the followers must learn.
-            self.settled.take_if(|_| !has_work);
+        let has_nothing_to_replicate = !has_work
+            && leader.peers.iter().filter(is_in_contact).all(has_all)
+            && self.is_quorum(node, |peer| peer.has_promised);
+        if !has_nothing_to_replicate {
+            // Work alone keeps `settled`. A read changes nothing that the followers must learn, and after a
+            // write the index in `settled` no longer matches.
+            if !has_work {
+                self.settled = None;
+            }
             return false;
         }
-        let round =
-            self.settled.filter(|(index, _)| *index == last).map_or(leader.round, |it| it.1);
-        self.settled = Some((last, round));
+        let round = self.settled.filter(|it| it.last == last).map_or(leader.round, |it| it.round);
+        self.settled = Some(Settled { last, round });
         let mut is_known = true;
         for peer in self.peers.iter_mut().filter(|peer| peer.session.is_open) {
             let Some(progress) = leader.progress(peer.id) else { continue };
             let has_answered = progress.answered > Some(round);
             peer.was_up_to_date |= has_answered;
-            is_known &= has_answered || (peer.was_up_to_date && peer.session.reminds);
+            // If this follower misses the commit index, it will ask for it.
+            let will_remind = peer.was_up_to_date && peer.session.reminds;
+            is_known &= has_answered || will_remind;
         }
         is_known
     }

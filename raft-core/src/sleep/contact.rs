@@ -1,41 +1,47 @@
-//! The contact between two hosts: it shows that the other host runs, and that no notice was lost.
+//! The contact between two hosts: it shows that the other host runs, and that no withdrawal notice was lost.
 //!
-//! Each host has an [`Epoch`] for the other one, and each message names both. A host begins a new epoch
-//! whenever it may have missed something, which ends the *session* on both hosts. Each message also
-//! counts the notices before it. So the network may lose, repeat and reorder messages.
+//! Invariant: if a withdrawal notice is lost, the *host session* in which it was sent ends on both hosts,
+//! and with it all promises between them. Suppose that a leader steps down, that its withdrawal notice is
+//! lost, and that the host session goes on. The follower would take each beat for a sign of a leader, and
+//! would never campaign.
+//!
+//! Each host keeps a *host epoch* ([`Epoch`]) for the other host, and each message names both host epochs.
+//! A host begins a new host epoch whenever it may have missed a message, which ends the host session on
+//! both hosts. Each message also carries the number of withdrawal notices before it, so the next beat shows
+//! a gap. The network may therefore lose, repeat and reorder messages.
 
 use core::time::Duration;
 
-/// One host's part of the identity of a session.
+/// A host epoch: one host's half of the identity of a host session.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Epoch {
     /// A random number that the host draws at each start.
     pub run: u64,
-    /// Grows within a run.
+    /// Begins at 0 at each start, and grows whenever the host may have missed a message.
     pub number: u64,
 }
 
-/// The header of each beat, promise and notice.
+/// The header of each beat, promise and withdrawal notice.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Stamp {
-    /// The sender's epoch.
+    /// The sender's host epoch.
     pub from: Epoch,
-    /// The receiver's epoch, as far as the sender knows it.
+    /// The receiver's host epoch, as far as the sender knows it.
     pub to: Epoch,
-    /// The number of earlier notices of the sender with these two epochs.
+    /// How many withdrawal notices the sender has sent with these two host epochs before this message.
     pub notices: u64,
 }
 
-/// The latest session with another host.
+/// The latest host session with another host. It may have ended.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Session {
-    /// Counts the sessions with this host.
+    /// Counts the host sessions with the other host. It is 0 before the first one.
     pub number: u64,
     /// The [`Epoch::run`] of the other host.
     pub run: u64,
-    /// Whether the session still lasts.
+    /// Whether the host session still lasts.
     pub is_open: bool,
-    /// When its latest beat has arrived.
+    /// When the latest beat of this host session arrived.
     pub heard_at: Duration,
     /// Whether the followers on the other host send reminders.
     pub reminds: bool,
@@ -45,10 +51,12 @@ pub struct Session {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Contact {
     own: Epoch,
+    /// The latest host epoch of the other host that this host has seen.
     peer: Epoch,
+    /// Both counts of withdrawal notices return to 0 whenever one of the host epochs changes.
     notices_sent: u64,
     notices_received: u64,
-    /// When the latest beat of any epoch has arrived. `None` after a silence.
+    /// When the latest beat arrived, even one with outdated host epochs. `None` after a timeout without beats.
     beat_at: Option<Duration>,
     session: Session,
 }
@@ -60,14 +68,15 @@ impl Contact {
         Contact { own: Epoch { run, number: 0 }, ..Contact::default() }
     }
 
-    /// Returns the latest session. One beat can end a session and open the next one, so a caller that
-    /// looks for changes must compare [`Session::number`] as well as [`Session::is_open`].
+    /// Returns the latest host session. One beat can end a host session and open the next one, so a caller
+    /// that looks for changes must compare [`Session::number`] as well as [`Session::is_open`].
     #[must_use]
     pub fn session(&self) -> Session {
         self.session
     }
 
-    /// Returns whether beats of the other host arrive. Each beat tells this.
+    /// Returns whether beats of the other host arrive. This host reports the result in its own beats, because
+    /// a host session needs a link that works in both directions.
     #[must_use]
     pub fn hears(&self) -> bool {
         self.beat_at.is_some()
@@ -79,14 +88,14 @@ impl Contact {
         Stamp { from: self.own, to: self.peer, notices: self.notices_sent }
     }
 
-    /// Counts a notice, and returns its header.
+    /// Counts a withdrawal notice as sent, and returns its header.
     pub fn stamp_notice(&mut self) -> Stamp {
         let stamp = self.stamp();
         self.notices_sent += 1;
         stamp
     }
 
-    /// Notices that no beat has arrived for `timeout`.
+    /// Ends the host session if none of its beats has arrived for `timeout`.
     pub fn tick(&mut self, now: Duration, timeout: Duration) {
         let is_over = |at: Duration| now.saturating_sub(at) >= timeout;
         self.beat_at.take_if(|at| is_over(*at));
@@ -95,21 +104,24 @@ impl Contact {
         }
     }
 
-    /// Ends the session, if it is open.
+    /// Ends the host session, if it is open.
     pub fn close(&mut self) {
         if self.session.is_open {
             self.begin_epoch();
         }
     }
 
-    /// Takes a beat. `is_heard` tells whether its sender hears this host.
+    /// Handles a beat, which may open, continue or end a host session. `is_heard` tells whether the sender of
+    /// the beat hears this host.
     pub fn receive_beat(&mut self, stamp: Stamp, is_heard: bool, now: Duration) {
         self.beat_at = Some(now);
         if !self.check(stamp) {
             return;
         }
         if is_heard {
-            let number = self.session.number + u64::from(!self.session.is_open);
+            let number =
+                if self.session.is_open { self.session.number } else { self.session.number + 1 };
+            // After a restart, the other host may run a release without reminders.
             let reminds = self.session.reminds && self.session.run == self.peer.run;
             self.session =
                 Session { number, run: self.peer.run, is_open: true, heard_at: now, reminds };
@@ -118,28 +130,35 @@ impl Contact {
         }
     }
 
-    /// Follows [`Contact::receive_beat`] if the beat tells that its sender sends reminders.
+    /// Records that the followers on the other host send reminders. Call this after
+    /// [`Contact::receive_beat`] if the beat says so.
     pub fn expect_reminders(&mut self, stamp: Stamp) {
         self.session.reminds |= stamp.from.run == self.session.run;
     }
 
-    /// Returns whether a promise holds. It does not if it arrives after a later notice.
+    /// Handles the header of a promise, and returns whether the promise holds. It does not hold outside its
+    /// host session, or if a later withdrawal notice has overtaken it.
     pub fn receive_promise(&mut self, stamp: Stamp) -> bool {
         self.check(stamp) && stamp.notices == self.notices_received && self.session.is_open
     }
 
-    /// Returns whether a notice is new.
+    /// Handles the header of a withdrawal notice, and returns whether this notice is the next expected one.
     pub fn receive_notice(&mut self, stamp: Stamp) -> bool {
         let is_new = self.check(stamp) && stamp.notices == self.notices_received;
-        self.notices_received += u64::from(is_new);
+        if is_new {
+            self.notices_received += 1;
+        }
         is_new
     }
 
-    /// Follows the sender's epoch. Returns whether the message has the current epochs, and all notices
-    /// before it have arrived.
+    /// Adopts the sender's host epoch if it is new, and ends the host session if a withdrawal notice is
+    /// missing. Returns whether the message has the current host epochs, and all withdrawal notices before it
+    /// have arrived.
     fn check(&mut self, Stamp { from, to, notices }: Stamp) -> bool {
         if from.run != self.peer.run {
-            // This may be a late message of an earlier run, whose session must not continue.
+            // The other host has restarted, or this is a late message from before its restart. Runs are
+            // random numbers, so the two cases look the same. A new host epoch of this host keeps a late
+            // message from reopening its old host session.
             self.peer = from;
             self.begin_epoch();
         } else if from.number > self.peer.number {
