@@ -1,5 +1,14 @@
-//! The two tasks of a host that replace the timers of its sleeping replicas. One sends the beats. The
-//! other wakes replicas after a session with another host has begun or ended.
+//! The two tasks of a host that replace the timers of its sleeping replicas. One task sends the *beats*, which
+//! tell the other hosts that this host works. The other task wakes the affected replicas after a host session
+//! has begun or ended. `raft_core::sleep` explains these terms.
+//!
+//! Invariant: the beats keep a host session open only while the replicas of this host can act. Suppose that
+//! the disk hangs, or that a state machine blocks a lane, while the beats go on as usual. The followers on
+//! other hosts would keep sleeping, and would never replace the leaders that are stuck here. So the task
+//! watches the lanes and the disk, and the beats of a stuck host end its host sessions.
+//!
+//! Invariant: after a change of a host session, each replica with a peer on that host is woken with a permit.
+//! A sleeping replica has no timer, so it would not notice the change in any other way.
 
 use std::collections::BinaryHeap;
 use std::pin::pin;
@@ -19,8 +28,9 @@ use crate::Runtime;
 use crate::host::link::HostSet;
 use crate::sync::{Permits, Watcher, lock};
 
-/// For this time after a change of a session, or after a request to a replica without a leader, the host
-/// wakes only [`STEP`] replicas in each [`STEP_PAUSE`]. So the awaited elections find short queues.
+/// For this time after a change of a host session, or after a request to a replica without a leader, the host
+/// wakes only [`STEP`] replicas in each [`STEP_PAUSE`]. So the elections for which clients wait find short
+/// queues.
 const SLOW_FOR: Duration = Duration::from_millis(50);
 const STEP: usize = 16;
 const STEP_PAUSE: Duration = Duration::from_millis(10);
@@ -29,8 +39,8 @@ const STEP_PAUSE: Duration = Duration::from_millis(10);
 /// may come from a high load, which elections would only raise.
 const STUCK_TIMEOUTS: u32 = 8;
 
-/// A disk hangs if one write of the log takes this many election timeouts. With the default options, this
-/// is `write_stall_max`.
+/// A disk counts as hanging if one write of the log takes this many election timeouts. With the default
+/// options, this time equals `write_stall_max`.
 const HANGING_TIMEOUTS: u32 = 10;
 
 /// Starts both tasks. They end after [`Routes::stop`].
@@ -47,7 +57,8 @@ pub(super) fn start(parts: &Arc<Parts>, runtime: &Arc<dyn Runtime>) {
 
 async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
     let defaults = raft_core::Options::new(NodeId(0));
-    // Each lane holds a reference to the probe until it has run one more task.
+    // The probe shows whether all lanes make progress. Each lane gets a task that only drops a reference to
+    // the probe. So all lanes have run their tasks when this reference is the only one left.
     let probe = Arc::new(());
     let mut probed_at = runtime.now();
     while let Some(parts) = parts.upgrade() {
@@ -55,7 +66,8 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         let now = runtime.now();
         let (interval, timeout) =
             lock(&host.timing).unwrap_or((defaults.heartbeat_interval, defaults.election_timeout));
-        if Arc::strong_count(&probe) == 1 && now.saturating_sub(probed_at) >= timeout {
+        let have_all_lanes_run = Arc::strong_count(&probe) == 1;
+        if have_all_lanes_run && now.saturating_sub(probed_at) >= timeout {
             probed_at = now;
             for (lane, probe) in parts.lanes.runtimes().zip(std::iter::repeat(Arc::clone(&probe))) {
                 lane.spawn("probe", async { drop(probe) }.boxed());
@@ -67,15 +79,19 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         host.contacts.is_full.store(parts.log.usage().room_bytes == 0, Ordering::Relaxed);
         host.contacts.beat_all(timeout, is_stuck || disk_hangs);
         drop(parts);
-        // A host without replicas expects the default.
+        // Another host that has no replicas yet expects beats at the default interval, so the interval is
+        // never longer than that.
         runtime.sleep(interval.min(defaults.heartbeat_interval)).await;
     }
 }
 
+/// Wakes the replicas that have a peer on a host whose host session has changed. Each woken replica gets a
+/// permit, which it holds for at most one turn. So only a limited number of them work at the same time.
 async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     let changed = &routes.host.contacts.changed;
     let permits = Permits::new(routes.host.turns_max);
     let has_changed = async || Watcher::new(changed).until(|it| !it.is_empty()).await;
+    // The changed hosts whose replicas have not all been woken yet.
     let mut hosts = HostSet::default();
     loop {
         if hosts.is_empty() {
@@ -88,28 +104,34 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
         let changed_at = runtime.now();
         let mut remaining = wake_awaited(&routes, hosts, changed_at);
         let wake_all = async {
-            // All hosts use this order, so the voter with the highest priority usually campaigns first.
+            // Each host wakes its replicas with the highest priorities first. So the preferred voter of a group
+            // usually campaigns before the others.
             while let Some((_, group)) = remaining.pop() {
                 let permit = permits.acquire().await.ok();
-                routes.link(group).inspect(|link| link.wake(permit));
+                match routes.link(group) {
+                    Some(link) => link.wake(permit),
+                    None => drop(permit),
+                }
                 let awaited_at = changed_at.max(*lock(&routes.host.awaited_election_at));
-                if remaining.len().is_multiple_of(STEP)
-                    && runtime.now() < awaited_at.saturating_add(SLOW_FOR)
-                {
+                let slow_until = awaited_at.saturating_add(SLOW_FOR);
+                if remaining.len().is_multiple_of(STEP) && runtime.now() < slow_until {
                     runtime.sleep(STEP_PAUSE).await;
                 }
             }
         };
-        // After a further change, the awaited replicas must not wait for the others.
+        // A further change interrupts the wake-ups, because the replicas that clients need must learn of it at
+        // once. `hosts` is then kept, so the next pass also covers the replicas that this pass has not reached.
         if let Either::Right(_) = select(pin!(has_changed()), pin!(wake_all)).await {
             hosts = HostSet::default();
         }
     }
 }
 
-/// Wakes the replicas that run their timers or have had the latest requests. Returns all replicas that share
-/// a group with `hosts`, with their priorities. The result includes the woken replicas, because a leader may ignore
-/// a new session until it gets a permit (`on_host/returns.rs`).
+/// Wakes the urgent replicas at once, without permits: those whose timers run, and up to `turns_max` of those
+/// that have a peer on one of `hosts` and have had the latest requests.
+///
+/// Returns all replicas that have a peer on one of `hosts`, with their priorities. The result includes the
+/// woken replicas, because a leader may ignore a new host session until it gets a permit (`driver/returns.rs`).
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
     let mut awake = Vec::new();
     let mut awaited = BinaryHeap::new();

@@ -1,5 +1,20 @@
-//! The part of the driver that only a replica on a host has. It lets the replica sleep, by the rules of
-//! `raft_core::sleep`, and keeps it within the budgets of its host.
+//! The part of the driver that only a replica on a host has: [`OnHost`] implements the driver's hooks in
+//! [`Hosting`]. It lets the replica sleep, by the rules of `raft_core::sleep`, and keeps the replica within
+//! the budgets that all replicas of the host share.
+//!
+//! Invariant: a replica that stops its timers gets a round after each change of a host session with one of
+//! its peers. Suppose that the leader's host fails just while a follower falls asleep, and that the follower
+//! gets no further round. It has no election timer, so it would never campaign. The host chooses the replicas
+//! that it wakes by the values that they have published (`beats.rs`). So a replica first publishes its
+//! values, and then checks whether a host session has changed during its round: see [`OnHost::plan_sleep`].
+//!
+//! | a replica is | if | its timers |
+//! |---|---|---|
+//! | asleep | the beats of the hosts replace its heartbeats | are stopped |
+//! | throttled | it cannot sleep, but has neither a request nor a turn (`driver/turn.rs`) | are stopped |
+//! | running | it has a request or a turn, or it leads and cannot do without timers | run as on a single node |
+//!
+//! In each of these states, the replica answers all messages.
 
 mod returns;
 mod turn;
@@ -29,48 +44,56 @@ use crate::replica::request::{Refusal, Request};
 use crate::sync::{Pace, Permit, lock};
 use crate::transport::Packet;
 
-/// The replicas of a host share this budget for the growth of their logs between two snapshots. The host
-/// keeps the place of each write in memory, and reads the whole log at its start.
+/// The replicas of a host share this budget for the growth of their logs between two snapshots. The budget
+/// is needed because the host keeps the position of each write in memory, and reads the whole log at its start.
 const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The least share of a replica, however many replicas the host has.
 const LOG_SHARE_BYTES_MIN: u64 = 8 * 1024;
 
 pub(super) struct OnHost {
     link: Arc<HostLink>,
     sleeper: Sleeper,
+    /// The signals and the wake-up that the host has delivered, and that no round has handled yet.
     inputs: HostInputs,
-    /// The host's count of changed contacts, from before this round read them.
+    /// The host's count of begun and ended host sessions, as it was before this round read any host session.
     changes: u64,
     turn: Turn,
-    /// The permit for which the replica has waited in the queue. Its turn begins with the next round.
+    /// The permit for a turn that has arrived from the host's queue. The turn begins with the next round.
     granted: Option<Permit>,
     returns: Returns,
-    /// The packet that [`OnHost::hold`] keeps. The signals wait too, because a follower takes a promise only from a
-    /// leader that it knows.
+    /// A heartbeat that has arrived during the check of the start: see [`OnHost::hold`]. While it waits here,
+    /// the signals wait too, because a follower accepts a promise only from a leader that it knows.
     held: Option<Box<Packet>>,
-    /// Whether a follower has promised since this leader has last asked for a confirmation.
+    /// Whether a follower has promised since this leader last sent an early heartbeat in order to fall asleep.
     has_new_promise: bool,
-    /// The priority in the latest promise of a leader.
+    /// The priority that the leader has named in its latest signal. It is `u32::MAX` before the first one, so
+    /// that the replica does not offer to take over.
     leader_priority: u32,
     offering: Offering,
+    /// The values by which the host decides when to wake this replica. [`OnHost::plan_sleep`] publishes them.
     published: Published,
-    /// This replica's shares of the two totals in `HostParts`.
+    /// This replica's share of `HostParts::busy_leaders`: 1 if it is a busy leader, and otherwise 0.
     busy_leaders: usize,
+    /// This replica's share of `HostParts::tail`: the bytes of the entries that it keeps in memory.
     tail_bytes: usize,
     /// The leader whose entries this replica has dropped, because the host had no room for them.
     resend_from: Option<NodeId>,
     /// Whether the replica has had packets or requests since it last freed its memory.
     has_worked: bool,
-    /// Whether this round has a request.
+    /// Whether this round has got a request, or a report that a caller waits for the group's leader.
     has_new_request: bool,
-    /// When a request has first found this replica awake without a leader.
+    /// When the first request arrived in the present period in which this replica is awake without a leader.
     awaited_since: Option<Duration>,
 }
 
-/// The right to send offers (`duties/priorities.rs`).
+/// Whether a follower may send its leader *offers* to take over the leadership (`duties/priorities.rs`).
+/// Each offer wakes the group, so the host has only a limited number of permits for this.
 enum Offering {
+    /// The replica does not want to lead.
     No,
-    /// The replica asks for it at this time.
+    /// The replica will ask for a permit at this time.
     At(Duration),
+    /// The replica waits in the host's queue for a permit.
     Waits(oneshot::Receiver<Permit>),
     Yes {
         _permit: Permit,
@@ -94,8 +117,8 @@ impl Hosting for OnHost {
         let interval = state.options.core.heartbeat_interval;
         let timeout = state.election_timeout();
         let mut timing = lock(&self.link.host.timing);
-        *timing =
-            Some(timing.map_or((interval, timeout), |it| (it.0.min(interval), it.1.min(timeout))));
+        let (shortest_interval, shortest_timeout) = timing.unwrap_or((interval, timeout));
+        *timing = Some((shortest_interval.min(interval), shortest_timeout.min(timeout)));
         drop(timing);
         state.is_on_host = true;
         state.may_offer = false;
@@ -122,85 +145,17 @@ impl Hosting for OnHost {
         polled
     }
 
-    /// Precedes the tick. Counts the beats as messages, and adds the lost peers to `batch`.
+    /// Runs before the node's tick. The order of the steps matters: the first one reads the count of changes
+    /// before any other reads a host session, and the last one needs the decision about returned hosts.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
-        let link = &*self.link;
-        let now = state.now;
-        let term = state.node.term();
-        if mem::replace(&mut self.changes, link.host.contacts.changes()) != self.changes {
-            duties.versions.ask_again(now);
-            duties.request_review();
-            self.returns.contacts_changed();
-        }
-        let replicas = link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
-        state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
-        self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
-        let is_awaited = batch.completions.iter().any(|it| matches!(it, Completion::Awaited));
-        self.has_new_request = is_awaited || !batch.requests.is_empty();
-        if self.has_new_request {
-            self.published.awaited_until = state.after(state.options.request_timeout);
-        }
-        if self.has_new_request && state.leads() {
-            for host in link.host.contacts.full_hosts() {
-                duties.disk_space.heard_of_disk(host, state.is_member(host), state);
-            }
-        }
-        if is_awaited && state.node.leader().is_none() {
-            self.turn.exempt_until(self.published.awaited_until);
-        }
-        if link.host.tail.is_exceeded() {
-            self.resend_from = refuse_entries(batch, state.leads()).or(self.resend_from);
-            if self.resend_from.is_some() {
-                link.host.tail.await_room(&self.link);
-            }
-        } else if let Some(leader) = self.resend_from.take() {
-            state.send(leader, PeerMessage::Resend);
-        }
-        let session_of = |host| link.host.contacts.session(host);
-        if let Some(permit) = self.granted.take() {
-            self.turn.begin(permit, state);
-        }
-        if let Some(permit) = self.inputs.waking.take() {
-            // A replica that is busy anyway would keep the permit for a whole turn, and so delay the others.
-            let Published { is_asleep, is_throttled, peers, .. } = self.published;
-            let was_idle = is_asleep || is_throttled || peers.is_empty();
-            if was_idle || returns::has_returned_peer(&self.sleeper, session_of) {
-                self.turn.begin(permit, state);
-            }
-            self.returns.accept();
-        }
-        if self.returns != Returns::Seen {
-            let has_news =
-                !self.inputs.signals.is_empty() || !link.host.contacts.full_hosts().is_empty();
-            self.returns.decide(&self.sleeper, state, batch, has_news, session_of);
-        }
-        let was_throttled = self.published.is_throttled;
-        if self.has_new_request
-            || (was_throttled && batch.packets.iter().any(|it| is_futile_campaign(it, state)))
-        {
-            self.turn.exempt_briefly();
-        } else if self.sleeper.next_tick(&state.node) <= now {
-            self.turn.timer_expired();
-        }
-        state.is_throttled = was_throttled && !self.turn.may_run_timers(now);
-        if state.is_throttled {
-            Sleeper::postpone_timers(&mut state.node, now);
-        }
-        let State { node, clock, .. } = state;
-        let priority = self.published.priority;
-        let hidden = self.returns.hidden_sessions(&self.sleeper);
-        let session_of = |host| {
-            let hidden = hidden.iter().find(|(peer, _)| *peer == host);
-            hidden.map_or_else(|| session_of(host), |(_, session)| *session)
-        };
-        self.sleeper.begin_round(node, now, session_of, |event| match event {
-            Event::Heard(peer, at) => {
-                clock.led_until(term, at);
-                duties.heard_beat(peer, at);
-            }
-            Event::Disconnected(peer) => batch.disconnected.push(peer),
-            Event::Send { .. } => send(link, priority)(event),
-        });
+        self.note_changed_contacts(state, duties);
+        self.update_log_share(state);
+        self.note_requests(state, duties, batch);
+        self.refuse_entries_over_budget(state, batch);
+        self.accept_permits(state);
+        self.decide_on_returns(state, batch);
+        self.throttle_timers(state, batch);
+        self.count_beats(state, duties, batch);
     }
 
     /// Keeps a heartbeat until the check of the start has ended, so the leader need not repeat it.
@@ -212,7 +167,7 @@ impl Hosting for OnHost {
     }
 
     fn take_held(&mut self) -> Option<Packet> {
-        // The heartbeat of a leader that has died meanwhile would delay the election.
+        // If the leader's host has failed meanwhile, its heartbeat would only delay the election.
         let packet = self.held.take()?;
         self.has_session_with(packet.from()).then_some(*packet)
     }
@@ -221,7 +176,8 @@ impl Hosting for OnHost {
         self.sleeper.answered(follower, now);
     }
 
-    /// Follows the packets, because a follower takes a promise only from the leader that it knows.
+    /// Runs after the node has got the packets, because a follower accepts a promise only from a leader that it
+    /// knows, and one of the packets may introduce this leader.
     fn take_signals(&mut self, state: &mut State, duties: &mut Duties) {
         if self.held.is_some() {
             return;
@@ -250,7 +206,8 @@ impl Hosting for OnHost {
         self.link.host.contacts.opened_at(host)
     }
 
-    /// Returns whether this leader sends nothing to `host`, because it ignores its return.
+    /// Returns whether this leader sends nothing to `host`, because it delays the catch-up of the follower on
+    /// this host: see `driver/returns.rs`.
     fn ignores(&self, host: NodeId) -> bool {
         self.returns.are_ignored() && self.sleeper.closed_session(host).is_some()
     }
@@ -269,8 +226,8 @@ impl Hosting for OnHost {
         self.turn.is_queued() || matches!(self.offering, Offering::Waits(_))
     }
 
-    /// Whether the replicas do not fit into the processor's cache together. The threshold is `turns_max`
-    /// only so that the simulator reaches it.
+    /// Returns whether the replicas together are too many for the processor's cache. Any threshold of this size
+    /// would do. `turns_max` serves as the threshold because the simulator lowers it, and so tests both cases.
     fn has_many_replicas(&self) -> bool {
         self.link.host.replicas.load(Ordering::Relaxed) >= self.link.host.turns_max
     }
@@ -278,7 +235,8 @@ impl Hosting for OnHost {
     fn next_deadline(&self, state: &State, duties: &Duties) -> Duration {
         let Published { is_asleep, is_throttled, .. } = self.published;
         let may_ask = |peer| !is_throttled && self.sleeper.reaches(peer);
-        // The periodic checks of a busy leader can wait for its next heartbeat.
+        // A busy leader sets no timer for the periodic checks of its duties either. They run at its next
+        // heartbeat.
         let duties_at = match is_asleep || is_throttled || self.busy_leaders > 0 {
             true => duties.next_deadline_asleep(state, may_ask),
             false => duties.next_deadline(),
@@ -297,6 +255,7 @@ impl Hosting for OnHost {
         if self.sleeper.is_asleep() && has_queued_all(state) {
             self.evict(state);
         }
+        // A replica whose timers run will allocate again, so it must shrink once more later.
         self.has_worked = !self.sleeper.is_asleep() && !self.published.is_throttled;
     }
 
@@ -340,7 +299,130 @@ impl OnHost {
         })
     }
 
-    /// Asks for the right to send offers, or gives it back.
+    /// Lets the duties and `returns` know if a host session has begun or ended since the previous round.
+    fn note_changed_contacts(&mut self, state: &State, duties: &mut Duties) {
+        let changes = self.link.host.contacts.changes();
+        if changes != self.changes {
+            self.changes = changes;
+            duties.versions.ask_again(state.now);
+            duties.request_review();
+            self.returns.contacts_changed();
+        }
+    }
+
+    /// Gives the replica an equal share of [`LOG_BYTES_MAX`].
+    fn update_log_share(&self, state: &mut State) {
+        let replicas = self.link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
+        state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
+    }
+
+    /// Records whether callers need the replica, because the host serves such replicas first.
+    fn note_requests(&mut self, state: &State, duties: &mut Duties, batch: &Batch) {
+        self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
+        let is_awaited = batch.completions.iter().any(|it| matches!(it, Completion::Awaited));
+        self.has_new_request = is_awaited || !batch.requests.is_empty();
+        if self.has_new_request {
+            self.published.awaited_until = state.after(state.options.request_timeout);
+        }
+        if self.has_new_request && state.leads() {
+            // A sleeping follower does not report a full disk to its leader, but the beats of its host do.
+            for host in self.link.host.contacts.full_hosts() {
+                duties.disk_space.heard_of_disk(host, state.is_member(host), state);
+            }
+        }
+        if is_awaited && state.node.leader().is_none() {
+            self.turn.exempt_until(self.published.awaited_until);
+        }
+    }
+
+    /// Refuses new entries while the host has too many in memory. Once there is room again, a follower asks
+    /// its leader for the entries that it has dropped.
+    fn refuse_entries_over_budget(&mut self, state: &mut State, batch: &mut Batch) {
+        let budget = &self.link.host.tail;
+        if budget.is_exceeded() {
+            let sender = refuse_entries(batch, state.leads());
+            self.resend_from = sender.or(self.resend_from);
+            if self.resend_from.is_some() {
+                budget.await_room(&self.link);
+            }
+        } else if let Some(leader) = self.resend_from.take() {
+            state.send(leader, PeerMessage::Resend);
+        }
+    }
+
+    /// Begins a turn if a permit has arrived, either from the queue for turns or with a wake-up by the host.
+    fn accept_permits(&mut self, state: &State) {
+        if let Some(permit) = self.granted.take() {
+            self.turn.begin(permit, state);
+        }
+        if let Some(permit) = self.inputs.waking.take() {
+            let link = &*self.link;
+            let session_of = |host| link.host.contacts.session(host);
+            let Published { is_asleep, is_throttled, peers, .. } = self.published;
+            let was_idle = is_asleep || is_throttled || peers.is_empty();
+            // A replica whose timers run anyway drops the permit at once, unless a follower has to catch up.
+            // It would keep the permit for a whole turn, and so delay the wake-ups of other replicas.
+            if was_idle || returns::has_returned_peer(&self.sleeper, session_of) {
+                self.turn.begin(permit, state);
+            }
+            self.returns.accept();
+        }
+    }
+
+    /// Decides whether this round hides new host sessions from a leader: see `driver/returns.rs`.
+    fn decide_on_returns(&mut self, state: &State, batch: &Batch) {
+        if self.returns == Returns::Seen {
+            return;
+        }
+        let contacts = &self.link.host.contacts;
+        let session_of = |host| contacts.session(host);
+        let has_news = !self.inputs.signals.is_empty() || !contacts.full_hosts().is_empty();
+        self.returns.decide(&self.sleeper, state, batch, has_news, session_of);
+    }
+
+    /// Keeps the timers of a throttled replica from firing in this round, unless it has got a turn meanwhile,
+    /// or needs none.
+    fn throttle_timers(&mut self, state: &mut State, batch: &Batch) {
+        let now = state.now;
+        let was_throttled = self.published.is_throttled;
+        let is_needed = self.has_new_request
+            || (was_throttled && batch.packets.iter().any(|it| is_futile_campaign(it, state)));
+        if is_needed {
+            self.turn.exempt_briefly();
+        } else if self.sleeper.next_tick(&state.node) <= now {
+            self.turn.timer_expired();
+        }
+        state.is_throttled = was_throttled && !self.turn.may_run_timers(now);
+        if state.is_throttled {
+            Sleeper::postpone_timers(&mut state.node, now);
+        }
+    }
+
+    /// Counts the beats as messages of the peers that have promised. Adds each peer whose host session has
+    /// ended to the disconnected peers in `batch`.
+    fn count_beats(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
+        let link = &*self.link;
+        let now = state.now;
+        let term = state.node.term();
+        let State { node, clock, .. } = state;
+        let priority = self.published.priority;
+        let hidden = self.returns.hidden_sessions(&self.sleeper);
+        let session_of = |host| {
+            let hidden = hidden.iter().find(|(peer, _)| *peer == host);
+            hidden.map_or_else(|| link.host.contacts.session(host), |(_, session)| *session)
+        };
+        self.sleeper.begin_round(node, now, session_of, |event| match event {
+            Event::Heard(peer, at) => {
+                clock.led_until(term, at);
+                duties.heard_beat(peer, at);
+            }
+            Event::Disconnected(peer) => batch.disconnected.push(peer),
+            Event::Send { .. } => send(link, priority)(event),
+        });
+    }
+
+    /// Asks the host for a permit to send offers if this follower should lead, and otherwise returns the
+    /// permit.
     fn plan_offers(&mut self, state: &State, duties: &Duties) {
         let node = &state.node;
         let at = duties.priorities.silent_until();
@@ -358,21 +440,29 @@ impl OnHost {
         }
     }
 
-    /// The preferred voter of a new group campaigns first, which saves a transfer.
+    /// Lets the voters of a new group campaign in the order of their priorities. The preferred voter then
+    /// wins the first election, which saves a transfer of the leadership. A replica can compute the
+    /// priorities of the others only if they are the defaults, so it does nothing if its own priority is not
+    /// the default.
     fn plan_first_election(&self, state: &mut State) {
         let group = self.link.group;
         let own = state.priority;
         let voters = state.node.configuration().voters();
         if voters.len() > 1 && own == group.priority_on(state.node.id()) {
-            let rank: u32 = voters.iter().map(|it| u32::from(group.priority_on(it.id) > own)).sum();
+            let preferred = voters.iter().filter(|it| group.priority_on(it.id) > own).count();
+            let rank = u32::try_from(preferred).unwrap_or(u32::MAX);
+            // The first voter waits for half an election timeout, and each further one for four more.
             let at = state.after((state.election_timeout() / 2).saturating_mul(1 + 8 * rank));
             Sleeper::begin_first_election(&mut state.node, at);
         }
     }
 
-    /// If writes are spread over many groups, their heartbeats and commit notices would cost more than the
-    /// writes. So all busy leaders together begin about one round in each `Options::batch_delay_max`.
-    /// Follows [`OnHost::plan_sleep`].
+    /// Delays the heartbeats and commit notices of a leader while the host has several *busy* leaders. A leader
+    /// is busy if it is awake after a recent request, or has a commit notice to send.
+    ///
+    /// If writes are spread over many groups, these messages would cost more than the writes. So each of `n`
+    /// busy leaders waits for `n` times `Options::batch_delay_max`, and together they send about one round of
+    /// such messages in each `batch_delay_max`. Call this after [`OnHost::plan_sleep`].
     fn pace(&mut self, state: &mut State, has_commit_notices: bool) {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
         let is_awaited = !is_asleep && !is_throttled && state.now < awaited_until;
@@ -391,7 +481,8 @@ impl OnHost {
         }
     }
 
-    /// Returns whether this follower still sleeps, so that a step can leave out [`OnHost::plan_sleep`].
+    /// Returns whether this is a sleeping follower whose sleep this round cannot have changed. A light step can
+    /// then leave out [`OnHost::plan_sleep`].
     fn keeps_following(&self, state: &State) -> bool {
         self.published.is_asleep
             && state.node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
@@ -412,28 +503,36 @@ impl OnHost {
     /// Throttles a replica that is awake without a request, unless it has a turn.
     fn plan_turn(&mut self, state: &State, duties: &Duties) {
         let Published { is_asleep, is_throttled: was_throttled, .. } = self.published;
-        // A follower sleeps before it has caught up. If its turn ended then, a restarted host would wake
-        // the leaders faster than they can send their entries.
+        // A follower sleeps as soon as it has its leader's promise, which may be before it has caught up. If
+        // its turn ended then, a restarted host would begin new catch-ups faster than the leaders can send
+        // their entries.
         let is_behind = || duties.peers.as_ref().is_some_and(|it| it.may_be_behind(state));
-        self.turn.end_if_due(is_asleep && !is_behind(), state.now);
+        let is_settled = is_asleep && !is_behind();
+        self.turn.end_if_due(is_settled, state.now);
         self.published.is_throttled = false;
         if is_asleep {
-            // A throttled replica has kept its entries.
+            // `shrink` frees the entries only of a sleeping replica. So a replica that was throttled until now
+            // must shrink again.
             self.has_worked |= was_throttled;
-        } else if !self.turn.acquire(&self.link.host.awake, state) {
+            return;
+        }
+        let may_run_timers = self.turn.acquire(&self.link.host.awake, state);
+        if !may_run_timers {
             self.published.is_throttled = self.sleeper.throttle(&state.node);
         }
     }
 
-    /// Lets the host wake other replicas slowly, unless the election seems to fail.
+    /// Tells the host that a request waits for an election of this group. The host then wakes other replicas
+    /// slowly, so that the election finds short queues. The reports end after one election timeout, because a
+    /// group that cannot elect a leader must not slow down the others for ever.
     fn report_awaited_election(&mut self, state: &State) {
         if self.published.is_asleep || state.node.leader().is_some() {
             self.awaited_since = None;
-        } else if self.has_new_request
-            && state.now.saturating_sub(*self.awaited_since.get_or_insert(state.now))
-                < state.election_timeout()
-        {
-            *lock(&self.link.host.awaited_election_at) = state.now;
+        } else if self.has_new_request {
+            let since = *self.awaited_since.get_or_insert(state.now);
+            if state.now.saturating_sub(since) < state.election_timeout() {
+                *lock(&self.link.host.awaited_election_at) = state.now;
+            }
         }
     }
 
@@ -446,11 +545,13 @@ impl OnHost {
         self.count_tail(state.node.tail_bytes());
     }
 
-    /// Follows the effects. Decides whether the replica sleeps.
+    /// Decides whether the replica sleeps, is throttled or runs its timers, and tells the host. It runs after
+    /// the driver has taken the effects of the round.
     fn plan_sleep(&mut self, state: &mut State, duties: &Duties, has_callers: bool) {
         if has_callers {
             self.turn.exempt_briefly();
         }
+        // The peers are empty until the end of the first round in which the replica knows other members.
         if self.published.peers.is_empty() {
             self.plan_first_election(state);
         }
@@ -462,7 +563,8 @@ impl OnHost {
         self.published.peers = self.sleeper.peers().collect();
         self.plan_turn(state, duties);
         self.link.publish(self.published);
-        // The host may have judged by the values of the previous round.
+        // If a host session has changed during this round, the host may have chosen the replicas to wake by
+        // the values of the previous round, and left this one out. So the replica wakes itself.
         if self.link.host.contacts.changes() != self.changes {
             self.returns.accept();
             self.link.wake(None);
@@ -471,15 +573,17 @@ impl OnHost {
     }
 }
 
-/// Whether `packet` asks for a vote that this replica refuses, because it leads or has a newer log. The
-/// candidate then waits for a heartbeat or a campaign of this replica.
+/// Returns whether `packet` asks for a vote that this replica refuses, because it leads or has a newer log.
+/// The candidate then depends on a heartbeat or a campaign of this replica, so this replica must run its
+/// timers.
 fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }
         if state.leads() || *last < state.node.last())
 }
 
-/// Whether the applier has got all durable entries. Otherwise evicted ones would be read again soon.
+/// Returns whether the applier has got all durable entries. If it has not, entries that are freed now would
+/// soon have to be read from the disk again.
 fn has_queued_all(state: &State) -> bool {
     state.queued >= state.node.durable()
 }
@@ -487,7 +591,8 @@ fn has_queued_all(state: &State) -> bool {
 /// Refuses the proposals and drops the entries in `batch`. Returns the sender of the last dropped entries.
 fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
     let Batch { requests, packets, refused_requests, refused_packets, .. } = batch;
-    // A client stays with a busy node, so a follower must still refer it to the leader.
+    // Only a leader answers `Busy`. A client that gets this answer tries the same node again, so a follower
+    // must refer the client to the leader as usual.
     for proposal in requests.extract_if(.., |it| leads && matches!(it, Request::Propose { .. })) {
         *refused_requests += 1;
         proposal.refuse(Refusal::Busy);
@@ -505,12 +610,15 @@ fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
 
 /// Replaces a replica's `share` of `total` by `new`, and returns the total.
 fn count(total: &AtomicUsize, share: &mut usize, new: usize) -> usize {
-    match new.wrapping_sub(mem::replace(share, new)) {
+    let before = mem::replace(share, new);
+    // If the share shrinks, the difference wraps around, and so does its addition to the total.
+    match new.wrapping_sub(before) {
         0 => total.load(Ordering::Relaxed),
         growth => total.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth),
     }
 }
 
+/// Returns a handler for the events of a [`Sleeper`] that sends its signals, and ignores all other events.
 fn send(link: &HostLink, priority: u32) -> impl Fn(Event) {
     move |event| {
         if let Event::Send { to, session, signal } = event {

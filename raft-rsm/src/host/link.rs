@@ -1,4 +1,9 @@
-//! Connects the driver of a replica with its host: they exchange signals, and share the host's budgets.
+//! Connects the driver of a replica with its host.
+//!
+//! [`HostParts`] exists once, and has the contacts with other hosts and the budgets that all replicas share.
+//! Each replica has a [`HostLink`]. Through it, the host wakes the replica and delivers *signals*, which are
+//! the promises and withdrawal notices of `raft_core::sleep`. In the other direction, the replica publishes
+//! whether it sleeps, and on which hosts it depends.
 
 pub(super) mod beat;
 pub(super) mod contacts;
@@ -28,29 +33,34 @@ const SIGNALS_MAX: usize = 4 * raft_core::Configuration::MEMBERS_MAX;
 /// The parts that all replicas of a host share.
 pub(crate) struct HostParts {
     pub(crate) contacts: Contacts,
-    /// The number of permits in `awake`. It also sets those for offers, starts and wake-ups.
+    /// The number of permits in `awake`. The numbers of permits for offers, starts and wake-ups derive from it.
     pub(crate) turns_max: usize,
-    /// For the replicas that are awake without a request.
+    /// The permits for the turns of replicas that are awake without a request (`driver/turn.rs`).
     pub(crate) awake: Arc<Permits>,
-    /// For the replicas that offer to take over a leadership.
+    /// The permits for followers that offer to take over the leadership of their groups.
     pub(crate) offering: Arc<Permits>,
-    /// For the starting replicas that look for their leaders without a request.
+    /// The permits for starting replicas that look for their leaders without a request.
     pub(crate) joining: Arc<Permits>,
+    /// The permits for sending a snapshot to another host.
     pub(crate) sending: Arc<Permits>,
-    /// The first replica's `Options::snapshot_bytes_per_second_max` limits all transfers together.
+    /// Limits the speed of all transfers of snapshots together. The first replica that starts sets the limit,
+    /// with its `Options::snapshot_bytes_per_second_max`.
     pub(crate) pace: OnceLock<Arc<Pace>>,
-    /// The number of replicas, with those that are being added.
+    /// The number of replicas, including those that are being added.
     pub(crate) replicas: AtomicUsize,
     /// The number of leaders that are awake for their callers, or delay a commit notice.
     pub(crate) busy_leaders: AtomicUsize,
     pub(crate) tail: TailBudget,
-    /// When a replica without a leader has last got a request, although it reaches a quorum.
+    /// When a request last arrived at a replica that has no leader, but could elect one. For a short time
+    /// afterwards, the host wakes other replicas slowly.
     pub(crate) awaited_election_at: Mutex<Duration>,
-    /// A copy of the values in the links. The host reads this table much faster than all links.
+    /// The values that each replica has published. Each link has them too, but the host can read this one table
+    /// much faster than it could lock all links.
     pub(crate) published: Mutex<GroupMap<Published>>,
-    /// The options of the replicas that have started last, without duplicates.
+    /// The distinct options of the most recently started replicas: see [`HostParts::share`].
     options: Mutex<Vec<Arc<Options>>>,
-    /// The shortest heartbeat interval and election timeout of all replicas since the start.
+    /// The shortest heartbeat interval and the shortest election timeout of all replicas since the host's
+    /// start. They set the time between two beats, and the silence that ends a host session.
     pub(crate) timing: Mutex<Option<(Duration, Duration)>>,
 }
 
@@ -82,7 +92,8 @@ impl HostParts {
         lock(&self.published).get(&group).is_some_and(|it| it.is_asleep)
     }
 
-    /// Replaces `options` by an equal value of another replica, if the host knows one.
+    /// Replaces `options` by a reference to the equal options of another replica, if the host knows such
+    /// options. This saves memory, because most replicas have the same ones.
     pub(crate) fn share(&self, options: &mut Arc<Options>) {
         let mut known = lock(&self.options);
         if let Some(equal) = known.iter().find(|it| **it == *options) {
@@ -94,7 +105,8 @@ impl HostParts {
     }
 }
 
-/// A set of hosts in one word. It may seem to contain further hosts, which costs only a needless round.
+/// A set of hosts, with one bit for each host id modulo 64. Two hosts may share a bit, so the set may seem to
+/// contain further hosts. The only cost is that a replica is woken needlessly.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostSet(u64);
 
@@ -103,6 +115,7 @@ impl HostSet {
         HostSet(self.0 | other.0)
     }
 
+    /// Returns whether the two sets have a host in common.
     pub(crate) fn meets(self, other: HostSet) -> bool {
         self.0 & other.0 != 0
     }
@@ -118,16 +131,18 @@ impl FromIterator<NodeId> for HostSet {
     }
 }
 
-/// A signal that has arrived in the session with the number `session`.
+/// A promise or a withdrawal notice that has arrived for a replica.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Delivered {
     pub(crate) from: NodeId,
+    /// The number of the host session in which the signal has arrived.
     pub(crate) session: u64,
     pub(crate) signal: Signal,
+    /// The priority of the sending replica. It is 0 in a withdrawal notice.
     pub(crate) priority: u32,
 }
 
-/// The link of one replica.
+/// The connection between the host and the driver of one replica.
 pub(crate) struct HostLink {
     pub(crate) group: GroupId,
     pub(crate) host: Arc<HostParts>,
@@ -137,17 +152,19 @@ pub(crate) struct HostLink {
 #[derive(Default)]
 struct State {
     inputs: HostInputs,
+    /// Whether the driver must run a round. A wake-up without a permit sets this flag, and adds no input.
     has_inputs: bool,
     is_closed: bool,
     waker: Option<Waker>,
     published: Published,
 }
 
+/// The inputs that the host has for the next round of a replica.
 #[derive(Default)]
 pub(crate) struct HostInputs {
     /// The latest signal of each peer.
     pub(crate) signals: Vec<Delivered>,
-    /// The host wakes a further replica when this one drops the permit.
+    /// The permit of a wake-up. When the replica drops it, the host wakes the next replica.
     pub(crate) waking: Option<Permit>,
 }
 
@@ -160,13 +177,15 @@ impl HostInputs {
     }
 }
 
-/// Tells the host whether and when to wake the replica after a change of a contact.
+/// The values by which the host decides whether and when to wake a replica after a change of a host session.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) is_asleep: bool,
     /// Whether the replica is awake, but waits for its turn.
     pub(crate) is_throttled: bool,
+    /// The hosts of the replica's leader and of the other members.
     pub(crate) peers: HostSet,
+    /// The replica's [`Options::priority`]. The host wakes replicas with a higher priority first.
     pub(crate) priority: u32,
     /// Until this time, on the runtime's clock, a caller may wait for the replica.
     pub(crate) awaited_until: Duration,
@@ -181,7 +200,7 @@ impl HostLink {
         self.change(|inputs| inputs.add_signal(signal));
     }
 
-    /// Begins a round of the driver.
+    /// Asks the driver to run a round. If the link holds a permit already, it drops the new one.
     pub(crate) fn wake(&self, permit: Option<Permit>) {
         self.change(|inputs| inputs.waking = inputs.waking.take().or(permit));
     }
@@ -195,7 +214,9 @@ impl HostLink {
         state.has_inputs = true;
         let waker = state.waker.take();
         drop(state);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     /// Adds the new inputs to `taken`. Is ready if the host has asked for a round.
@@ -215,11 +236,13 @@ impl HostLink {
     }
 
     pub(crate) fn publish(&self, mut published: Published) {
-        // The host ignores this time for a replica that is awake. So a busy leader leaves the table alone.
+        // `awaited_until` changes with each request, and the host needs it only for a sleeping replica. Without
+        // it, the values of a busy leader stay the same, so the leader need not lock the host's table.
         if !published.is_asleep {
             published.awaited_until = Duration::ZERO;
         }
-        if std::mem::replace(&mut lock(&self.state).published, published) != published {
+        let before = std::mem::replace(&mut lock(&self.state).published, published);
+        if before != published {
             lock(&self.host.published).insert(self.group, published);
         }
     }

@@ -1,11 +1,15 @@
-//! Lets a leader ignore that the host of a follower has returned, until its own host wakes it for this.
+//! Lets a leader delay the catch-up of a follower whose host has *returned*, which means that a new host
+//! session with this host has begun.
 //!
-//! A follower that catches up costs as much as several writes. Suppose that a host returns while each write goes to
-//! another one of 50,000 groups. If each write began a catch-up, the hosts would lose most of their throughput.
-//! The host wakes only a few leaders at a time (`host/beats.rs`), which limits the share of the catch-ups.
+//! Invariant: a leader ignores a return only while its own host has yet to wake it with a permit. Otherwise
+//! the leader could sleep for ever although a follower lacks entries.
 //!
-//! Invariant: a leader ignores a return only while a wake-up with a permit is still to come. Otherwise it could
-//! sleep for ever with a follower that lacks entries. To the follower, the leader's messages seem to be lost.
+//! The delay is needed because a catch-up costs as much as several writes. Suppose that a host returns while
+//! each write goes to another one of 50,000 groups. If each write began a catch-up, the hosts would lose most
+//! of their throughput. So a leader that has a quorum without the follower keeps seeing the old, closed host
+//! session, and sends nothing to this follower. To the follower, this looks like lost messages, which Raft
+//! tolerates. The host wakes only a few leaders at a time with a permit (`host/beats.rs`), and only these
+//! begin their catch-ups.
 
 use raft_core::NodeId;
 use raft_core::sleep::{Session, Sleeper};
@@ -15,15 +19,17 @@ use crate::replica::driver::state::State;
 use crate::replica::intake::Batch;
 use crate::replica::request::Request;
 
+/// Whether a replica knows the current host sessions with its peers.
 #[derive(Copy, Clone, Default, PartialEq, Eq)]
 pub(super) enum Returns {
-    /// The replica has seen all sessions.
+    /// The replica sees the current host sessions.
     #[default]
     Seen,
-    /// A session has begun or ended, and the replica may ignore the new ones.
+    /// A host session has begun or ended. The replica ignores the new host sessions for as long as
+    /// [`Returns::decide`] allows it.
     Ignored,
-    /// The next round must see all sessions, even if it is the first to notice their change, because this
-    /// may be the last wake-up.
+    /// The host may not wake the replica again, so the next round must see the current host sessions. This
+    /// holds even if that round is the first one to notice that they have changed.
     Accepted,
 }
 
@@ -38,8 +44,9 @@ impl Returns {
         *self = Returns::Accepted;
     }
 
-    /// Decides whether this round ignores the returns. `has_news` is set for a signal or a full disk, after which
-    /// the other followers may not suffice.
+    /// Decides whether this round keeps ignoring the returned hosts. `has_news` tells whether a signal has
+    /// arrived or a host has a full disk. In both cases, the other followers may no longer be enough for a
+    /// quorum.
     pub(super) fn decide(
         &mut self,
         sleeper: &Sleeper,
@@ -64,7 +71,7 @@ impl Returns {
         self == Returns::Ignored
     }
 
-    /// Returns the closed sessions that the replica keeps seeing in place of the current ones.
+    /// Returns the old, closed host sessions that the replica keeps seeing in place of the current ones.
     pub(super) fn hidden_sessions(self, sleeper: &Sleeper) -> SmallVec<[(NodeId, Session); 1]> {
         if !self.are_ignored() {
             return SmallVec::new();
@@ -73,7 +80,7 @@ impl Returns {
     }
 }
 
-/// Returns whether a host is in contact that was not in the replica's last round.
+/// Returns whether the host of a peer is in contact now, but was not in the replica's last round.
 pub(super) fn has_returned_peer(sleeper: &Sleeper, session_of: impl Fn(NodeId) -> Session) -> bool {
     sleeper.peers().any(|peer| !sleeper.reaches(peer) && session_of(peer).is_open)
 }

@@ -1,7 +1,14 @@
 //! Limits how many replicas of a host run their timers without a request.
 //!
-//! Heartbeats and elections repeat until they succeed. If too many replicas send them, the responses come
-//! too late, more leaders step down, and the host never recovers. So these replicas take turns.
+//! Invariant: a replica that no caller needs sends heartbeats and starts elections only during its *turn*,
+//! and each turn ends after a limited time. The host has a fixed number of permits for turns.
+//!
+//! Heartbeats and elections repeat until they succeed. Suppose that thousands of replicas wake at once
+//! because a host has failed. Without turns, their messages would fill the queues, the responses would come
+//! too late, more leaders would step down, and the host would never recover. Without the limit on the time,
+//! a few groups that cannot elect a leader would keep all permits.
+//!
+//! `Sleeper::throttle` makes an exception for a leader that cannot do without its timers.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -19,11 +26,13 @@ use crate::sync::{Permit, Permits};
 /// The longest turn, in election timeouts.
 const TURN_TIMEOUTS: u32 = 4;
 
-/// After a request, this many timers expire without a turn. A leader usually sleeps before them.
+/// After a request, the replica's timer may expire this many times before the replica needs a turn. A leader
+/// is usually asleep again by then, so ordinary requests use no permits.
 const FREE_TIMERS: u8 = 2;
 
-/// Waits until the host lets a starting replica take part in Raft, or until a packet or a request needs it.
-/// Otherwise the calls and elections of all replicas together would overload a host after its restart.
+/// Waits until the host lets a starting replica take part in Raft, or until a packet or a request arrives for
+/// the replica. Without this wait, the calls and elections of all replicas together would overload a host
+/// after its restart. The permit goes to the replica's first round, which begins a turn with it.
 pub(super) async fn await_turn(link: &HostLink, intake: &Intake) {
     let mut turn = link.host.joining.acquire();
     poll_fn(|cx| match turn.poll_unpin(cx) {
@@ -33,19 +42,22 @@ pub(super) async fn await_turn(link: &HostLink, intake: &Intake) {
     .await;
 }
 
+/// One replica's right to run its timers.
 #[derive(Default)]
 pub(super) struct Turn {
     /// The permit, and when the turn ends.
     current: Option<(Permit, Duration)>,
-    /// The place in the host's queue. The replica keeps it while it sleeps, so the queue has no duplicates.
+    /// The replica's place in the host's queue for permits. The replica keeps this place even if it falls
+    /// asleep, so that it is never in the queue twice.
     next: Option<oneshot::Receiver<Permit>>,
-    /// How many more timers expire without a turn.
+    /// How many more times the replica's timer may expire before the replica needs a turn.
     free_timers: u8,
     /// Until this time, the replica needs no turn.
     exempt_until: Duration,
 }
 
 impl Turn {
+    /// Returns the permit for which the replica has queued, if it has arrived.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Option<Permit> {
         let Poll::Ready(permit) = self.next.as_mut()?.poll_unpin(cx) else { return None };
         self.next = None;
@@ -56,6 +68,7 @@ impl Turn {
         self.next.is_some()
     }
 
+    /// Begins a turn. If one is in progress, it is not extended, and `permit` goes back to the host.
     pub(super) fn begin(&mut self, permit: Permit, state: &State) {
         let length = state.election_timeout().saturating_mul(TURN_TIMEOUTS);
         self.current.get_or_insert((permit, state.after(length)));
@@ -66,6 +79,7 @@ impl Turn {
         self.current.take_if(|(_, until)| is_settled || *until <= now);
     }
 
+    /// Lets the replica run its timers without a turn, until they have expired [`FREE_TIMERS`] times.
     pub(super) fn exempt_briefly(&mut self) {
         self.free_timers = FREE_TIMERS;
     }
@@ -82,17 +96,21 @@ impl Turn {
         self.current.is_some() || self.free_timers > 0 || now < self.exempt_until
     }
 
-    /// Returns whether the replica may run its timers. Otherwise it is in the queue afterwards.
+    /// Returns whether the replica may run its timers. If it needs a turn for this, it takes a free permit, or
+    /// else joins the host's queue.
     pub(super) fn acquire(&mut self, permits: &Arc<Permits>, state: &State) -> bool {
-        if !self.may_run_timers(state.now)
-            && let Ok(Some(permit)) = self.next.get_or_insert_with(|| permits.acquire()).try_recv()
-        {
+        if self.may_run_timers(state.now) {
+            return true;
+        }
+        let queued = self.next.get_or_insert_with(|| permits.acquire());
+        if let Ok(Some(permit)) = queued.try_recv() {
             self.next = None;
             self.begin(permit, state);
         }
         self.may_run_timers(state.now)
     }
 
+    /// Returns when the current turn ends, or `Duration::MAX` if the replica has no turn.
     pub(super) fn ends_at(&self) -> Duration {
         self.current.as_ref().map_or(Duration::MAX, |(_, until)| *until)
     }

@@ -1,7 +1,8 @@
-//! The beats, promises and notices between hosts. `docs/formats.md` has the format.
+//! Encodes the messages that hosts send each other on their own behalf: beats, promises, withdrawal notices and
+//! tombstones. `raft_core::sleep` and `host/tombstones.rs` explain them, and `docs/formats.md` has the format.
 //!
-//! [`Packet`] cannot get a new variant, so they travel as the numbers of a [`SnapshotResponse`] of the
-//! group [`GroupId::HOST`].
+//! [`Packet`] is public, so it cannot get a new variant. These messages therefore travel in the numeric fields
+//! of a [`SnapshotResponse`] for the reserved group [`GroupId::HOST`].
 
 use raft_core::sleep::{Epoch, Signal, Stamp};
 use raft_core::{NodeId, Term};
@@ -10,18 +11,24 @@ use crate::codec::packet::{Packet, SnapshotResponse, SnapshotStatus};
 use crate::identity::GroupId;
 use crate::transport::net::groups::BEAT;
 
+// The kinds of messages besides `BEAT`. The field `transfer` carries the kind.
 const PROMISE: u64 = 2;
 const NOTICE: u64 = 3;
 const TOMBSTONE: u64 = 4;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HostMessage {
-    /// `hears` tells whether the sender works, and gets the receiver's beats. `is_full` tells whether its disk
-    /// has no room for commands, and `reminds` whether its followers send reminders.
-    Beat { hears: bool, is_full: bool, reminds: bool },
-    /// `priority` is the [`crate::Options::priority`] of the sending replica.
+    Beat {
+        /// Whether the sender gets the receiver's beats, and is not stuck.
+        hears: bool,
+        /// Whether the sender's disk has no room for commands.
+        is_full: bool,
+        /// Whether the followers on the sender send reminders.
+        reminds: bool,
+    },
+    /// A promise or a withdrawal notice. `priority` is the [`crate::Options::priority`] of the sending replica.
     Signal { group: GroupId, signal: Signal, priority: u32 },
-    /// The group was destroyed. The stamp has no meaning.
+    /// Tells that the group was destroyed. The receiver ignores the stamp of this message.
     Tombstone(GroupId),
 }
 
@@ -45,7 +52,7 @@ impl HostMessage {
         Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
     }
 
-    /// Returns `None` for a message of a later release.
+    /// Returns `None` if the packet is no such message, or has a kind that only a later release knows.
     pub(crate) fn decode(packet: &Packet) -> Option<(Stamp, HostMessage)> {
         let Packet::SnapshotResponse(SnapshotResponse { transfer, status, .. }) = packet else {
             return None;

@@ -1,5 +1,13 @@
-//! The contacts of a host with the other hosts: it sends and checks their beats, promises and notices.
-//! `raft_core::sleep` has the rules.
+//! The contacts of a host with all other hosts. This file sends and receives their beats, promises and
+//! withdrawal notices. `raft_core::sleep` has the rules, and explains the terms.
+//!
+//! Invariant: each message to a host gets its stamp and is sent under one lock, and each signal from a host is
+//! checked and delivered under the same lock. Suppose that two threads could deliver a promise and its later
+//! withdrawal notice in the wrong order. The replica would keep a promise that no longer holds, and would sleep
+//! although its leader is gone.
+//!
+//! Invariant: each begin and each end of a host session is reported, by [`Contacts::watch`]. Sleeping replicas
+//! have no timers, so they depend on this report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,11 +24,13 @@ use crate::identity::GroupId;
 use crate::sync::{Watch, lock};
 use crate::transport::{Packet, Transport};
 
-/// A host ignores the beats of further unknown hosts. Its groups with these hosts do not sleep.
+/// A host that has this many contacts ignores the beats of further unknown hosts. The groups that it shares
+/// with these hosts do not sleep.
 const UNKNOWN_HOSTS_MAX: usize = 4096;
 
 pub(crate) struct Contacts {
     own: NodeId,
+    /// The random number that all host epochs of this process contain.
     run: u64,
     /// Whether the followers on this host send reminders. Only a test unsets this, to imitate an earlier release.
     pub(crate) reminds: bool,
@@ -28,19 +38,22 @@ pub(crate) struct Contacts {
     runtime: Arc<dyn Runtime>,
     /// Messages are stamped and sent under this lock, so that they leave in the order of their stamps.
     by_host: Mutex<BTreeMap<NodeId, Contact>>,
-    /// When the latest session with each host has begun.
+    /// When the latest host session with each host began.
     opened_at: Mutex<BTreeMap<NodeId, Duration>>,
-    /// Whether this host cannot keep its promises. Its beats then end the sessions.
+    /// Whether the replicas of this host cannot keep their promises, because a lane or the disk hangs. The
+    /// beats then say that this host hears no other, which ends all its host sessions.
     is_stuck: AtomicBool,
     /// Whether the disk of this host has no room for commands.
     pub(crate) is_full: AtomicBool,
-    /// The hosts whose latest beats have told of a full disk. A sleeping replica would not tell its leader.
+    /// The hosts whose latest beats have reported a full disk. The beats carry this fact because a sleeping
+    /// follower does not report it to its leader.
     full_hosts: Mutex<BTreeSet<NodeId>>,
     /// Whether `full_hosts` has any host. It saves the lock in each round of a leader.
     has_full_hosts: AtomicBool,
-    /// Grows whenever a session begins or ends.
+    /// Grows whenever a host session begins or ends. A replica compares it with the value of its previous
+    /// round.
     changes: AtomicU64,
-    /// The hosts whose sessions have begun or ended. The task that wakes the replicas empties the set.
+    /// The hosts whose host sessions have begun or ended. The task that wakes the replicas empties the set.
     pub(crate) changed: Arc<Watch<HostSet>>,
 }
 
@@ -80,7 +93,7 @@ impl Contacts {
         lock(&self.by_host).get(&host).map(Contact::session).unwrap_or_default()
     }
 
-    /// Returns the hosts with which a session is open.
+    /// Returns the hosts with which a host session is open.
     pub(crate) fn open(&self) -> Vec<NodeId> {
         let by_host = lock(&self.by_host);
         by_host.iter().filter(|(_, it)| it.session().is_open).map(|(host, _)| *host).collect()
@@ -116,9 +129,10 @@ impl Contacts {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// Ends the sessions with the hosts that were silent for `timeout`, and sends a beat to each host.
+    /// Ends the host sessions with the hosts that were silent for `timeout`, and sends a beat to each host.
     pub(crate) fn beat_all(&self, timeout: Duration, is_stuck: bool) {
-        if !self.is_stuck.swap(is_stuck, Ordering::Relaxed) && is_stuck {
+        let was_stuck = self.is_stuck.swap(is_stuck, Ordering::Relaxed);
+        if is_stuck && !was_stuck {
             tracing::error!(host = %self.own, "a state machine or the disk hangs; the other hosts take over");
         }
         let now = self.runtime.now();
@@ -128,13 +142,15 @@ impl Contacts {
         }
     }
 
+    /// Ends the host session with `host`, because a connection to it has closed.
     pub(crate) fn disconnected(&self, host: NodeId) {
         if let Some(contact) = lock(&self.by_host).get_mut(&host) {
             self.watch(host, contact, Contact::close);
         }
     }
 
-    /// Sends the signal of a replica. Drops a promise unless the session `session` is open.
+    /// Sends the signal of a replica. Without an open host session it sends nothing, because all promises have
+    /// ended anyway. It also drops a promise that was made for another host session than the current one.
     pub(crate) fn send(
         &self,
         (to, session, signal): (NodeId, u64, Signal),
@@ -153,14 +169,15 @@ impl Contacts {
         self.transport.send_in_group(GroupId::HOST, packet);
     }
 
-    /// Takes a packet of [`GroupId::HOST`]. Passes a valid signal to `deliver`, in the order of the stamps.
+    /// Handles a packet of [`GroupId::HOST`]. If it is a valid signal, calls `deliver` while it holds the
+    /// lock, so the replicas get their signals in the order of the stamps.
     pub(crate) fn receive(&self, packet: &Packet, deliver: impl FnOnce(GroupId, Delivered)) {
         let Some((stamp, message)) = HostMessage::decode(packet) else { return };
         let from = packet.from();
         let now = self.runtime.now();
         let mut by_host = lock(&self.by_host);
-        if from == self.own || (by_host.len() >= UNKNOWN_HOSTS_MAX && !by_host.contains_key(&from))
-        {
+        let is_over_limit = by_host.len() >= UNKNOWN_HOSTS_MAX && !by_host.contains_key(&from);
+        if from == self.own || is_over_limit {
             return;
         }
         let contact = by_host.entry(from).or_insert_with(|| Contact::new(self.run));
@@ -185,17 +202,19 @@ impl Contacts {
                 }
             }
         });
-        // An early beat opens the next session within a few round trips.
+        // If the content of this host's beats has changed, it sends one at once. So the next host session opens
+        // within a few round trips, and not only after several heartbeat intervals.
         if before != (contact.stamp(), contact.hears()) {
             self.beat(from, contact);
         }
     }
 
-    /// Runs `change`, and reports if it has begun or ended a session.
+    /// Runs `change` on the contact. If this begins or ends a host session, tells the task that wakes the
+    /// replicas.
     fn watch(&self, host: NodeId, contact: &mut Contact, change: impl FnOnce(&mut Contact)) {
         let before = contact.session();
         change(contact);
-        // One beat can end a session, and open the next one.
+        // One beat can end a host session and open the next one. The new number shows this.
         let was_open = before.is_open && before.number == contact.session().number;
         match (was_open, contact.session().is_open) {
             (false, true) => {

@@ -1,9 +1,9 @@
-//! A host's budget for the log entries that its replicas keep in memory.
+//! A host's budget for the log entries that its replicas keep in memory, which are the *tails* of their logs.
 //!
-//! A follower drops the entries that arrive while the budget is exceeded. It is woken when there is room again,
-//! and then asks its leader for them. Suppose that it waited for the next heartbeat instead, and that a host hands
-//! over many groups at once. Only one budget of entries would then arrive in each heartbeat interval, even with a
-//! fast disk.
+//! While the budget is exceeded, a follower drops the entries that arrive. The budget wakes the follower when
+//! there is room again, and the follower then asks its leader for these entries. Suppose that it waited for the
+//! next heartbeat instead, and that many groups catch up at once. The host would then receive only one budget
+//! of entries in each heartbeat interval, even with a fast disk.
 
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,9 +14,10 @@ use crate::identity::GroupMap;
 use crate::sync::lock;
 
 pub(crate) struct TailBudget {
+    /// The sum of the shares of all replicas.
     bytes: AtomicUsize,
     bytes_max: usize,
-    /// The replicas that have dropped entries.
+    /// The replicas that have dropped entries, and wait for room.
     waiting: Mutex<GroupMap<Weak<HostLink>>>,
 }
 
@@ -48,7 +49,8 @@ impl TailBudget {
         } else if bytes < before {
             let freed = before - bytes;
             let total = self.bytes.fetch_sub(freed, Ordering::Relaxed);
-            if total > self.nearly_full_bytes() && total - freed <= self.nearly_full_bytes() {
+            let was_nearly_full = total > self.nearly_full_bytes();
+            if was_nearly_full && total - freed <= self.nearly_full_bytes() {
                 self.wake_waiting();
             }
         }
@@ -57,7 +59,7 @@ impl TailBudget {
     /// Wakes the replica as soon as the budget is no longer nearly full.
     pub(crate) fn await_room(&self, link: &Arc<HostLink>) {
         lock(&self.waiting).insert(link.group, Arc::downgrade(link));
-        // Another thread may have freed the room just before.
+        // Another thread may have freed the room just before the insertion, and so has not woken this replica.
         if !self.is_nearly_full() {
             self.wake_waiting();
         }
