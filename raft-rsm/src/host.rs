@@ -7,7 +7,7 @@
 // | file | job |
 // |---|---|
 // | `options.rs` | `HostOptions` starts a host |
-// | `server.rs` | takes the requests of clients |
+// | `server.rs` | receives the requests of clients |
 // | `routes.rs`, `connector.rs` | the transport and the connector of one group, on those of the host |
 // | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
 // | `beats.rs` | sends the beats to the other hosts, and wakes sleeping replicas |
@@ -19,10 +19,10 @@
 // | `reservations.rs` | the first phase of a creation |
 // | `replica.rs` | starts and stops one replica |
 // | `events.rs` | tells the program about its replicas |
-// | `record.rs` | what the host stores about each group that it has, or had |
+// | `record.rs` | the data that the host stores about each group that it has, or once had |
 // | `tombstones.rs` | deletes the replicas that have missed the destruction of their group |
 // | `healing.rs` | brings lost replicas back, and deletes those that a move has left behind |
-// | `health.rs`, `status.rs` | judge one replica, and add up the totals of the host |
+// | `health.rs`, `status.rs` | judge the health of one replica, and add up the totals of the host |
 // | `directory.rs` | reads the directory of a stopped host |
 // | `upload.rs` | receives a backup from a client |
 // | `protocol.rs` | the requests to a host |
@@ -98,7 +98,7 @@ impl Host {
         self.0.list(GroupId(0), usize::MAX)
     }
 
-    /// Returns one item of [`Host::groups`].
+    /// Returns the item of [`Host::groups`] for this group, if the host has a replica of it.
     #[doc(hidden)]
     #[must_use]
     pub fn status_of(&self, id: GroupId) -> Option<GroupStatus> {
@@ -151,7 +151,7 @@ impl Host {
         let backup = backup.to_owned();
         let lane = self.0.parts.lane(id);
         self.client().refuse_used_id(id, &[]).await?;
-        // The caller may drop this future, but a change must not end halfway.
+        // The caller may drop this future, but a change must not end halfway. So it runs in a task of its own.
         let (sender, result) = futures::channel::oneshot::channel();
         lane.spawn(
             "change",
@@ -175,7 +175,7 @@ impl fmt::Debug for Host {
     }
 }
 
-/// The state of one replica of a group. [`crate::Client::status`] tells more.
+/// The state of one replica of a group. [`crate::Client::status`] returns more details.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupStatus {
@@ -195,13 +195,14 @@ pub struct GroupStatus {
     pub problem: Option<String>,
     /// Why a running replica needs attention, for example because it knows no leader.
     pub warning: Option<String>,
-    /// Whether `configuration` names this replica as a voter, and not an earlier one of its host.
+    /// Whether `configuration` names this replica as a voter. It is `false` if the voter on this host is an
+    /// earlier replica, which the host has lost.
     pub is_voter: bool,
     /// The last entry of its log.
     pub last: EntryId,
     /// The index of the last entry that it knows to be committed.
     pub commit: LogIndex,
-    /// See `record::Stored`.
+    /// A number that is the same on all replicas of a group. It tells two groups with the same id apart.
     origin: u64,
     /// The first configuration of the group, if this replica is one of its founders.
     first: Option<Configuration>,
@@ -253,7 +254,8 @@ impl GroupError {
     }
 }
 
-/// Fails if a backup names another machine than `machine`.
+/// Fails if the backup label names a state machine other than `machine`. A backup of a single node has no
+/// label.
 fn check_machine(label: Option<&GroupLabel>, machine: &str) -> Result<(), GroupError> {
     let Some(label) = label.filter(|label| label.machine != machine) else { return Ok(()) };
     Err(GroupError::Refused(format!(

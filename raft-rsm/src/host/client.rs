@@ -1,11 +1,21 @@
-//! The operations on groups. Each one is a series of requests to single hosts.
+//! The operations on groups: create, place and destroy. The client carries out each operation as a series of
+//! requests to single hosts, and each host checks that its step is safe (`groups.rs`). So an operation can be
+//! repeated after any failure.
 //!
-//! **A creation** must never give a group two first configurations, even if attempts overlap and disks are
-//! lost. So it has two phases, like Paxos with all hosts as the quorum. It reserves a replica on each host,
-//! and adopts a configuration that one of them has stored. Then it starts the replicas. A host accepts only
-//! its latest reservation. Both phases go through the hosts in ascending order, and end at the first error.
-//! So if two attempts pass the first host with different configurations, the later one has made all
-//! reservations of the earlier one invalid.
+//! Invariant: **a group never gets two first configurations**, even if attempts to create it overlap and
+//! disks are lost. Otherwise two sets of voters could each elect a leader, and commit different entries.
+//!
+//! A creation therefore has two phases, like Paxos with all hosts of the group as the quorum:
+//!
+//! 1. The client *reserves* a replica on each host. If one of the hosts has already stored a first configuration,
+//!    the client adopts it. Otherwise it builds one from the reserved replicas.
+//! 2. The client starts these replicas, which are the group's *founders*. A host accepts this step only with the
+//!    token of its latest reservation.
+//!
+//! Both phases go through the hosts in ascending order, and end at the first error. Suppose that two attempts
+//! both start a founder on the first host with different configurations, which needs a loss of that host's
+//! disk between them. The later attempt has then reserved on all hosts after the earlier one, and has found
+//! no founder there. So all tokens of the earlier attempt are invalid, and it can start no further founder.
 
 mod drain;
 mod restore;
@@ -51,7 +61,7 @@ impl ConnectOptions {
     }
 }
 
-/// The replicas of a group that have answered, by their hosts.
+/// The status of a group's replica on each host that has answered and has one.
 type Replicas = BTreeMap<NodeId, GroupStatus>;
 
 impl HostClient {
@@ -85,8 +95,8 @@ impl HostClient {
     /// Returns the hosts that answer and have a replica of a group. It does not wake the group.
     ///
     /// # Errors
-    /// [`GroupError::Destroyed`], or [`GroupError::Unknown`] if all hosts deny the group. If some are silent
-    /// and the others deny it, the error is [`GroupError::Unavailable`].
+    /// [`GroupError::Destroyed`], or [`GroupError::Unknown`] if all hosts answer that they have no replica. If
+    /// some hosts are silent and the others have no replica, the error is [`GroupError::Unavailable`].
     pub async fn locate(&self, id: GroupId) -> Result<Vec<NodeId>, GroupError> {
         let (replicas, mut silent) = self.replicas(id).await?;
         if !replicas.is_empty() {
@@ -97,7 +107,7 @@ impl HostClient {
         }))
     }
 
-    /// Returns the result of [`super::Host::groups`] on this host.
+    /// Returns the result of [`super::Host::groups`] on `host`.
     ///
     /// # Errors
     /// The host does not answer.
@@ -113,8 +123,8 @@ impl HostClient {
         self.hosts.connector.nodes()
     }
 
-    /// Like [`HostClient::groups`], without the memory for all statuses. `repeats` says whether a request
-    /// is repeated until the deadline.
+    /// Like [`HostClient::groups`], but passes each status to `visit`, and so need not keep them all in memory.
+    /// `repeats` says whether the first request is repeated until the deadline. Later requests always are.
     #[doc(hidden)]
     pub async fn visit_groups(
         &self,
@@ -125,7 +135,8 @@ impl HostClient {
         let mut next = Some(0);
         while let Some(from) = next {
             let ask = || self.statuses(host, Request::List(GroupId(from)));
-            // A host that has sent the first page runs, so a late answer must not end the list.
+            // A host that has sent the first page is known to run. So one timeout of a later page does not
+            // end the listing.
             let page = if repeats || from > 0 { self.repeat(ask).await? } else { ask().await? };
             next = page
                 .get(LISTED_MAX - 1)
@@ -136,7 +147,7 @@ impl HostClient {
         Ok(())
     }
 
-    /// Returns the result of [`super::Host::status`] on this host.
+    /// Returns the result of [`super::Host::status`] on `host`.
     ///
     /// # Errors
     /// The host does not answer.
@@ -173,6 +184,7 @@ impl HostClient {
         self.repeat(|| self.try_create(id, machine, &hosts)).await
     }
 
+    /// One attempt at both phases of a creation. `hosts` is sorted.
     async fn try_create(
         &self,
         id: GroupId,
@@ -185,7 +197,8 @@ impl HostClient {
             let reserve = Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
             match self.change(*host, id, reserve).await? {
                 Answer::Reserved(reservation) => reserved.push(reservation),
-                // The group may still need a founder that an interrupted call has not started.
+                // The group exists. Go on anyway, because an interrupted creation may have left a founder on
+                // another host unstarted.
                 Answer::Moved => has_moved = true,
                 Answer::Done | Answer::Statuses(_) | Answer::Joined(_) | Answer::Host(_) => {
                     return Err(no_host(*host));
@@ -213,8 +226,11 @@ impl HostClient {
         Ok(())
     }
 
-    /// A host on an old copy of its disk may have forgotten that the group has left it. Its founder would
-    /// start again, and could form a second majority with a replica that has missed the move.
+    /// Removes from `reserved` each founder that is no longer a voter of the group.
+    ///
+    /// A host on an old copy of its disk may have forgotten both its founder and that the group has moved
+    /// away. This founder would start again, and could form a second majority with a replica that has missed
+    /// the move.
     async fn skip_removed_founders(
         &self,
         id: GroupId,
@@ -242,7 +258,9 @@ impl HostClient {
         Ok(())
     }
 
-    /// Fails if a host that answers has or had this group. `reserved` did not have it a moment ago.
+    /// Fails if a host that answers has a replica of this group, or knows that the group has moved or was
+    /// destroyed. The hosts in `reserved` had no replica a moment ago. If one of them has one now, a
+    /// concurrent creation has started it, so the error lets the caller try again.
     pub(super) async fn refuse_used_id(
         &self,
         id: GroupId,
@@ -279,6 +297,8 @@ impl HostClient {
         self.repeat(|| self.try_place(id, &hosts)).await
     }
 
+    /// One attempt at a move. It starts a replica on each new host, changes the members, and then deletes the
+    /// replicas on all other hosts.
     async fn try_place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
         let (leader, mut replicas, silent) = self.leader(id).await?;
         let known = replicas[&leader].clone();
@@ -293,7 +313,8 @@ impl HostClient {
             }
             let answer = match (silent.get(host), voter) {
                 (Some(_), Some(voter)) => Answer::Joined(voter.clone()),
-                // The host may be back, with an outdated replica that the check below has not seen.
+                // Do not send `Join` to a host that was silent. It may be back by now with an outdated replica,
+                // and `is_left_over` below has no status by which it could notice this.
                 (Some(problem), None) => {
                     return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
                 }
@@ -318,8 +339,9 @@ impl HostClient {
         }
         let target = Configuration::of_members(voters, [], []);
         let change = MembershipChange::To(target.clone());
-        // The change would wait for its whole deadline at another host that hangs.
         let group = self.group::<()>(id);
+        // Go straight to the leader. If the client first tried another host that hangs, the change would wait
+        // there for its whole deadline.
         group.remember_leader(leader);
         let changed = group.change_membership(&change, self.options.deadline).await;
         changed.map_err(|error| GroupError::Unavailable(format!("group {id}: {error}")))?;
@@ -330,14 +352,15 @@ impl HostClient {
                 self.change(host, id, Change::Delete { run, at }).await?;
             }
         }
-        // A voter that does not answer may have lost its disk.
+        // A wanted host that does not answer may have lost its disk, so the call must not report success.
         hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
             Err(GroupError::Unavailable(format!("group {id} has the wanted voters, but {problem}")))
         })
     }
 
-    /// Completes an interrupted creation on `host`. Another replica there would take the place of this voter,
-    /// without which the group may lack a majority.
+    /// Starts `voter` if it is a founder that an interrupted creation has not started. Otherwise `Join` would
+    /// start a replica with another incarnation on its host, and the group may lack a majority without this
+    /// voter.
     async fn start_founder(&self, voter: &Member, replicas: &Replicas) -> Result<(), GroupError> {
         let Some((founder, first)) = replicas.values().find_map(|it| Some((it, it.first.clone()?)))
         else {
@@ -369,7 +392,9 @@ impl HostClient {
         self.await_commit(leader, before).await
     }
 
-    /// Returns the last entry in the status `before` of a leader, once this leader has committed it.
+    /// Waits until the leader has committed the entry that was its last one in the status `before`, and
+    /// returns this entry. Fails if the term has changed meanwhile, because another leader may have replaced
+    /// the entry.
     pub(super) async fn await_commit(
         &self,
         leader: NodeId,
@@ -382,7 +407,11 @@ impl HostClient {
             let stuck = || GroupError::Unavailable(format!("group {id} commits no entries"));
             has_ended.then_some(status.term).ok_or_else(stuck)
         };
-        match before.commit >= before.last.index || self.repeat(commit).await == Ok(before.term) {
+        if before.commit >= before.last.index {
+            return Ok(before.last);
+        }
+        let term = self.repeat(commit).await;
+        match term == Ok(before.term) {
             true => Ok(before.last),
             false => Err(interfered(id)),
         }
@@ -404,7 +433,9 @@ impl HostClient {
         let (replicas, silent) = self.replicas(id).await?;
         let mut leaders = replicas.iter().filter(|(host, status)| status.leader == Some(**host));
         if let Some((leader, newest)) = leaders.clone().max_by_key(|(_, status)| status.term) {
-            // The later term proves nothing then, and the caller might delete the true replicas.
+            // If two leaders have no voter in common, one of them may run on an old copy. The later term then
+            // does not show which is the true leader, and with the wrong one the caller would delete the true
+            // replicas.
             let is_apart = |it: &GroupStatus| {
                 ids(&it.configuration).iter().all(|host| !newest.configuration.contains(*host))
             };
@@ -428,6 +459,8 @@ impl HostClient {
         Err(GroupError::Unavailable(text))
     }
 
+    /// Asks all hosts about the group. Returns the replicas that they have, and the hosts that have not
+    /// answered.
     async fn replicas(&self, id: GroupId) -> Result<(Replicas, Silent), GroupError> {
         let mut replicas = Replicas::new();
         let mut silent = Silent::new();
@@ -463,7 +496,8 @@ impl HostClient {
         Err(GroupError::Refused(problem))
     }
 
-    /// The pauses are random, so that two callers do not keep interrupting each other.
+    /// Repeats `attempt` while it fails with [`GroupError::Unavailable`], until the deadline. The pauses are
+    /// random, so that two callers do not keep interrupting each other.
     async fn repeat<T, F: Future<Output = Result<T, GroupError>>>(
         &self,
         attempt: impl Fn() -> F,
@@ -480,7 +514,7 @@ impl HostClient {
         }
     }
 
-    /// Returns the state of the replica of a group on this host. It does not wake the replica.
+    /// Returns the state of the replica of a group on `host`. It does not wake the replica.
     ///
     /// # Errors
     /// The host does not answer, or has no replica of the group.
@@ -488,7 +522,8 @@ impl HostClient {
         self.describe_unless_moved(host, id).await?.ok_or(GroupError::Unknown(id))
     }
 
-    /// Returns `None` if the host has deleted its replica after a committed removal.
+    /// Like [`HostClient::describe`], but returns `None` if the host has deleted its replica after a
+    /// committed removal.
     pub(super) async fn describe_unless_moved(
         &self,
         host: NodeId,
@@ -530,8 +565,9 @@ impl HostClient {
 /// The hosts that have not answered, each with the reason.
 type Silent = BTreeMap<NodeId, String>;
 
-/// Returns whether `replica` is no member any more, and may be unable to become one again. A replica that
-/// has missed its removal refuses a leader if it knows none of the current voters.
+/// Returns whether `replica` is no longer a member, and must be deleted before its host can join the group
+/// again. This is so if it has a problem, or still takes itself for a voter. A replica that has missed its
+/// removal refuses the leader if it knows none of the current voters.
 fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) -> bool {
     let (Some(incarnation), members) = (member.incarnation, &leader.configuration) else {
         return false;

@@ -1,4 +1,8 @@
 //! Gives each group a [`Connector`] on the shared connections to the hosts.
+//!
+//! The connector puts the id of its group before each request. If a host has no replica of the group, the
+//! connector reports the request as not sent, so an ordinary client tries the next host. In this way the
+//! client follows a group that has moved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -19,7 +23,8 @@ use crate::transport::{CallError, Connector};
 /// The connections to all hosts.
 pub(super) struct Hosts {
     pub(super) connector: Arc<dyn Connector>,
-    /// The hosts in the user's list. The addresses in the configuration of a group may be older.
+    /// The hosts in the user's list. For these, the connector ignores the addresses in the configurations of
+    /// groups, which may be older than the list.
     pub(super) listed: Vec<NodeId>,
     addresses: Mutex<Addresses>,
 }
@@ -28,7 +33,8 @@ pub(super) struct Hosts {
 struct Addresses {
     /// The hosts outside of the list that the configurations of groups name.
     named: BTreeMap<NodeId, String>,
-    /// The addresses that other hosts have reported when they connected. No group can know a newer one.
+    /// The addresses that other hosts have reported when they connected. They take precedence over `named`,
+    /// because no configuration can have a newer address than the host itself.
     reported: BTreeMap<NodeId, String>,
 }
 
@@ -37,7 +43,7 @@ impl Hosts {
         Arc::new(Hosts { listed: connector.nodes(), connector, addresses: Mutex::default() })
     }
 
-    /// Calls `host` at the address that it has reported, from now on.
+    /// Records the address that `host` has reported. Later calls to this host use it.
     pub(super) fn follow(&self, host: NodeId, address: String) {
         let mut addresses = lock(&self.addresses);
         if addresses.reported.get(&host) != Some(&address) {
@@ -46,6 +52,7 @@ impl Hosts {
         }
     }
 
+    /// Passes all learned addresses to the connector.
     fn teach(&self, Addresses { named, reported }: &Addresses) {
         let mut all = named.clone();
         all.extend(reported.clone());
@@ -65,6 +72,7 @@ impl Hosts {
         Ok((outcome?, rest))
     }
 
+    /// Asks `host` for the backup label of a group.
     async fn label(
         &self,
         host: NodeId,
@@ -99,12 +107,14 @@ impl Hosts {
 struct GroupConnector {
     hosts: Arc<Hosts>,
     group: GroupId,
-    /// The hosts that have denied a replica since a replica last answered.
+    /// The hosts that have answered that they have no replica of the group. The answer of any replica empties
+    /// the set.
     without_replica: Mutex<BTreeSet<NodeId>>,
 }
 
 impl GroupConnector {
-    /// Returns whether the refusal of this host ends the client's search.
+    /// Records the refusal of `host`, and returns whether the client should stop trying other hosts. It
+    /// should if the refusal is permanent, or if all hosts have answered that they have no replica.
     fn is_final(&self, host: NodeId, error: &GroupError) -> bool {
         let mut without = lock(&self.without_replica);
         let is_final = match error {

@@ -1,4 +1,6 @@
-//! Refuses to start a copy of a host's directory while the original runs. `start/copy.rs` gives the reason.
+//! Refuses to start a copy of a host's directory while the original runs. The other hosts would take the copy
+//! for the original at a new address, so each of its voters would exist twice. `start/copy.rs` does the same
+//! for a single node.
 
 use std::time::Duration;
 
@@ -6,8 +8,11 @@ use crate::start::copy::ANSWER_WAIT;
 use crate::transport::Connector;
 use crate::{Identity, Runtime, ServeError};
 
-/// Asks each address that a group records for this host. An original that is
-/// starting has opened its port, but may not answer for the time `silence`.
+/// Fails if a process with the identity `own` answers at one of the `addresses`, which are those that the
+/// groups record for this host.
+///
+/// An original that is just starting has opened its port, but may not answer for the time `silence`. So
+/// during this time, a question that times out is repeated.
 pub(super) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,
@@ -21,7 +26,8 @@ pub(super) async fn refuse_copy(
             let began_at = runtime.now();
             let found = connector.identify(&address, ANSWER_WAIT).await;
             let now = runtime.now();
-            if found.is_ok() || now < began_at.saturating_add(ANSWER_WAIT) || now >= silent_until {
+            let has_timed_out = found.is_err() && now >= began_at.saturating_add(ANSWER_WAIT);
+            if !has_timed_out || now >= silent_until {
                 break found;
             }
             tracing::info!(

@@ -61,7 +61,7 @@ impl HostDirectory {
         Ok(StoredReplica { state, lost, damage: storage.first_damage()? })
     }
 
-    /// Reads like [`Inspection::entries`].
+    /// Reads entries of a replica, like [`Inspection::entries`].
     ///
     /// # Errors
     /// Those of [`HostDirectory::verify`], or an entry is damaged.

@@ -1,4 +1,4 @@
-//! Tells the program about the lives of the replicas.
+//! Tells the program when the host creates, starts or deletes a replica.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::runtime::Job;
 #[non_exhaustive]
 pub enum ReplicaEvent {
     /// The host is about to store a new replica, and has none of this group. Remove all data that the program
-    /// still keeps for the group. The replica is created only if the function returns.
+    /// still keeps for the group. If the listener panics, the host does not create the replica.
     Creating,
     /// The replica runs, after its creation or after a start of the host. [`super::Host::group`] returns it.
     Started,

@@ -1,4 +1,17 @@
-//! Adds and removes the replicas of a host. One change of a group runs at a time.
+//! The table of a host's groups, and the changes to it: this file adds and removes replicas.
+//!
+//! The requests for changes come from clients (`client.rs`) and from the host's own healing. Any of them may
+//! arrive late or twice, so the host checks for itself that each change is safe. These invariants hold:
+//!
+//! - **Only one change of a group runs at a time**, and it runs to its end. Otherwise a deletion could remove
+//!   the files of a replica that another change has just added.
+//! - **The group label is durable before the table changes.** So a replica never runs without a record from
+//!   which the host can restart it. After a crash during a deletion, the next start removes the remaining files.
+//! - **A replica that joins a group gets a new incarnation.** Suppose that a host has lost its disk, and that its
+//!   empty replica took the old incarnation. It could vote a second time in the same term.
+//! - **A move deletes no replica that may be a voter again.** Suppose that one move removes a replica, a second
+//!   move adds it again, and only then does the deletion of the first move arrive. It would destroy entries that
+//!   the replica has acknowledged as a voter. [`Groups::delete`] has the check.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +39,8 @@ use crate::storage::{Recovery, Restore, StorageError};
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
-/// For this time after a reservation or a `Join`, the healing leaves the group to the caller's next step.
+/// For this time after a reservation or a `Join`, the host expects the next step of the client's operation. The
+/// healing does not interfere meanwhile: it neither replaces the reserved founder nor deletes the new replica.
 const CALLER_RETURNS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The longest wait for the start or the stop of replicas.
@@ -44,13 +58,15 @@ pub(super) struct Groups {
     pub(super) latest_count: super::status::LatestCount,
     pub(super) healing: Healing,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
-    /// A lock for each group that is being changed.
-    turns: Mutex<BTreeMap<GroupId, Weak<futures::lock::Mutex<()>>>>,
-    /// It changes only while `slots` is locked, so no replica starts afterwards.
+    /// A lock for each group that is being changed: see [`Groups::lock_group`].
+    change_locks: Mutex<BTreeMap<GroupId, Weak<futures::lock::Mutex<()>>>>,
+    /// Whether the host has begun to stop its replicas. The flag is set while `slots` is locked, and a start
+    /// reads it under the same lock. So no replica starts after the host has listed those that it must stop.
     is_stopping: AtomicBool,
     reservations: Mutex<Reservations>,
 }
 
+/// The state of one group on this host, which mirrors its [`Record`].
 #[derive(Clone)]
 enum Slot {
     Replica(Arc<Replica>),
@@ -66,12 +82,13 @@ impl Groups {
             latest_count: Default::default(),
             healing: Healing::default(),
             slots: Mutex::default(),
-            turns: Mutex::default(),
+            change_locks: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             reservations: Mutex::default(),
         }
     }
 
+    /// Decodes all group labels of the shared log. `dir` serves only for the error message.
     pub(super) fn records(
         log: &SharedLog,
         dir: &Path,
@@ -102,9 +119,9 @@ impl Groups {
             }
         };
         let _ = Job::OpenStorage.run(&**self.parts.lane(GroupId(0)), clean).await;
-        records
-            .into_iter()
-            .for_each(|(group, record)| self.follow_with(group, record, need, Age::Stored));
+        for (group, record) in records {
+            self.follow_with(group, record, need, Age::Stored);
+        }
     }
 
     /// Waits until the replica of the group has started, or has failed to start once.
@@ -126,14 +143,18 @@ impl Groups {
         self.parts.routes.stop().await;
         let closed = async {
             self.parts.log.close().await;
-            let turns = Vec::from_iter(lock(&self.turns).values().filter_map(Weak::upgrade));
-            for turn in turns {
-                turn.lock().await;
+            // Wait for the changes in progress, which may still use the directory.
+            let change_locks =
+                Vec::from_iter(lock(&self.change_locks).values().filter_map(Weak::upgrade));
+            for change_lock in change_locks {
+                change_lock.lock().await;
             }
         };
         within(&**self.parts.lane(GroupId(0)), WAIT_MAX, closed).await;
     }
 
+    /// Stops all replicas, at first only [`STOPPING_MAX`] at a time. If that takes too long, stops the rest
+    /// at once.
     pub(super) async fn stop_replicas(&self) {
         {
             let _slots = lock(&self.slots);
@@ -193,8 +214,10 @@ impl Groups {
         lock(&self.slots).get(&group).cloned()
     }
 
+    /// Carries out one step of an operation. If the group then has a replica here, also waits for its first
+    /// attempt to start.
     pub(super) async fn change(self: &Arc<Self>, group: GroupId, change: Change) -> Outcome {
-        let turn = self.turn(group).await?;
+        let guard = self.lock_group(group).await?;
         let done = |()| Answer::Done;
         let outcome = match change {
             Change::Reserve { machine, hosts } => return self.reserve(group, &machine, &hosts),
@@ -210,11 +233,12 @@ impl Groups {
             Change::Delete { run, at } => self.delete(group, run, at).await.map(done),
             Change::Destroy => self.destroy(group).await.map(done),
         };
-        drop(turn);
+        drop(guard);
         self.tried(group).await;
         outcome
     }
 
+    /// Returns the replica of the group. If the host has none, first adds an empty one with a new incarnation.
     async fn join(
         &self,
         group: GroupId,
@@ -240,22 +264,24 @@ impl Groups {
         group: GroupId,
         leader: &GroupStatus,
     ) -> Result<Arc<Replica>, GroupError> {
-        let turn = self.turn(group).await?;
+        let guard = self.lock_group(group).await?;
         let replica = self.join(group, leader.machine.clone(), leader.origin).await?;
-        drop(turn);
+        drop(guard);
         self.tried(group).await;
         Ok(replica)
     }
 
-    /// Deletes a replica that is no member at the committed entry `at`, unless a caller is about to add it.
+    /// Deletes a replica that is not a member in the configuration of the committed entry `at`. Refuses if the
+    /// replica has a later entry, or if a client has recently asked for it and may be about to add it again.
     pub(super) async fn delete_left_over(
         self: &Arc<Self>,
         replica: &Replica,
         at: EntryId,
     ) -> Result<(), GroupError> {
         let group = replica.group;
-        let _turn = self.turn(group).await?;
-        // A replica that has not started shows no entries in its status.
+        let _guard = self.lock_group(group).await?;
+        // `delete` checks the replica's status, but that shows no entries if the replica has not started. So
+        // ask the log too.
         let is_newer = self.parts.log.end_of(group).is_some_and(|(last, _)| last > at);
         if is_newer || self.is_recent(group, replica.joined_at()) {
             return Err(self.unavailable("another operation may add its replica again"));
@@ -263,7 +289,7 @@ impl Groups {
         self.delete(group, replica.run, at).await
     }
 
-    /// Returns whether a creation in progress is about to start this host's founder among `voters`.
+    /// Returns whether a creation in progress is about to start the replica that `voters` name on this host.
     pub(super) fn awaits_creation(&self, group: GroupId, voters: &[Member]) -> bool {
         let founder = self.founder(group, &Vec::from_iter(voters.iter().map(|voter| voter.id)));
         let reserved_at = lock(&self.reservations).made_at(group);
@@ -281,23 +307,25 @@ impl Groups {
         self.remove(group, Record::Destroyed).await
     }
 
-    /// Returns the right to change the group.
-    async fn turn(&self, group: GroupId) -> Result<impl Sized, GroupError> {
-        let turn = {
-            let mut turns = lock(&self.turns);
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let turn = turns.get(&group).and_then(Weak::upgrade).unwrap_or_default();
-            turns.insert(group, Arc::downgrade(&turn));
-            turn
+    /// Waits until no other change of the group runs. The caller may change the group while it holds the
+    /// result.
+    async fn lock_group(&self, group: GroupId) -> Result<impl Sized, GroupError> {
+        let change_lock = {
+            let mut locks = lock(&self.change_locks);
+            locks.retain(|_, it| it.strong_count() > 0);
+            let change_lock = locks.get(&group).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(group, Arc::downgrade(&change_lock));
+            change_lock
         };
-        let turn = turn.lock_owned().await;
+        let guard = change_lock.lock_owned().await;
         match self.is_stopping.load(Ordering::Relaxed) {
             true => Err(self.unavailable("it is shut down, or its log has failed; restart it")),
-            false => Ok(turn),
+            false => Ok(guard),
         }
     }
 
-    /// Returns the replica of the group, or checks that this host can take one.
+    /// Returns the replica of the group if this host has one, and `None` if the host could add one. Fails if
+    /// the replica runs another machine, or if the host cannot add one.
     pub(super) fn admit(
         &self,
         group: GroupId,
@@ -335,7 +363,8 @@ impl Groups {
         }
     }
 
-    /// Answers with [`Answer::Moved`] if the group has changed its hosts, so that it must not be founded.
+    /// The first phase of a creation. Answers with [`Answer::Moved`] if the group exists and this host must not
+    /// found it: the host has deleted its replica after a move, or has a replica that is no founder.
     fn reserve(&self, group: GroupId, machine: &str, hosts: &[NodeId]) -> Outcome {
         if self.has_left(group) {
             return Ok(Answer::Moved);
@@ -351,7 +380,7 @@ impl Groups {
         };
         let lane = self.parts.lane(group);
         let token = lane.random();
-        // A founder that exists needs no token.
+        // If the founder exists already, `bootstrap` has nothing to start, and does not check the token.
         if first.is_none() {
             lock(&self.reservations).insert(group, token, lane.now());
         }
@@ -359,12 +388,16 @@ impl Groups {
         Ok(Answer::Reserved(Reservation { member, token, first }))
     }
 
-    /// Returns the incarnation of this host's founding replica. It survives a restart without a write.
+    /// Returns the incarnation of this host's founding replica. It is computed and not random, so a
+    /// reservation gives the same one after a restart, although the host has stored nothing. A host with a
+    /// new disk computes another one, because the host's own incarnation goes into it.
     fn founder(&self, group: GroupId, hosts: &[NodeId]) -> Incarnation {
         let own = [self.parts.identity.incarnation.0, group.0];
         Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0))))
     }
 
+    /// The second phase of a creation: starts this host's founder, if `token` is that of the latest
+    /// reservation.
     async fn bootstrap(
         &self,
         group: GroupId,
@@ -372,7 +405,9 @@ impl Groups {
         first: Configuration,
         token: u64,
     ) -> Result<(), GroupError> {
-        if self.admit(group, &machine)?.is_some_and(|it| it.stored.first.as_ref() == Some(&first)) {
+        let is_done =
+            self.admit(group, &machine)?.is_some_and(|it| it.stored.first.as_ref() == Some(&first));
+        if is_done {
             return Ok(());
         }
         if self.slot(group).is_some() || lock(&self.reservations).token(group) != Some(token) {
@@ -381,7 +416,8 @@ impl Groups {
             ));
         }
         let incarnation = self.founder(group, &ids(&first));
-        // If the configuration names another incarnation, this host has lost its disk since.
+        // If `first` names another incarnation, this host has lost its disk since `first` was chosen. The old
+        // founder may have voted, so the host must not start it again.
         if first.is_voter_as(self.parts.identity.node, incarnation) {
             let origin = hash(first.voters().iter().filter_map(|voter| Some(voter.incarnation?.0)));
             self.add(group, machine, origin, incarnation, Some(first)).await?;
@@ -389,6 +425,7 @@ impl Groups {
         Ok(())
     }
 
+    /// Stores a new replica, and begins to start it. `first` is set for a founder.
     async fn add(
         &self,
         group: GroupId,
@@ -400,8 +437,9 @@ impl Groups {
         let _place = self.take_place()?;
         let storage = self.without_files(group).await?;
         self.parts.tell(group, ReplicaEvent::Creating).await?;
-        // With this cluster id, the replica refuses any database but that of its group on this host.
         let node = self.parts.identity.node;
+        // A replica refuses a database with another cluster id. This id depends on the group and the host, so
+        // the replica accepts only the database that belongs to its group on this host.
         let cluster = ClusterId(hash([origin, group.0, node.0]));
         let identity = Identity { cluster, node, incarnation };
         let members = first.clone().unwrap_or_default();
@@ -413,7 +451,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Counts a replica that is being added, so that concurrent changes keep the limit.
+    /// Counts a replica that is being added, until the result is dropped. So concurrent changes of different
+    /// groups cannot exceed `groups_max` together.
     fn take_place(&self) -> Result<impl Sized, GroupError> {
         let before = self.count().fetch_add(1, Ordering::Relaxed);
         let place = OnDrop(|| _ = self.count().fetch_sub(1, Ordering::Relaxed));
@@ -433,13 +472,14 @@ impl Groups {
         ))
     }
 
+    /// Creates a group from the directory `backup`, with this host as its only voter.
     pub(super) async fn restore(
         &self,
         group: GroupId,
         machine: &str,
         backup: PathBuf,
     ) -> Result<(), GroupError> {
-        let _turn = self.turn(group).await?;
+        let _guard = self.lock_group(group).await?;
         let host = self.parts.identity.node;
         self.admit(group, machine)?;
         if self.slot(group).is_some() {
@@ -475,7 +515,8 @@ impl Groups {
             self.backup_work(group, move || storage.import(&record.encode()).map(|()| record)).await
         };
         let restored = restored.await;
-        // After a failure of the log, only a restart shows whether the replica exists.
+        // Remove the files of a failed restore, unless the log has failed. In that case the group label may
+        // have become durable, and the replica would need its files after a restart.
         if restored.is_err() && self.parts.log.problem().is_none() {
             let _ = self.without_files(group).await;
         }
@@ -483,8 +524,12 @@ impl Groups {
         Ok(())
     }
 
-    /// Another operation may have added the replica again since the entry `at`. But a leader makes it a
-    /// voter only after it has stored a later entry. The status shows this, unless the replica has restarted.
+    /// Deletes a replica that is not a member in the configuration of the committed entry `at`.
+    ///
+    /// Another operation may have added the replica again since that entry. But a leader makes a replica a
+    /// voter only after the replica has stored a later entry, so it is enough to refuse if the status shows
+    /// such an entry. The status of a restarted replica may not show it yet, so this method also refuses if
+    /// `run` has changed.
     async fn delete(
         self: &Arc<Self>,
         group: GroupId,
@@ -492,10 +537,13 @@ impl Groups {
         at: EntryId,
     ) -> Result<(), GroupError> {
         let Ok(replica) = self.replica(group) else { return Ok(()) };
-        // A later committed entry of an earlier term shows that `at` belongs to another history.
+        // Entry ids compare by term first, so a long log of an earlier term is also older than `at`. But if
+        // such a log is committed beyond the index of `at`, then `at` belongs to another history, and proves
+        // nothing.
         let is_older = |it: GroupStatus| it.last <= at && it.commit <= at.index;
         if replica.run == run && is_older(replica.status()) {
             self.stop(group).await?;
+            // The replica may have stored a later entry while it stopped. If so, it starts again.
             if is_older(replica.status()) {
                 return self.remove(group, Record::Moved).await;
             }
@@ -524,29 +572,41 @@ impl Groups {
         removed
     }
 
+    /// Removes the files of a deleted replica, and tells the program.
     async fn end_deletion(&self, group: GroupId) -> Result<(), GroupError> {
         self.without_files(group).await?;
-        // The replica is gone even if the function panics.
+        // The replica is gone even if the program's listener panics.
         let _ = self.parts.tell(group, ReplicaEvent::Deleted).await;
         Ok(())
     }
 
-    /// Work that hangs can outlast its replica, and keeps the files in use. A repeated move would not come
-    /// back to this host, because it has no replica any more.
+    /// Repeats [`Groups::end_deletion`] until it succeeds, the group has a replica here again, or the host
+    /// stops.
+    ///
+    /// Blocking work that hangs can outlast its replica, and keeps the files in use. The host must try again by
+    /// itself: a client that repeats the move no longer finds a replica here, and so sends no further deletion.
     async fn remove_files_later(self: Arc<Self>, group: GroupId) {
         let mut pause = REMOVE_AGAIN;
         while within(&**self.parts.lane(group), pause, self.parts.routes.stopped()).await.is_none()
-            && let Ok(_turn) = self.turn(group).await
-            && self.replica(group).is_err()
-            && self.end_deletion(group).await.is_err()
         {
+            let Ok(_guard) = self.lock_group(group).await else { return };
+            let has_new_replica = self.replica(group).is_ok();
+            if has_new_replica {
+                return;
+            }
+            let removed = self.end_deletion(group).await;
+            if removed.is_ok() {
+                return;
+            }
             pause = (pause * 2).min(WAIT_MAX);
         }
     }
 
-    /// Takes a durable record into account, and begins to start its replica.
+    /// Enters a record that has just become durable into the table. If it describes a replica, begins to
+    /// start it.
     fn follow(&self, group: GroupId, record: Record) {
-        // A founder may have existed before, if the directory is an old copy.
+        // A founder does not count as new. Its incarnation is computed, so if the host runs on an old copy of
+        // its directory, the same founder may have run and voted before.
         let is_new = matches!(&record, Record::Replica(stored) if stored.first.is_none());
         self.follow_with(group, record, Need::None, if is_new { Age::New } else { Age::Stored });
     }
@@ -563,12 +623,13 @@ impl Groups {
             Record::Moved => Slot::Moved,
             Record::Destroyed => Slot::Destroyed,
         };
-        if let Some(Slot::Replica(_)) = slots.insert(group, slot) {
+        let replaced = slots.insert(group, slot);
+        if let Some(Slot::Replica(_)) = replaced {
             self.count().fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Removes the folder of a group that has no replica, and returns its storage.
+    /// Removes the folder of a group that has no replica here, and returns the empty storage of this group.
     async fn without_files(&self, group: GroupId) -> Result<ReplicaStorage, GroupError> {
         let log = Arc::clone(&self.parts.log);
         let remove = move || log.storage(group).and_then(|it| it.remove_files().map(|()| it));
@@ -593,7 +654,7 @@ impl Groups {
     }
 }
 
-/// Returns the voters, in ascending order.
+/// Returns the ids of the voters, in ascending order.
 pub(super) fn ids(configuration: &Configuration) -> Vec<NodeId> {
     configuration.voters().iter().map(|voter| voter.id).collect()
 }

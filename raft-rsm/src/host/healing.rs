@@ -1,13 +1,21 @@
-//! Brings back the replicas that this host lacks, and deletes those that no group wants, without an operator.
+//! *Healing*: without an operator, a host brings back the replicas that it has lost, and deletes the replicas
+//! that their groups have removed.
 //!
-//! A host with an empty directory cannot know its groups. So it lists the replicas of the other hosts at its
-//! start (`healing/survey.rs`). Later, a packet for an absent replica and a replica in trouble are the signs.
-//! A sign only causes an *examination*: the host asks all hosts about that group, and `healing/verdict.rs`
-//! decides from their answers.
+//! Invariant: a lost replica returns only as a new member, with a new incarnation, and through the group's
+//! leader. Suppose that an empty replica simply took the place of the lost voter. It could vote twice in a
+//! term, or help to elect a leader that lacks a committed entry. So the leader adds the new replica as a
+//! learner, and replaces the old voter when the learner has caught up. The leader does so only while this
+//! host is still a member, so the healing never undoes a concurrent `drain`.
 //!
-//! A lost replica returns with a new incarnation, because the old one may have voted. The leader adds it as a
-//! learner, and replaces the old voter when it has caught up. The leader does so only while this host is
-//! still a member, so a concurrent `drain` is never undone.
+//! The host learns in three ways that a group may need healing:
+//!
+//! - It lists the replicas of the other hosts (`healing/survey.rs`). A host with an empty directory has no
+//!   other way to learn of its sleeping groups.
+//! - A packet arrives for a replica that the host does not have (`tombstones.rs`).
+//! - One of its replicas does not run, is no voter, or has other trouble (`health.rs`).
+//!
+//! Such a sign proves nothing. It only makes the group a *suspect*, and causes an *examination*: the host asks
+//! all other hosts about this group, and `healing/verdict.rs` decides from their answers.
 
 mod survey;
 mod verdict;
@@ -36,29 +44,35 @@ use crate::{Runtime, with_causes};
 /// The most groups that the host examines or brings back at the same time.
 const HEALING_MAX: usize = 64;
 
-/// Each tick looks at this many replicas, and examines at most this many of the missing ones again.
+/// The time between two ticks of the healing task.
 const TICK: Duration = Duration::from_millis(250);
+
+/// Each tick checks the health of this many replicas, and examines at most this many missing replicas again.
 const GROUPS_EACH_TICK: usize = 256;
 
-/// The most groups that wait for an examination. The signs of further groups come again.
+/// The most groups that wait for an examination. The host ignores further suspects until their signs repeat.
 const WAITING_MAX: usize = 1_000_000;
 
-/// How long one request for the admission waits. The leader continues the change afterwards.
+/// How long the host waits for the leader to make a returning replica a voter, before it asks again. The leader
+/// continues the change of members meanwhile.
 const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 
-/// After this time, a replica that still catches up gives its place to another group.
+/// After this time, the host stops waiting for a replica that still catches up, so that another group can be
+/// among the [`HEALING_MAX`].
 const RETURN_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// Why a replica that other hosts count on is not back yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MissingReason {
-    /// It waits for its examination, or catches up.
+    /// The replica waits for its examination, or catches up.
     Returning,
+    /// The group has no leader with a live majority, so no host can admit the replica.
     NoMajority,
+    /// The latest attempt has failed with this error.
     Obstacle(String),
 }
 
-/// The knowledge that the task shares with the rest of the host.
+/// The state that the healing task shares with the rest of the host.
 #[derive(Default)]
 pub(super) struct Healing(Mutex<State>);
 
@@ -68,7 +82,7 @@ struct State {
     surveyed: Option<BTreeSet<NodeId>>,
     /// The running hosts that have not listed their replicas yet.
     unsurveyed: Vec<NodeId>,
-    /// The groups that have a voter on this host, which the host lacks.
+    /// The groups whose configurations name a voter on this host that the host does not have.
     missing: BTreeMap<GroupId, MissingReason>,
     /// The groups that the next tick examines.
     suspects: BTreeSet<GroupId>,
@@ -76,19 +90,22 @@ struct State {
     examining: BTreeSet<GroupId>,
 }
 
-/// What the healing still waits for. Each part keeps the host from being ready.
+/// The unfinished work of the healing. The host is not ready while any of it remains.
 #[derive(Clone, Default)]
 pub(super) struct HealingStatus {
     /// One of the hosts that have yet to list their replicas.
     pub(super) unsurveyed: Option<NodeId>,
+    /// The number of lost voters that are not back yet.
     pub(super) missing: usize,
+    /// How many of the `missing` voters belong to groups without a live majority.
     pub(super) without_majority: usize,
     /// One of the obstacles that keep replicas from returning.
     pub(super) obstacle: Option<String>,
 }
 
 impl Healing {
-    /// A host in `contacts` counts at once, even before the next tick has begun its survey.
+    /// `contacts` are the hosts that are in contact. One that has not listed its replicas counts as
+    /// unsurveyed, even if the healing task has not noticed this host yet.
     pub(super) fn status(&self, contacts: &[NodeId]) -> HealingStatus {
         let state = lock(&self.0);
         let mut healing = HealingStatus::default();
@@ -109,7 +126,8 @@ impl Healing {
         healing
     }
 
-    /// Asks for an examination. A missing replica gets further ones anyway.
+    /// Asks for an examination of the group. It does nothing if the replica is known to be missing, because
+    /// the ticks examine such groups again anyway.
     pub(super) fn suspect(&self, group: GroupId) {
         let mut state = lock(&self.0);
         if state.suspects.len() < WAITING_MAX && !state.missing.contains_key(&group) {
@@ -117,6 +135,7 @@ impl Healing {
         }
     }
 
+    /// Records why the group's voter on this host is missing, or with `None` that it is not missing.
     fn set_missing(&self, group: GroupId, reason: Option<MissingReason>) {
         let missing = &mut lock(&self.0).missing;
         match reason {
@@ -137,7 +156,7 @@ impl Healing {
     }
 }
 
-/// Starts the task. It ends with the routes.
+/// Starts the healing task. It ends when the host closes its port.
 pub(super) fn start(groups: &Arc<Groups>, client: HostClient, runtime: &Arc<dyn Runtime>) {
     let healer = Healer { groups: Arc::clone(groups), client, runtime: Arc::clone(runtime) };
     // The host must not look ready before the first tick.
@@ -181,7 +200,8 @@ impl Healer {
         join(ticks, examinations).await;
     }
 
-    /// Looks at some replicas from the group `from` on. Returns the group at which the next tick continues.
+    /// Checks the health of some replicas, from the group `from` on, and makes suspects of those in trouble.
+    /// Returns the group at which the next tick continues.
     fn suspect_troubled(&self, from: GroupId) -> GroupId {
         let replicas = self.groups.replicas(from, GROUPS_EACH_TICK);
         for replica in replicas.iter().filter(|replica| replica.look(&mut |_, _| ()).is_suspect) {
@@ -193,9 +213,10 @@ impl Healer {
     /// Queues the suspects, and some missing groups from `from` on. Returns where the next tick continues.
     fn queue_suspects(&self, from: GroupId, queue: &mpsc::UnboundedSender<GroupId>) -> GroupId {
         let State { missing, suspects, examining, .. } = &mut *lock(&self.healing().0);
-        let again = Vec::from_iter(missing.range(from..).map(|it| *it.0).take(GROUPS_EACH_TICK));
+        let again = Vec::from_iter(missing.range(from..).map(|(id, _)| *id).take(GROUPS_EACH_TICK));
         for group in std::mem::take(suspects).into_iter().chain(again.iter().copied()) {
-            if examining.len() < WAITING_MAX && examining.insert(group) {
+            if examining.len() < WAITING_MAX && !examining.contains(&group) {
+                examining.insert(group);
                 let _ = queue.unbounded_send(group);
             }
         }
@@ -219,9 +240,13 @@ impl Healer {
         lock(&self.healing().0).examining.remove(&group);
     }
 
+    /// Asks all hosts about the group, records the result, and takes at most one step of the healing.
     async fn examine(&self, group: GroupId) -> Result<Next, GroupError> {
         let host = self.host();
-        // The own state comes first. A leader names a new member before it sends entries to it.
+        // Read this host's state before asking the others. A leader adds a member to its configuration before
+        // it sends entries to this member. So if the replica here has entries, the leader's later answer
+        // names it, unless it was removed. In the other order, a replica that has just been added could look
+        // removed.
         let replica = match self.groups.replica(group) {
             Err(GroupError::Destroyed(_)) => {
                 self.healing().set_missing(group, None);
@@ -233,15 +258,19 @@ impl Healer {
         let verdict = findings.verdict();
         let was_missing = self.healing().is_missing(group);
         if let (Verdict::Member { leader: Some(leader) }, true) = (&verdict, was_missing) {
-            // The new voter counts only when it has the entry that has made it one.
+            // The replica is back. But the host is ready only when the replica has stored the entry that has
+            // made it a voter.
             let last = self.client.await_commit(leader.host, leader.status).await?;
-            replica.iter().for_each(|replica| replica.raise_need(Need::UpTo(last.index)));
+            if let Some(replica) = &replica {
+                replica.raise_need(Need::UpTo(last.index));
+            }
         }
         if let Some(replica) = &replica {
             self.update(replica, &findings);
         }
         let reason = match (findings.lacks_voter(), &verdict) {
-            // Otherwise a short failure of the links would make a wiped host ready.
+            // No host that knows the group has answered, so a missing replica stays missing. Otherwise a short
+            // failure of the network would make a host with an empty disk look ready.
             (false, Verdict::Undecided) if findings.is_blind() => {
                 was_missing.then_some(MissingReason::NoMajority)
             }
@@ -265,7 +294,9 @@ impl Healer {
                 tracing::info!(%host, %group, "has deleted a replica that its group has removed");
                 Ok(Next::Examine)
             }
-            // This empty replica waits for `verify_start`, perhaps for another lost voter. A new one skips that wait.
+            // The host has restarted while this replica was still empty. With `verify_start`, the replica now
+            // waits for answers of all members, one of which may be lost too. A new replica need not wait, so
+            // replace it.
             (Verdict::Awaited { leader }, Some(replica)) if replica.waits_without_data() => {
                 let at = self.client.await_commit(leader.host, leader.status).await?;
                 self.groups.delete_left_over(&replica, at).await?;
@@ -277,10 +308,12 @@ impl Healer {
         }
     }
 
+    /// Passes the results of an examination on to the replica, whose health depends on them.
     fn update(&self, replica: &Replica, findings: &Findings) {
         replica.set_other_leader(findings.other_leader(replica.other_leader()));
         let contacts = &self.groups.parts.routes.host.contacts;
-        // A host that runs and has missed one request may still count on the replica.
+        // A host that is in contact, but has not answered this time, may still count on the replica. So the
+        // replica does not become unneeded while there is such a host.
         let is_certain = !findings.silent().any(|host| contacts.session(host).is_open);
         if findings.is_needed() || is_certain {
             replica.set_needed(findings.is_needed());
@@ -317,7 +350,8 @@ impl Healer {
         let asked_at = self.runtime.now();
         match ask_once::<Configuration>(&*connector, leader, request, ADMISSION_WAIT).await {
             Ok(members) if members.members().contains(&&member) => {}
-            // Either the group has left this host, or the leader runs 0.1.2, which refuses a new address.
+            // The leader has not added the replica. Either the group has moved away from this host, or the
+            // host has a new address and the leader runs release 0.1.2, which refuses that.
             Ok(_) => {
                 return Err(GroupError::Unavailable(format!(
                     "the leader of group {group} does not admit this host at its address; run `group repair`"
@@ -325,7 +359,9 @@ impl Healer {
             }
             Err(error) => {
                 self.healing().note_obstacle(group, format!("group {group}: {error}"));
-                // A leader that refuses at once does not send data, so another group may take this place.
+                // A late error is probably a timeout during the catch-up, so the host asks again. After an
+                // early error no catch-up is in progress, so the group makes way for others until a later
+                // tick.
                 if self.runtime.now().saturating_sub(asked_at) < ADMISSION_WAIT / 2 {
                     return Ok(Next::Rest);
                 }
@@ -334,8 +370,9 @@ impl Healer {
         Ok(Next::Examine)
     }
 
-    /// Fails if another process has the id of this host, at the address that the group knows. The two would
-    /// take the replicas from each other for ever.
+    /// Fails if the group knows this host under another address, and another process with the id of this host
+    /// runs there. Otherwise each of the two processes would keep replacing the other's replicas with its
+    /// own.
     async fn refuse_twin(&self, members: &Configuration) -> Result<(), GroupError> {
         let parts = &self.groups.parts;
         let known = members.member(self.host()).map(|member| &member.address);
@@ -359,7 +396,7 @@ enum Next {
     Rest,
 }
 
-/// Returns the group after `last`, or the first one.
+/// Returns the group id after `last`. Without `last`, returns the lowest id, so that the next pass begins.
 fn after(last: Option<GroupId>) -> GroupId {
     GroupId(last.map_or(0, |last| last.0.wrapping_add(1)))
 }

@@ -1,5 +1,9 @@
-//! Judges one replica on a host. It adds to [`Trouble`] what a single node learns by other means: a host cannot
-//! send a query to each of its replicas at each probe.
+//! Judges the health of one replica on a host: whether it needs a warning, keeps the host from being ready, or
+//! needs an examination by the healing.
+//!
+//! A single node can test its health with a query. A host cannot send a query to each of its replicas at each
+//! health check, because that would wake them all. So this file judges by the replica's status and its
+//! [`Trouble`], and by what other hosts have reported about the group ([`Need`]).
 
 use std::fmt;
 
@@ -13,9 +17,12 @@ pub(super) struct Health {
     /// Whether the replica has a [problem](super::GroupStatus::problem).
     pub(super) has_problem: bool,
     pub(super) warning: Option<Warning>,
-    /// Whether other hosts count on the replica, and it could not stand in for one of them.
+    /// Whether the replica keeps its host from being ready. This is so if other hosts may count on the
+    /// replica, but it does not work or has not caught up, so that its group could not afford to lose another
+    /// host.
     pub(super) delays_readiness: bool,
-    /// Whether the replica takes no part in its group, which may have removed it.
+    /// Whether the healing should examine the group. The replica takes no part in it, perhaps because it was
+    /// removed.
     pub(super) is_suspect: bool,
 }
 
@@ -24,12 +31,15 @@ pub(super) struct Health {
 pub(super) enum Warning {
     Trouble(Trouble),
     NoVoter,
+    /// The replica lacks entries that its group has committed, or has not applied them.
     Behind,
+    /// The host has just started, and has not yet learned from the other hosts whether the replica is behind.
     Uncompared,
-    /// The replica leads, and the voter on this host, which runs, does not answer or catches up.
+    /// The replica leads. The given host is in contact, but its voter does not answer, or is still catching up.
     VoterLags(NodeId),
+    /// The catch-up of the follower on the given host makes no progress.
     FollowerStalls(NodeId),
-    /// The replica is a sole voter, and this host leads the same group with other voters.
+    /// The replica is a sole voter, and the given host leads the same group with other voters.
     OtherLeader(NodeId),
 }
 
@@ -40,7 +50,7 @@ impl Health {
         Health { has_problem: true, warning: None, delays_readiness, is_suspect: true }
     }
 
-    /// `runs` tells whether another host is in contact.
+    /// Judges a replica that has started. `runs` tells whether another host is in contact.
     pub(super) fn of(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Health {
         let mut health = Health { is_suspect: !is_voter(status), ..Health::default() };
         let mut own_trouble = None;
@@ -48,12 +58,13 @@ impl Health {
         for trouble in Trouble::all(status) {
             let is_unready = trouble.unready_code().is_some();
             health.is_suspect |= is_unready;
-            // An election is no fault of this host. A command that hangs may do so on all hosts, and must not
-            // take their other groups out of service. The replica still votes and stores.
+            // Two kinds of trouble do not make the host unready. A missing leader is no fault of this host. A
+            // command that hangs may hang on all hosts, which must keep serving their other groups. In both
+            // cases, the replica still votes and stores entries.
             is_unfit |= is_unready && !matches!(trouble, Trouble::NoLeader | Trouble::MachineHangs);
             match trouble {
                 Trouble::Stopped | Trouble::Waits => health.has_problem = true,
-                // `of_group` has these.
+                // `of_group` gives the warnings for these.
                 Trouble::Removed | Trouble::NoLeader => {}
                 Trouble::Repairing
                 | Trouble::CannotStore
@@ -72,7 +83,9 @@ pub(super) fn is_voter(status: &Status) -> bool {
     status.configuration.is_voter_as(status.id, status.incarnation)
 }
 
-/// The leader of a busy host sends its commit index late, so only the entries must have arrived.
+/// Returns whether the replica has yet to store the entries that `need` names, or to apply those of them that
+/// it knows to be committed. It need not know that all are committed, because a leader on a busy host sends
+/// its commit index late.
 fn is_behind(status: &Status, need: Need) -> bool {
     let Need::UpTo(goal) = need else { return false };
     let applies = status.applied < goal.min(status.commit) && !status.machine_hangs;
@@ -85,7 +98,8 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
     let lags_itself = status.catching_up.iter().any(|it| it.id == status.id);
     let stalled = status.catching_up.iter().find(|it| it.stalled.is_some());
     let lagging = status.catching_up.iter().map(|it| it.id).chain(status.silent.iter().copied());
-    // A host that is down is one warning, and not one for each of its groups.
+    // Hosts that are down are left out. The host's status reports each of them once, and not once for each
+    // group.
     let mut lagging = lagging.filter(|host| members.is_voter(*host) && runs(*host));
     if !is_voter(status) {
         Some(Warning::NoVoter)

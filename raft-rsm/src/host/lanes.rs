@@ -24,13 +24,14 @@ use crate::Runtime;
 use crate::replica::worker::{Worker, WorkerHandle};
 use crate::runtime::Job;
 
-/// The simulator must not depend on the machine that runs it.
+/// The number of lanes in the simulator. It is fixed, because a run must not depend on the number of real
+/// cores.
 const SIMULATED_LANES: usize = 4;
 
-/// A lane lets the connections, the log and the beats run after it has polled this many tasks.
+/// A lane yields after it has polled this many tasks, so that the connections, the log and the beats can run.
 const POLLS_MAX: usize = 32;
 
-/// Each pool runs at most this many pieces of work at the same time.
+/// Each pool runs at most this many jobs at the same time.
 const RUNNING_MAX: usize = 32;
 
 /// How a host runs its lanes.
@@ -40,12 +41,13 @@ pub(super) enum Threads {
     OfRuntime,
     /// The first lane shares the thread of the connections, and each other lane has its own thread.
     Own,
+    /// A fixed number of lanes run as tasks of the simulator.
     Simulated,
 }
 
-/// The lanes end when their replicas and tasks have ended, and this value is dropped.
+/// All lanes of a host. A lane ends when this value has been dropped, and its replicas and tasks have ended.
 pub(super) struct Lanes {
-    /// It is never empty.
+    /// There is always at least one lane.
     lanes: Vec<Lane>,
     /// The number of calls of [`Lanes::next_worker`].
     assigned: AtomicUsize,
@@ -56,6 +58,8 @@ struct Lane {
     worker: WorkerHandle,
 }
 
+/// The [`Runtime`] that the replicas get. It runs their tasks within one lane, and their blocking work in the
+/// pools.
 struct LaneRuntime {
     runtime: Arc<dyn Runtime>,
     /// Each replica has only a few tasks, so the number of groups limits this queue.
@@ -66,8 +70,9 @@ struct LaneRuntime {
 struct Pools {
     commands: Arc<Pool>,
     queries: Arc<Pool>,
-    /// For work that takes as long as the state is large.
+    /// Runs work whose duration grows with the size of the state, such as snapshots and backups.
     bulk: Arc<Pool>,
+    /// Runs all other blocking work, which is mainly the access to files.
     disk: Arc<Pool>,
 }
 
@@ -109,16 +114,17 @@ impl Lanes {
         self.lanes.iter().map(|lane| &lane.runtime)
     }
 
-    /// Returns the worker for a starting replica. The workers take turns, so even a few groups use all cores. A
-    /// sole group gets the first lane, where its messages need no switch of threads.
+    /// Returns the worker for a starting replica. The replicas go to the workers in rotation, so even a few
+    /// groups use all cores. A host with only one group uses the first lane, which by default shares the
+    /// thread of the connections.
     pub(super) fn next_worker(&self) -> WorkerHandle {
-        let turn = self.assigned.fetch_add(1, Ordering::Relaxed);
-        self.lanes[turn % self.lanes.len()].worker.clone()
+        let assigned = self.assigned.fetch_add(1, Ordering::Relaxed);
+        self.lanes[assigned % self.lanes.len()].worker.clone()
     }
 }
 
 impl Lane {
-    /// Also returns the work of the lane, which the caller must run.
+    /// Returns the lane, and the future that does its work. The caller must run this future.
     fn new(runtime: &Arc<dyn Runtime>, pools: &Arc<Pools>) -> (Lane, BoxFuture<'static, ()>) {
         let (tasks, queued) = mpsc::unbounded();
         let (worker, handle) = Worker::new(Arc::clone(runtime));
@@ -128,7 +134,8 @@ impl Lane {
     }
 }
 
-/// Replaces [`crate::block_on`], which panics if a state machine calls it again within a lane.
+/// Runs `work` to its end on the current thread. It does not use [`crate::block_on`], because that function
+/// panics if it is nested, and a state machine may call it within a lane.
 fn run_on_thread(mut work: BoxFuture<'static, ()>) {
     struct Parked {
         thread: Thread,
@@ -152,14 +159,17 @@ fn run_on_thread(mut work: BoxFuture<'static, ()>) {
     }
 }
 
+/// Runs the queued tasks concurrently, and yields after [`POLLS_MAX`] polls.
 async fn run(queued: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>) {
     let polls = &AtomicUsize::new(0);
     let mut all = queued.for_each_concurrent(None, |mut task| {
         poll_fn(move |cx| {
-            if polls.fetch_add(1, Ordering::Relaxed) < POLLS_MAX {
+            let polled = polls.fetch_add(1, Ordering::Relaxed);
+            if polled < POLLS_MAX {
                 return task.poll_unpin(cx);
             }
-            // The set of tasks yields when two of them have woken themselves.
+            // Put off this task. `for_each_concurrent` keeps its tasks in a `FuturesUnordered`, which yields
+            // as soon as two of them have woken themselves.
             cx.waker().wake_by_ref();
             Poll::Pending
         })
@@ -175,7 +185,8 @@ impl Runtime for LaneRuntime {
     fn spawn(&self, _: &str, task: BoxFuture<'static, ()>) {
         let runtime = Arc::clone(&self.runtime);
         let task = AssertUnwindSafe(task).catch_unwind().map(move |ended| {
-            // The runtime gets the panic outside of the lane, so the other tasks continue.
+            // Raise the panic again outside of the lane. So the runtime sees it, and the lane's other tasks
+            // continue.
             if let Err(panic) = ended {
                 runtime.spawn_blocking("panic", Box::new(|| resume_unwind(panic)));
             }

@@ -1,4 +1,8 @@
-//! Starts a host.
+//! The options of a host, and its start.
+//!
+//! The start opens the shared log, checks that the directory is not a copy of a running host, and opens the
+//! port. It then starts the stored replicas. Only afterwards does it accept connections, and begin the beats
+//! and the healing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,8 +37,9 @@ use crate::sync::Permits;
 use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
-/// A host accepts connections when it has started its replicas, or after this time for each replica. The
-/// other hosts then wake their leaders, which stay awake until their followers run.
+/// A starting host accepts no connections until it has started its replicas, but waits at most this long for
+/// each replica. It waits because the other hosts wake their leaders as soon as they are in contact with it,
+/// and each of these leaders then stays awake until its follower here runs.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
@@ -61,7 +66,9 @@ pub struct HostOptions {
     tail_bytes_max: usize,
     turns_max: usize,
     listener: Option<Listener>,
+    /// Whether the host runs the healing. Only [`HostOptions::without_healing`] unsets this and `reminds`.
     heals: bool,
+    /// Whether the followers on this host send reminders.
     reminds: bool,
     probe: Option<Arc<dyn Probe>>,
 }
@@ -116,9 +123,10 @@ impl HostOptions {
         self
     }
 
-    /// Calls `listener` before the host creates a replica, when a replica has started, and when it is deleted.
-    /// The host also does these by itself, for example after the loss of its disk. A program needs the events
-    /// if it keeps data or tasks for each group, such as a database outside of the host's directory.
+    /// Calls `listener` before the host creates a replica, when a replica has started, and when it is
+    /// deleted. The host also creates and deletes replicas by itself, for example after the loss of its disk.
+    /// So a program needs the events if it keeps data or tasks for each group, such as a database outside of
+    /// the host's directory.
     ///
     /// The calls for one group come one after the other, on a thread that may block, and may come before
     /// [`HostOptions::serve`] returns. The changes of this group wait for them.
@@ -149,8 +157,8 @@ impl HostOptions {
     }
 
     /// Sets the election timeout of all groups, and raises the timeouts that depend on it, as
-    /// [`crate::ServeOptions::election_timeout`] does. A timeout that [`HostOptions::options`] sets does not change
-    /// those of the connections, because all groups share them.
+    /// [`crate::ServeOptions::election_timeout`] does. In contrast, an election timeout that you set in
+    /// [`HostOptions::options`] does not raise the timeouts of the connections, because all groups share those.
     pub fn election_timeout(mut self, timeout: Duration) -> HostOptions {
         self.sockets.fit_to(timeout);
         self.options(move |_, options| options.core.election_timeout = timeout)
@@ -211,7 +219,9 @@ impl HostOptions {
     /// not that of this host. Or it is a copy, and its original runs. On a full disk, the call waits for room.
     pub async fn serve(self) -> Result<Host, ServeError> {
         let connections = self.sockets.clone().prepare()?;
-        connections.event_loop.iter().for_each(|it| it.expect_long_rounds());
+        if let Some(event_loop) = &connections.event_loop {
+            event_loop.expect_long_rounds();
+        }
         let runtime = Arc::clone(&connections.runtime);
         let span = node_span(self.id);
         let threads =
@@ -320,7 +330,9 @@ impl HostOptions {
         let groups = Arc::new(Groups::new(parts, groups_max));
         groups.parts.log.start();
         groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
-        // If the caller drops this future, it gets no handle with which it could stop the host.
+        // If the caller drops this future, it gets no handle with which it could stop the host. So the task
+        // `watch` shuts the host down in that case. After a complete start, the task waits for a failure of
+        // the log.
         let host = Host(Arc::clone(&groups));
         let (started, is_started) = oneshot::channel();
         let watched = Arc::downgrade(&groups);
@@ -331,7 +343,7 @@ impl HostOptions {
                 return unowned.shutdown().await;
             }
             drop(unowned);
-            // A sleeping replica writes nothing, so it would not notice the failure.
+            // A sleeping replica writes nothing, so it would not notice by itself that the log has failed.
             if let Some(groups) = failure.await.and_then(|_| watched.upgrade()) {
                 groups.stop_replicas().await;
             }
@@ -350,7 +362,7 @@ impl HostOptions {
     }
 }
 
-/// Waits while the disk is too full for a start.
+/// Opens the shared log. Keeps trying while the disk is too full for this.
 async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
     let is_locked = |error: &_| matches!(error, StorageError::InUse { .. });
     let open = || env.run(Job::OpenStorage, SharedLog::open);
@@ -358,7 +370,8 @@ async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
     loop {
         match retry_while_held(&*env.runtime, is_locked, open).await {
             Err(error) if error.is_full() => {
-                if !std::mem::replace(&mut has_warned, true) {
+                if !has_warned {
+                    has_warned = true;
                     tracing::warn!(host = %env.options.node, %error, "waits for room on the disk");
                 }
             }

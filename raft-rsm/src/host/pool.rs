@@ -1,4 +1,7 @@
 //! Limits how much blocking work of one kind runs at the same time.
+//!
+//! A pool owns no threads. It borrows up to `running_max` of them from the runtime, and each of these runs
+//! the waiting jobs one after the other, until none is left.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -16,9 +19,11 @@ pub(super) struct Pool {
 }
 
 struct State {
+    /// How many more threads the pool may borrow.
     free: usize,
+    /// Whether the pool has asked the runtime for a thread that has not begun to run yet.
     is_starting: bool,
-    /// Each replica has only a few pieces of work at a time, so the number of groups limits this queue.
+    /// Each replica has only a few jobs at a time, so the number of groups limits this queue.
     waiting: VecDeque<(String, Work)>,
 }
 
@@ -35,8 +40,11 @@ impl Pool {
         self.start_thread(state);
     }
 
-    /// Only one thread starts at a time. So short pieces of work share a thread, and no piece waits for a
-    /// slow one while a thread is free.
+    /// Asks the runtime for another thread, if a job waits and the limit allows it.
+    ///
+    /// Only one thread starts at a time, so a burst of short jobs needs only a few threads. Each thread calls
+    /// this method again before it runs a job, so no job waits behind a slow one while the pool could have
+    /// another thread.
     fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let next = state.waiting.front().filter(|_| state.free > 0 && !state.is_starting);
         let Some(name) = next.map(|(name, _)| name.clone()) else { return };
@@ -48,7 +56,8 @@ impl Pool {
     }
 }
 
-/// Holds a place in the pool, until it is dropped.
+/// One borrowed thread. It counts against `running_max` until it is dropped, which also happens if a job
+/// panics.
 struct Worker {
     pool: Arc<Pool>,
     has_started: bool,
@@ -74,7 +83,9 @@ impl Drop for Worker {
         if self.has_started {
             return self.pool.start_thread(state);
         }
-        // The runtime has stopped, or has no thread. The callers must not wait for ever.
+        // The runtime has dropped this worker without running it, because it has stopped or cannot start a
+        // thread. If the pool has no other thread, drop the waiting jobs too, so that their callers do not
+        // wait for ever.
         state.is_starting = false;
         let dropped = (state.free == self.pool.running_max).then(|| mem::take(&mut state.waiting));
         drop((state, dropped));

@@ -9,7 +9,7 @@ use crate::{Incarnation, Status, StopReason, Storage};
 /// Passes the status of a replica to a function, without a copy.
 type ReadStatus = Box<dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync>;
 
-/// The host calls a probe at each start and stop of a replica. It holds no lock meanwhile.
+/// The host calls a probe at each start and stop of a replica. The host holds no lock during these calls.
 #[doc(hidden)]
 pub trait Probe: Send + Sync + 'static {
     /// Returns the storage that the replica uses in place of `storage`, which is open.

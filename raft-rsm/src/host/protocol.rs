@@ -5,7 +5,9 @@
 //! answer  = [MARK][Result<Answer, GroupError>: postcard], or the answer of the replica
 //! ```
 //!
-//! `Answer::Host` is followed by the fields that release 0.1.2 lacks. That release ignores them.
+//! `Answer::Host` is followed by the fields of `HostStatus` that release 0.1.2 lacks. That release ignores
+//! these bytes. Hosts and clients of different releases work together, so the order of variants and fields
+//! must not change.
 
 use bytes::Bytes;
 use raft_core::{Configuration, EntryId, Member, NodeId};
@@ -16,7 +18,7 @@ use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::codec::budget::Budget;
 use crate::codec::refusal::IS_SINGLE_NODE;
 
-/// Takes the place of the protocol version in the messages of single nodes.
+/// The first byte of each message. The messages of single nodes have their protocol version in this place.
 const MARK: u8 = b'H';
 
 /// The most groups in one answer to [`Request::List`].
@@ -24,10 +26,11 @@ pub(super) const LISTED_MAX: usize = 256;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
+    /// Passes the bytes after this message to the replica of the group, as an ordinary request of a client.
     Replica(GroupId),
     /// Asks for the status of one replica.
     Describe(GroupId),
-    /// Asks for the statuses from this group on.
+    /// Asks for the statuses of up to [`LISTED_MAX`] replicas, in ascending order from this group on.
     List(GroupId),
     Change(GroupId, Change),
     /// Asks for the totals of the host.
@@ -38,7 +41,8 @@ pub(super) enum Request {
     Wake(GroupId),
 }
 
-/// The steps of a restore. `names` lead from the top of the backup to a folder or a file.
+/// The steps of a restore. `names` are the components of a path within the backup, and `bytes` is the length
+/// of all its files together.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Upload {
     Begin { bytes: u64 },
@@ -66,7 +70,8 @@ pub(super) enum Change {
         machine: String,
         origin: u64,
     },
-    /// Deletes a replica that is no member at the committed entry `at`, unless it has later entries.
+    /// Deletes a replica that is not a member in the configuration of the committed entry `at`. The host
+    /// refuses if the replica has later entries, or has restarted since it reported `run` in its status.
     Delete {
         run: u64,
         at: EntryId,
@@ -77,7 +82,8 @@ pub(super) enum Change {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
     Done,
-    /// The group exists, and has changed its hosts.
+    /// This host has deleted its replica after a move. In answer to `Reserve`, it may also have a replica
+    /// that is no founder.
     Moved,
     Statuses(Vec<GroupStatus>),
     Reserved(Reservation),
@@ -87,7 +93,9 @@ pub(super) enum Answer {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Reservation {
+    /// The founder that the host would start.
     pub(super) member: Member,
+    /// The number that [`Change::Bootstrap`] must present.
     pub(super) token: u64,
     /// The first configuration, if an earlier attempt has stored it on this host.
     pub(super) first: Option<Configuration>,
@@ -104,7 +112,7 @@ pub(super) fn no_host(host: NodeId) -> GroupError {
 pub(super) fn encode(message: &impl Serialize, rest: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(16 + rest.len());
     bytes.push(MARK);
-    // All messages of this file can be serialized.
+    // The serialization cannot fail for the messages of this file.
     let mut bytes = postcard::to_extend(message, bytes).unwrap_or_default();
     bytes.extend_from_slice(rest);
     bytes.into()

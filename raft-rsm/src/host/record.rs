@@ -1,4 +1,5 @@
-//! The host's own record of a group. The shared log stores it in postcard, as the label of the group.
+//! The host's own data about each group that it has, or once had. The shared log stores this data as the *group
+//! label*, encoded with postcard. So the order of the variants and fields is part of the format on the disk.
 
 use raft_core::Configuration;
 use serde::{Deserialize, Serialize};
@@ -7,25 +8,30 @@ use crate::Identity;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Record {
+    /// The host has a replica of the group.
     Replica(Stored),
-    /// The group has moved to other hosts.
+    /// The host has deleted its replica, because the group has moved to other hosts.
     Moved,
+    /// The group was destroyed, so the host refuses its id for ever.
     Destroyed,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Stored {
+    /// The [`crate::StateMachine::service_name`] of the group's state machine.
     pub(super) machine: String,
-    /// Is the same on all replicas of a group. It tells two groups apart that got the same id by mistake.
+    /// A number that is the same on all replicas of a group. It tells two groups apart that got the same id by
+    /// mistake.
     pub(super) origin: u64,
     pub(super) identity: Identity,
-    /// The first configuration of the group, if this replica is one of its founders.
+    /// The first configuration of the group, if this replica is a *founder*, which is a voter that the
+    /// creation of the group has started.
     pub(super) first: Option<Configuration>,
 }
 
 impl Record {
     pub(super) fn encode(&self) -> Vec<u8> {
-        // All fields can be serialized.
+        // The serialization cannot fail for these types.
         postcard::to_allocvec(self).unwrap_or_default()
     }
 

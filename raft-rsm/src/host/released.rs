@@ -1,5 +1,5 @@
-//! Hosts and clients of different releases send each other the same bytes. The library of release
-//! 0.1.2 encoded the values below as `released/0.1.2.txt` shows.
+//! Tests that hosts and clients of different releases send each other the same bytes. The file
+//! `released/0.1.2.txt` has the bytes that release 0.1.2 produced for the values below.
 
 use bytes::Bytes;
 use raft_core::{EntryId, Incarnation, LogIndex, Member, NodeId, Term};

@@ -1,4 +1,9 @@
 //! Starts and stops one replica on a host.
+//!
+//! A [`Replica`] is the host's handle for an ordinary [`Raft`] node, and hides the type of its state machine.
+//! The handle exists before the node has started and after it has stopped, so the host can report why a
+//! replica does not run. The node gets a storage, a transport, a connector and a runtime that all lead to the
+//! shared [`Parts`].
 
 use std::any::{Any, type_name};
 use std::collections::BTreeMap;
@@ -36,7 +41,8 @@ use crate::{
     with_causes,
 };
 
-/// The pause after a start that has failed, for example on a full disk or without a voter for a repair.
+/// The pause before the host repeats a failed start. A start fails, for example, if the disk is full, or if the
+/// replica's data is damaged and no other voter can send it again.
 const START_AGAIN: Duration = Duration::from_secs(5);
 
 const NO_SOURCE: &str = "no other voter that answers has the data; start the other hosts of the group, \
@@ -82,6 +88,7 @@ impl Parts {
 pub(super) struct Replica {
     pub(super) group: GroupId,
     pub(super) stored: Stored,
+    /// A random number that changes each time the host starts this replica.
     pub(super) run: u64,
     age: Age,
     state: Mutex<State>,
@@ -92,29 +99,34 @@ pub(super) struct Replica {
 /// Whether the data of a replica can be an old copy.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Age {
-    /// This process has drawn its incarnation, so it needs no [`Options::verify_start`].
+    /// This process has created the replica with a new incarnation. So the replica cannot have forgotten
+    /// anything, and needs no [`Options::verify_start`].
     New,
+    /// The replica has run, or may have run, in an earlier process.
     Stored,
 }
 
-/// Whether the replicas on other hosts count on the vote of a replica.
+/// Whether the replicas on other hosts count on the vote of a replica. If they do, the host is ready only
+/// when this replica works and has caught up. The order of the variants matters: see [`Replica::raise_need`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Need {
     /// The host has just started, and the other hosts have not answered yet.
     Unknown,
+    /// No running replica on another host counts on this one.
     None,
-    /// They do, and the replica has caught up when it has this entry.
+    /// Other replicas count on this one. It has caught up when it has the entry at this index.
     UpTo(LogIndex),
 }
 
 struct State {
-    /// Stays after the replica has stopped.
+    /// The node, once it has started. It stays here after it has stopped, so that its last status can be read.
     raft: Option<Box<dyn AnyRaft>>,
+    /// Why the replica does not run. It is `None` while the replica runs.
     problem: Option<String>,
     need: Need,
-    /// Another host that leads the same group without this sole voter.
+    /// Set if this replica is a sole voter, and the given host leads the same group without it.
     other_leader: Option<NodeId>,
-    /// When a caller has last asked for this replica as a new member.
+    /// When a client last sent `Join` for this replica, in order to make it a member.
     joined_at: Option<Duration>,
     /// Serves backups while the replica does not run.
     backups: Option<Arc<Backups>>,
@@ -128,6 +140,7 @@ struct Progress {
     has_ended: bool,
 }
 
+/// A [`Raft`] without the type of its state machine.
 trait AnyRaft: Any + Send {
     fn read_status(&self, read: &mut dyn FnMut(&Status));
     fn mark_awaited(&self);
@@ -191,12 +204,17 @@ impl Replica {
     /// Begins to stop the replica at once. The future completes when it has stopped.
     pub(super) fn stop(&self) -> impl Future<Output = ()> + use<> {
         self.reach(|it| it.must_stop = true);
-        lock(&self.state).raft.iter().for_each(|raft| raft.begin_shutdown());
+        if let Some(raft) = &lock(&self.state).raft {
+            raft.begin_shutdown();
+        }
         self.until(|it| it.has_ended)
     }
 
+    /// Lets the replica look for its leader without waiting for a turn, because an operation needs that leader.
     pub(super) fn mark_awaited(&self) {
-        lock(&self.state).raft.iter().for_each(|raft| raft.mark_awaited());
+        if let Some(raft) = &lock(&self.state).raft {
+            raft.mark_awaited();
+        }
     }
 
     pub(super) fn mark_joined(&self, now: Duration) {
@@ -207,13 +225,15 @@ impl Replica {
         lock(&self.state).joined_at
     }
 
-    /// Raises the need. Several hosts may report it, and the newest of them counts.
+    /// Raises the need to at least `need`. Several hosts may report their commit indexes, and the highest one
+    /// counts.
     pub(super) fn raise_need(&self, need: Need) {
         let mut state = lock(&self.state);
         state.need = state.need.max(need);
     }
 
-    /// Takes the result of an examination, which knows better than any single host.
+    /// Records the result of an examination. An examination has asked all hosts, so unlike the report of a
+    /// single host it may also lower the need. The need stays unknown until the first surveys have ended.
     pub(super) fn set_needed(&self, is_needed: bool) {
         let mut state = lock(&self.state);
         state.need = match state.need {
@@ -235,6 +255,7 @@ impl Replica {
         lock(&self.state).problem.is_none()
     }
 
+    /// Returns whether the replica has an empty log, and waits for something before it takes part in Raft.
     pub(super) fn waits_without_data(&self) -> bool {
         let mut waits = false;
         self.look(&mut |it, _| waits = it.waits_for.is_some() && it.last == EntryId::ZERO);
@@ -253,6 +274,7 @@ impl Replica {
         Ok(Arc::clone(lock(&self.state).backups.get_or_insert_with(new)))
     }
 
+    /// Changes the progress, and wakes the tasks that wait in [`Replica::until`].
     fn reach(&self, change: fn(&mut Progress)) {
         self.progress.change(|progress| {
             change(progress);
@@ -310,11 +332,14 @@ impl Replica {
             status.last = it.last;
             status.commit = it.commit;
         };
-        state.raft.iter().for_each(|raft| raft.read_status(&mut copy));
+        if let Some(raft) = &state.raft {
+            raft.read_status(&mut copy);
+        }
         status
     }
 
-    /// Like [`Replica::status`]. For a replica that has not started, the log gives the members and the last entry.
+    /// Like [`Replica::status`]. If the replica has not started, reads its members and its last entry from
+    /// the log.
     pub(super) fn status_or_stored(&self, log: &SharedLog) -> GroupStatus {
         let status = self.status();
         let is_blank = status.problem.is_some() && status.configuration.members().is_empty();
@@ -332,7 +357,8 @@ impl Replica {
         }
     }
 
-    /// Returns the health. Shows `read` the status, if there is one, and whether the replica sleeps.
+    /// Returns the health of the replica. If the replica has ever started, also calls `read` with its status,
+    /// and with whether it sleeps.
     pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
         let state = lock(&self.state);
         let mut health = Health::of_stopped(state.need);
@@ -369,8 +395,9 @@ pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
     })
 }
 
-/// Tries until the replica runs or must stop. Drops `end` when the replica has stopped. A replica that has
-/// stopped by itself is not started again, because its disk or its machine has failed.
+/// Repeats the start until the replica runs or must stop. Drops `end` when the replica has stopped, or when
+/// the attempts are given up. A replica that later stops by itself is not started again, because its disk or
+/// its state machine has failed.
 async fn start<M: StateMachine>(
     make: Make<M>,
     parts: Arc<Parts>,
@@ -383,7 +410,8 @@ async fn start<M: StateMachine>(
         let Either::Right((permit, _)) = select(stop(), parts.starting.acquire()).await else {
             return;
         };
-        // The future is large, and all replicas of a starting host wait in this task.
+        // The future of `launch` is large, so it is boxed. Otherwise each replica that waits for a permit above
+        // would need memory for it, and at the start of a host all replicas wait there.
         let launched = launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed();
         match AssertUnwindSafe(launched).catch_unwind().await {
             Ok(Ok(raft)) => break raft,
@@ -404,25 +432,31 @@ async fn start<M: StateMachine>(
         state.problem = None;
     }
     replica.reach(|it| it.is_tried = true);
+    // A call of `stop` during the start has found no node that it could shut down.
     if replica.progress.read(|it| it.must_stop) {
         raft.begin_shutdown();
     }
-    // The replica runs even if the function panics.
+    // The replica runs even if the program's listener panics.
     let _ = parts.tell(group, ReplicaEvent::Started).await;
     raft.on_stop(move |reason| {
         let lane = Arc::clone(parts.lane(group));
         let clean_up = async move {
-            parts.probe.iter().for_each(|probe| probe.stopped(group, &reason));
+            if let Some(probe) = &parts.probe {
+                probe.stopped(group, &reason);
+            }
             lock(&replica.state).problem = Some(reason.to_string());
             // A driver that has panicked has not shut down its transport.
             parts.routes.remove(group);
             drop(end);
         };
-        // The driver is still being dropped, perhaps in a panic.
+        // This callback runs while the driver is being dropped, perhaps in a panic. So a new task does the
+        // work.
         lane.spawn("replica", clean_up.boxed());
     });
 }
 
+/// Makes one attempt to start the replica: opens and verifies its data, repairs it if necessary, and starts
+/// the node. `permit` is one of [`Parts::starting`].
 async fn launch<M: StateMachine>(
     make: Make<M>,
     parts: &Parts,
@@ -449,7 +483,8 @@ async fn launch<M: StateMachine>(
         let (storage, damage, machine, mut options) = opened?;
         options.verify_start &= replica.age == Age::Stored;
         if let Some(damage) = damage {
-            // The search can take seconds.
+            // The search for a voter that has the data can take seconds, so let another replica start
+            // meanwhile.
             permit = None;
             let wanted = (identity, damage.last, &damage.error);
             let found = match other_nodes(identity, &damage.members, &*connector) {

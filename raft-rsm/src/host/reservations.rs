@@ -1,4 +1,12 @@
-//! The reservations of the first phase of a creation: see `client.rs`.
+//! The reservations that a host gives out in the first phase of the creation of a group.
+//!
+//! Invariant: a host starts a founding replica only with the token of its latest reservation for this group.
+//! Suppose that two attempts to create a group overlap, and propose different first configurations. If a host
+//! accepted the older token too, each attempt could start some of the replicas, and the group could get two
+//! leaders with separate logs. `client.rs` has the whole argument.
+//!
+//! A host keeps its reservations only in memory. It is safe to forget one, because the host then refuses the
+//! token, and the client begins again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,15 +16,23 @@ use super::GroupId;
 /// Beyond this number, a host forgets its oldest reservation, whose creation must then be repeated.
 const RESERVATIONS_MAX: usize = 4096;
 
-/// The latest reservation of each group: its token, and its time on the runtime's clock.
+/// The latest reservation of each group.
 #[derive(Default)]
-pub(super) struct Reservations(BTreeMap<GroupId, (u64, Duration)>);
+pub(super) struct Reservations(BTreeMap<GroupId, Latest>);
+
+struct Latest {
+    /// A random number, which the client must present in the second phase.
+    token: u64,
+    /// The time of the reservation on the runtime's clock.
+    made_at: Duration,
+}
 
 impl Reservations {
+    /// Records a reservation, and so makes each earlier one for this group invalid.
     pub(super) fn insert(&mut self, group: GroupId, token: u64, now: Duration) {
-        self.0.insert(group, (token, now));
+        self.0.insert(group, Latest { token, made_at: now });
         if self.0.len() > RESERVATIONS_MAX
-            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, (_, at))| *at)
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, it)| it.made_at)
         {
             self.0.remove(&oldest);
         }
@@ -27,11 +43,11 @@ impl Reservations {
     }
 
     pub(super) fn token(&self, group: GroupId) -> Option<u64> {
-        self.0.get(&group).map(|(token, _)| *token)
+        self.0.get(&group).map(|it| it.token)
     }
 
     pub(super) fn made_at(&self, group: GroupId) -> Option<Duration> {
-        self.0.get(&group).map(|(_, at)| *at)
+        self.0.get(&group).map(|it| it.made_at)
     }
 }
 

@@ -1,4 +1,7 @@
 //! Gives each replica a [`Transport`] on the shared connections of its host.
+//!
+//! Each packet between hosts names its group. [`Routes`] passes an arriving packet to the replica of this
+//! group. The packets of the reserved group [`GroupId::HOST`] are for the host itself: see `link/beat.rs`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,12 +22,14 @@ use crate::{Cluster, TlsStatus, Transport};
 pub(super) struct Routes {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) host: Arc<HostParts>,
+    /// The queue of the task in `tombstones.rs`, once that task has started.
     pub(super) tombstones: Mutex<Option<mpsc::Sender<Arrival>>>,
-    /// While the disk hangs, the replicas send nothing. The heartbeats of a leader would prevent an election.
+    /// Whether the host's disk hangs. The replicas then send nothing, because the heartbeats of a leader that
+    /// cannot write would keep the other hosts from electing a new one.
     pub(super) disk_hangs: AtomicBool,
     is_stopped: Arc<Watch<bool>>,
-    /// The listed hosts, and all others that a configuration has named since the start. They have no
-    /// incarnations, because each replica has its own.
+    /// The listed hosts, and all others that a configuration has named since the start. These members have no
+    /// incarnations, because an incarnation belongs to one replica, and the connections serve all groups.
     peers: Mutex<Vec<Member>>,
     receivers: Mutex<GroupMap<Receiver>>,
 }
@@ -57,7 +62,7 @@ impl Routes {
         lock(&self.peers).iter().for_each(|peer| self.host.contacts.add(peer.id));
     }
 
-    /// Ends the beats, and closes the port.
+    /// Ends the host's own tasks, such as the beats and the healing, and closes the port.
     pub(super) async fn stop(&self) {
         self.is_stopped.set(true);
         self.transport.shutdown().await;
@@ -89,12 +94,13 @@ impl Routes {
 
     pub(super) fn remove(&self, group: GroupId) {
         let removed = lock(&self.receivers).remove(&group);
+        // The receiver is dropped only after the lock is released.
         drop(removed);
     }
 }
 
 impl Inbox for Routes {
-    /// The handshake keeps single nodes out, so each packet has a group.
+    /// Ignores a packet without a group. Only a single node would send one, and the handshake keeps those out.
     fn deliver(&self, _: Packet) {}
 
     fn deliver_in_group(&self, group: GroupId, packet: Packet) {
@@ -103,7 +109,9 @@ impl Inbox for Routes {
                 return self.pass_on(Arrival::Tombstone(packet.from(), group));
             }
             return self.host.contacts.receive(&packet, |group, signal| {
-                self.link(group).inspect(|link| link.deliver(signal));
+                if let Some(link) = self.link(group) {
+                    link.deliver(signal);
+                }
             });
         }
         let inbox = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.inbox));

@@ -21,18 +21,21 @@ use crate::sync::lock;
 use crate::transport::{Reply, Service};
 use crate::{Access, Principal};
 
-/// The most changes of groups that wait for their turn.
+/// The most changes of groups that may be in progress or waiting. The host refuses further ones.
 const CHANGES_MAX: usize = 1024;
 
 /// The most requests that wait for the totals of the host.
 const STATUS_REQUESTS_MAX: usize = 1024;
 
-/// A change that waits checks this often whether the disk hangs.
+/// While a change is in progress, the host checks this often whether its disk hangs. If so, it tells the
+/// client.
 const CHECK_DISK_EACH: Duration = Duration::from_secs(1);
 
 pub(super) struct Server {
     groups: Arc<Groups>,
+    /// The number of changes that are in progress or waiting.
     changes: Arc<AtomicUsize>,
+    /// The requests that wait for the totals. The first one starts a count, whose result answers all of them.
     status_requests: Arc<Mutex<Vec<Reply>>>,
 }
 
@@ -41,7 +44,8 @@ impl Server {
         Server { groups, changes: Arc::default(), status_requests: Arc::default() }
     }
 
-    /// `pass` gives a request to a replica. The result is that of [`Service::call_as`].
+    /// Handles one request. If the request is for a running replica, calls `pass` to give it to this replica.
+    /// Like [`Service::call_as`], it returns an error if the client lacks the right to make the request.
     fn serve(
         &self,
         client: Option<&Principal>,
@@ -67,12 +71,14 @@ impl Server {
         }
         let groups = &self.groups;
         match request {
-            // The replica would take the bytes of an unnamed machine for its own commands.
+            // Refuse a request that does not name its state machine. It may be meant for another type of
+            // machine, and the replica would still decode it as one of its own commands or queries.
             Request::Replica(_)
                 if is_for_machine(&rest) && matches!(split_service(&rest), Ok((None, _))) =>
             {
-                // A client also omits the name when it repeats an unreadable request. After any other
-                // failure, it would take this host for an old node, and always omit the name.
+                // The failure must be `Unreadable`. A client whose request was unreadable repeats it without
+                // the name, in case the node is too old for names. If the repetition got any other answer,
+                // the client would take this host for such an old node, and would always omit the name.
                 let problem = format!("its types differ from those of the group, or {NO_NAME}");
                 reply.send(encode_response::<()>(Err(Failure::Unreadable { problem })));
             }
@@ -83,7 +89,8 @@ impl Server {
                 Some(service) => return pass(&*service, rest, reply),
                 None => return self.serve_stopped(client, group, &rest, reply),
             },
-            // Its replicas send nothing, so the operations on groups must take this host for a silent one.
+            // While the disk hangs, the replicas of this host send nothing. So the operations on groups must
+            // treat the host like one that is down.
             Request::Describe(_) | Request::Change(..) if disk_hangs(groups) => {
                 answer(reply, &Err(hanging(groups)));
             }
@@ -140,7 +147,8 @@ impl Server {
         Ok(())
     }
 
-    /// Counts on another thread, because the thread of the connections also sends the beats.
+    /// Answers with the totals of the host. The count can take long, so it runs on another thread: the thread
+    /// of the connections also sends the beats, which must not be late.
     fn status(&self, reply: Reply) {
         let mut waiting = lock(&self.status_requests);
         if waiting.len() >= STATUS_REQUESTS_MAX {
@@ -167,6 +175,7 @@ impl Server {
         self.groups.parts.lane(GroupId(0)).spawn_blocking("status", Box::new(count));
     }
 
+    /// Runs a change of a group in a task of its own, and answers with its outcome.
     fn change<F: Future<Output = Outcome> + Send + 'static>(
         &self,
         group: GroupId,
@@ -175,7 +184,8 @@ impl Server {
     ) {
         let groups = Arc::clone(&self.groups);
         let changes = Arc::clone(&self.changes);
-        if changes.fetch_add(1, Ordering::Relaxed) >= CHANGES_MAX {
+        let pending = changes.fetch_add(1, Ordering::Relaxed);
+        if pending >= CHANGES_MAX {
             changes.fetch_sub(1, Ordering::Relaxed);
             return answer(
                 reply,
@@ -190,7 +200,7 @@ impl Server {
                     Some(outcome) => break answer(reply, &outcome),
                     None if disk_hangs(&groups) => {
                         answer(reply, &Err(hanging(&groups)));
-                        // A change must not end halfway.
+                        // The client has its answer, but the change goes on, because it must not end halfway.
                         break drop(changed.await);
                     }
                     None => {}

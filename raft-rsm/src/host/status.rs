@@ -1,4 +1,7 @@
-//! The totals of a host. The count reads the published status of each replica, and so wakes none.
+//! The totals of a host, and whether it is ready.
+//!
+//! A *count* goes through all replicas, and adds up their statuses. It reads the status that each replica has
+//! published, and so wakes none of them.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,8 +23,9 @@ const ATTENTION_MAX: usize = 32;
 /// A count locks the table of groups for this many replicas at a time.
 const STEP: usize = 256;
 
-/// A count is used again for this time for each full [`STEP`]. So the share of time that a host spends on
-/// counts grows neither with its groups nor with the number of requests.
+/// The host reuses the result of a count for this time for each full [`STEP`] of replicas. A count that takes
+/// longer is thus repeated less often, so the share of time that counts take grows neither with the groups
+/// nor with the requests.
 const REUSE_PER_STEP: Duration = Duration::from_millis(5);
 
 /// The totals of a host. Its size does not grow with the number of groups.
@@ -44,7 +48,8 @@ pub struct HostStatus {
     pub replicas_max: usize,
     /// How many of them sleep.
     pub asleep: usize,
-    /// How many of them follow each host, or lead on this one. The others know no leader.
+    /// For each host: how many of the replicas here know it as their leader. A replica that leads counts for
+    /// this host, and one that knows no leader is not counted.
     pub leaders: BTreeMap<NodeId, usize>,
     /// How many voters each host has in the groups that this host leads.
     pub voters: BTreeMap<NodeId, usize>,
@@ -52,7 +57,7 @@ pub struct HostStatus {
     pub without_contact: Vec<NodeId>,
     /// How many replicas have a [problem](GroupStatus::problem).
     pub problems: usize,
-    /// How many of the others have a [warning](GroupStatus::warning).
+    /// How many of the replicas without a problem have a [warning](GroupStatus::warning).
     pub warnings: usize,
     /// Up to 32 replicas that have a problem or a warning. Those with a problem come first.
     pub attention: Vec<GroupStatus>,
@@ -68,9 +73,9 @@ pub struct HostStatus {
     pub room_bytes: u64,
     /// The state of the host's TLS, or `None` if it uses no TLS.
     pub tls: Option<TlsStatus>,
-    /// Why the host is not ready, with a remedy, as a text for people. A host is ready when it works, and has
-    /// all replicas that the answering hosts count on, and these have caught up. Only then may another host be
-    /// stopped. Hosts of release 0.1.2 give no reason.
+    /// Why the host is not ready, with a remedy, as a text for people. A host is ready when it works, when it
+    /// has all replicas that the answering hosts count on, and when these replicas have caught up. Only then
+    /// may another host be stopped. Hosts of release 0.1.2 give no reason.
     #[serde(skip)]
     pub waits_for: Option<String>,
     /// How many groups have a voter on this host that the host lacks, for example after the loss of its disk.
@@ -83,7 +88,7 @@ pub struct HostStatus {
     /// The hosts that exchange beats with this one.
     #[serde(skip)]
     pub(super) in_contact: Vec<NodeId>,
-    /// Whether its disk hangs, or a state machine that has promised not to block.
+    /// Whether the host is stuck, because its disk hangs or a state machine blocks a lane.
     #[serde(skip)]
     pub(super) hangs: bool,
 }
@@ -97,16 +102,20 @@ pub(super) struct LatestCount(Mutex<Count>);
 
 #[derive(Clone, Default)]
 struct Count {
+    /// Until this time, on the runtime's clock, the host reuses this count.
     valid_until: Duration,
     replicas: usize,
     asleep: usize,
     leaders: BTreeMap<NodeId, usize>,
     voters: BTreeMap<NodeId, usize>,
     named_voters: BTreeMap<NodeId, usize>,
-    /// The state of the healing before the replicas were counted. A later one could hide a new replica's lag.
+    /// The state of the healing, read before the replicas were counted. Suppose that it were read afterwards,
+    /// and that a lost replica returned in between. Neither part would show that this replica has yet to
+    /// catch up.
     healing: HealingStatus,
-    /// The number of replicas that delay the readiness, and the first of them.
+    /// The number of replicas that keep the host from being ready.
     unfit: usize,
+    /// The group of the first such replica.
     first_unfit: Option<GroupId>,
     problems: usize,
     warnings: usize,
@@ -114,7 +123,7 @@ struct Count {
 }
 
 impl HostStatus {
-    /// This function blocks for a time that grows with the number of replicas.
+    /// Returns the totals. If a new count is due, it blocks for a time that grows with the number of replicas.
     pub(super) fn of(groups: &Groups) -> HostStatus {
         let parts = &groups.parts;
         let mut latest = lock(&groups.latest_count.0);
@@ -163,14 +172,16 @@ impl HostStatus {
         }
     }
 
-    /// Returns the bytes that follow the status in an answer.
+    /// Encodes the [`Additions`], which follow the status in an answer.
     pub(super) fn additions(&self) -> Vec<u8> {
         let fields =
             (&self.waits_for, self.missing, &self.named_voters, &self.in_contact, self.hangs);
-        // All fields can be serialized.
+        // The serialization cannot fail for these types.
         postcard::to_allocvec(&fields).unwrap_or_default()
     }
 
+    /// Fills in the fields that [`HostStatus::additions`] has encoded. They stay empty if the host has sent
+    /// none.
     pub(super) fn with_additions(self, bytes: &[u8]) -> HostStatus {
         let fields: Additions = postcard::from_bytes(bytes).unwrap_or_default();
         let (waits_for, missing, named_voters, in_contact, hangs) = fields;
@@ -221,8 +232,12 @@ impl Count {
 
     fn add(&mut self, status: &Status, is_asleep: bool) {
         let leader = status.leader.filter(|_| status.running);
-        self.asleep += usize::from(is_asleep);
-        leader.into_iter().for_each(|id| *self.leaders.entry(id).or_default() += 1);
+        if is_asleep {
+            self.asleep += 1;
+        }
+        if let Some(id) = leader {
+            *self.leaders.entry(id).or_default() += 1;
+        }
         for voter in status.configuration.voters() {
             *self.named_voters.entry(voter.id).or_default() += 1;
             if leader == Some(status.id) {

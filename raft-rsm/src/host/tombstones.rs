@@ -1,8 +1,15 @@
-//! Deletes the replicas that have missed the destruction of their group.
+//! Deletes the replicas that have missed the destruction of their group, for example because their host was
+//! down.
 //!
-//! Such a replica sends packets to the other members. A host that remembers the destruction answers with
-//! a *tombstone*. Only the tombstone of a member counts, because another group may have had the same id.
-//! A packet for any other absent replica is a sign for `healing.rs`.
+//! Such a replica keeps sending packets to the other members. A host that remembers the destruction answers
+//! with a *tombstone*, and the host of the replica then deletes it.
+//!
+//! Invariant: a host deletes a replica only for a tombstone from a member of this replica's configuration.
+//! Suppose that two groups on different hosts got the same id by mistake, and that one of them was destroyed.
+//! Without this rule, its tombstone could delete the data of the other group.
+//!
+//! A host may also get a packet for a group of which it has no replica, and knows no destruction. It may have
+//! lost this replica, so it asks `healing.rs` to examine the group.
 
 use std::sync::Arc;
 
@@ -20,17 +27,20 @@ use crate::Runtime;
 use crate::host::link::beat::HostMessage;
 use crate::sync::lock;
 
-/// The host drops further arrivals. The next packet of the replica repeats them.
+/// The most arrivals that wait for the task. The host drops further ones, which does no harm, because the
+/// replica keeps sending packets.
 const WAITING_MAX: usize = 1024;
+/// The most arrivals that the task handles at the same time.
 const DELETING_MAX: usize = 64;
 
+/// A message that the routes pass to the task, with the sending host and the group.
 pub(super) enum Arrival {
     /// A packet for which no replica runs.
     Packet(NodeId, GroupId),
     Tombstone(NodeId, GroupId),
 }
 
-/// Starts the task. It ends with the routes.
+/// Starts the task that handles the arrivals. It ends when the host closes its port.
 pub(super) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
     let (sender, arrivals) = mpsc::channel(WAITING_MAX);
     let routes = &groups.parts.routes;
@@ -58,7 +68,9 @@ async fn take(groups: &Arc<Groups>, arrival: Arrival) {
             }
         }
         Arrival::Tombstone(from, group) => {
-            if groups.replica(group).is_ok_and(|it| it.status().configuration.contains(from)) {
+            let is_from_member =
+                groups.replica(group).is_ok_and(|it| it.status().configuration.contains(from));
+            if is_from_member {
                 tracing::info!(%host, %group, %from, "deleting the replica of a destroyed group");
                 if let Err(error) = groups.change(group, Change::Destroy).await {
                     tracing::warn!(%host, %group, %error, "cannot delete a replica");

@@ -1,7 +1,8 @@
 //! Receives a backup from a client, and creates a group from it.
 //!
-//! The restore verifies all files, so it notices a step that was lost or late. An unfinished upload stays
-//! on the disk until the next upload for its group, or until the host restarts.
+//! The client sends the files in steps, and the host writes them into a folder. The host does not track these
+//! steps: the restore at the end verifies all files, so it notices if a step was lost or came late. An
+//! unfinished upload stays on the disk until the next upload for its group, or until the host restarts.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,9 +15,11 @@ use crate::runtime::Job;
 use crate::storage::export::EXPORT;
 use crate::storage::fs::FileSystem;
 
-/// The upload, the restored directory, and the entries in the shared log exist at the same time.
+/// A restore needs room for this many copies of the backup, because three exist at the same time: the upload,
+/// the restored directory, and the entries in the shared log.
 const COPIES: u64 = 3;
 
+/// Handles one step of an upload. The last step creates the group, and removes the uploaded files.
 pub(super) async fn take(groups: &Groups, group: GroupId, machine: &str, step: Upload) -> Outcome {
     let parts = &groups.parts;
     let host = groups.parts.identity.node;
@@ -33,7 +36,7 @@ pub(super) async fn take(groups: &Groups, group: GroupId, machine: &str, step: U
     let work = move || {
         let stored = store(&*fs, &folder, step, room);
         if is_last || stored.is_err() {
-            // After an error, the next start of the host removes the folder.
+            // If this removal fails, the next start of the host removes the folder.
             let _ = fs.remove_all(&folder);
         }
         stored
@@ -73,7 +76,8 @@ fn store(fs: &dyn FileSystem, dir: &Path, step: Upload, room_bytes: u64) -> io::
     }
 }
 
-/// Fails if the names of a client could lead out of `dir`.
+/// Returns the path of `names` within `dir`. Fails if a name is not a plain file name, because a client could
+/// otherwise write outside of `dir`.
 fn below(dir: &Path, names: &[String]) -> io::Result<PathBuf> {
     match names.iter().all(|name| Path::new(name).file_name() == Some(name.as_ref())) {
         true => Ok(dir.join(PathBuf::from_iter(names))),

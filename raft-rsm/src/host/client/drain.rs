@@ -1,7 +1,11 @@
-//! Moves all groups away from some hosts.
+//! Moves all groups away from some hosts. A drain *searches* for the affected groups by listing the replicas
+//! of all hosts, moves these groups, and searches again until it finds no further one.
 //!
-//! After a successful drain, the operator empties the host. So a drain must not take a failed link for a host
-//! that is down: only that host may know a group of which it has the only replica.
+//! Invariant: a drain succeeds only if each drained host has listed its replicas, or is down. After a
+//! successful drain, the operator empties the host. Suppose that only the link from the client to this host
+//! has failed, and that the host has the only replica of some group. No other host knows this group, so its
+//! data would be lost. A silent host therefore counts as down only if it stays silent, and no remaining host
+//! is in contact with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -19,7 +23,7 @@ use crate::sync::lock;
 /// The most groups that one call moves at the same time.
 const MOVING_MAX: usize = 128;
 
-/// After this many errors, a call begins with no further group, because they probably share a cause.
+/// After this many moves have failed, a call begins no further move, because the errors probably share a cause.
 const ERRORS_MAX: usize = 1000;
 
 /// A drained host counts as down if it has been silent for this time, or for the deadline if that is shorter.
@@ -28,10 +32,12 @@ const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// The pause before a silent host is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// The most searches that may find further groups. Beyond it, some program keeps adding groups to the hosts.
+/// The most searches in one call. If the last one still finds new groups, some program probably keeps adding
+/// groups to the drained hosts, and the call fails.
 const SEARCHES_MAX: usize = 8;
 
-/// The hosts that are not drained. Their numbers of replicas include the planned moves.
+/// The hosts that are not drained, and can receive replicas. Each [`HostStatus::replicas`] includes the
+/// replicas that this call plans to move there.
 type Targets = BTreeMap<NodeId, HostStatus>;
 
 /// The result of asking all hosts.
@@ -42,7 +48,7 @@ struct Search {
     targets: Targets,
     /// The drained hosts that have not listed their replicas, each with the reason.
     silent: BTreeMap<NodeId, GroupError>,
-    /// The first error of another host.
+    /// The first error of a host that is not drained.
     error: Option<GroupError>,
 }
 
@@ -73,20 +79,26 @@ impl HostClient {
     ) -> Result<(), GroupError> {
         let patience = DOWN_AFTER.min(self.options.deadline);
         let mut silent_since = BTreeMap::new();
-        let mut tried = BTreeSet::new();
+        let mut tried: BTreeSet<GroupId> = BTreeSet::new();
         for _ in 0..SEARCHES_MAX {
             let Search { affected, targets, silent, error } = self.search(hosts).await?;
             let now = self.runtime.now();
             silent_since.retain(|host, _| silent.contains_key(host));
-            silent.keys().for_each(|host| _ = silent_since.entry(*host).or_insert(now));
-            let new = Vec::from_iter(affected.into_iter().filter(|id| tried.insert(*id)));
+            for host in silent.keys() {
+                silent_since.entry(*host).or_insert(now);
+            }
+            let new = Vec::from_iter(affected.into_iter().filter(|id| !tried.contains(id)));
+            tried.extend(new.iter().copied());
             if !new.is_empty() {
                 let report = |moved: &_| progress(moved, tried.len());
                 let moved = self.move_all(new, hosts, targets, report).await;
+                // An error of the search comes first, but it has not kept the known groups from moving.
                 error.map_or(moved, Err)?;
                 continue;
             }
-            error.map_or(Ok(()), Err)?;
+            if let Some(error) = error {
+                return Err(error);
+            }
             let Some(since) = silent_since.values().max() else { return Ok(()) };
             let down_at = since.saturating_add(patience);
             if !self.any_returns(&silent, down_at).await {
@@ -111,7 +123,9 @@ impl HostClient {
             };
             let listed = self.visit_groups(host, !is_drained, visit).await;
             if is_drained {
-                search.silent.extend(listed.err().map(|error| (host, error)));
+                if let Err(error) = listed {
+                    search.silent.insert(host, error);
+                }
                 continue;
             }
             let status = match listed {
@@ -139,7 +153,8 @@ impl HostClient {
         false
     }
 
-    /// Fails if one of the `others` is in contact with a silent host.
+    /// Fails if a silent host may still be running: one of the `others` is in contact with it, or there is no
+    /// other host that could tell.
     async fn refuse_running(
         &self,
         silent: BTreeMap<NodeId, GroupError>,
@@ -167,7 +182,8 @@ impl HostClient {
     ) -> Result<(), GroupError> {
         let targets = Mutex::new(targets);
         let errors = AtomicUsize::new(0);
-        // A repeated call must not stop at the same groups.
+        // The order is random. Otherwise each repeated call would reach `ERRORS_MAX` with the same failing
+        // groups, and would never try the others.
         let salt = self.runtime.random();
         groups.sort_by_cached_key(|id| hash([salt, id.0]));
         let begun = std::iter::from_fn(|| {
@@ -178,12 +194,16 @@ impl HostClient {
         let mut result = Ok(());
         while let Some(moved) = moves.next().await {
             report(&moved);
-            errors.fetch_add(moved.is_err().into(), Ordering::Relaxed);
+            if moved.is_err() {
+                errors.fetch_add(1, Ordering::Relaxed);
+            }
             result = result.and(moved);
         }
         result
     }
 
+    /// Replaces each voter of the group that is on one of the drained `hosts` by a voter on one of the
+    /// `targets`.
     async fn move_away(
         &self,
         id: GroupId,
@@ -194,7 +214,9 @@ impl HostClient {
         let mut voters = ids(&replicas[&leader].configuration);
         while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
             let mut targets = lock(targets);
-            // An interrupted call may have started a replica already.
+            // An interrupted call may have started a replica on a target already. That target is the first
+            // choice. The next choice is a ready host, and among equal hosts the one with the fewest
+            // replicas.
             let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
             let free = targets.values_mut().filter(|it| {
                 !voters.contains(&it.id)
@@ -209,7 +231,9 @@ impl HostClient {
                     "no other host works, and has the machine and the room for group {id}; add a host"
                 ))
             })?;
-            target.replicas += usize::from(!has_replica(target));
+            if !has_replica(target) {
+                target.replicas += 1;
+            }
             voters[at] = target.id;
         }
         self.place(id, &voters).await

@@ -19,11 +19,12 @@ const CHUNK_BYTES: usize = 1024 * 1024;
 /// How long a host may take to verify and to copy a backup that it has received.
 const FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
 
-/// The names on the way from the backup to a file or a folder, and the length of a file.
+/// A file or a folder in a backup: the components of its path within the backup, and its length if it is a
+/// file.
 type Item = (Vec<String>, Option<u64>);
 
 impl HostClient {
-    /// Like [`crate::host::Host::restore`] on `host`, with a backup on this machine. `machine` is the
+    /// Like [`crate::host::Host::restore`] on `host`, with a backup on the client's computer. `machine` is the
     /// [`crate::StateMachine::service_name`]. `progress` gets the bytes that were sent, and the bytes in
     /// all. For a while, the host needs room for three copies of the backup.
     ///
@@ -78,7 +79,7 @@ impl HostClient {
     }
 }
 
-/// Verifies a backup, and returns its label and its contents. A folder precedes its files.
+/// Verifies a backup, and returns its backup label and its contents. Each folder comes before its files.
 fn contents(backup: &Path) -> io::Result<(Option<GroupLabel>, Vec<Item>)> {
     let found = Inspection::of(backup).map_err(io::Error::other)?;
     found.damage.map_or(Ok(()), Err).map_err(io::Error::other)?;
@@ -89,7 +90,9 @@ fn contents(backup: &Path) -> io::Result<(Option<GroupLabel>, Vec<Item>)> {
         for name in ReadOnly.list(&dir)?.into_iter().filter(|name| name != "lost+found") {
             let found = dir.join(&name).metadata()?;
             let names = [&folder[..], &[name]].concat();
-            folders.extend(found.is_dir().then(|| names.clone()));
+            if found.is_dir() {
+                folders.push(names.clone());
+            }
             items.push((names, found.is_file().then_some(found.len())));
         }
     }

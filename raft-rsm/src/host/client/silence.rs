@@ -1,4 +1,8 @@
 //! Keeps a host that hangs from delaying each of many concurrent operations.
+//!
+//! Each operation asks all hosts about its group. Suppose that a drain moves thousands of groups away from a
+//! host that hangs. Each move would wait for a whole timeout of this host. So after such a timeout, only one
+//! call at a time tries the host again, and the other calls fail at once with the remembered error.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,9 +20,10 @@ use crate::sync::lock;
 pub(super) struct Silence(Mutex<BTreeMap<NodeId, Silent>>);
 
 struct Silent {
-    /// A call that tries the host again holds a second reference.
+    /// The error of the failed call. A call that tries the host again holds a second reference to it, so the
+    /// count of references shows whether such a call is in progress.
     error: Arc<GroupError>,
-    /// From this time on, the error is too old to replace a call.
+    /// From this time on, the error is too old to be returned in place of a new call.
     until: Duration,
 }
 

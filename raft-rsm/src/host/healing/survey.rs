@@ -1,5 +1,10 @@
-//! Lists the replicas of the other hosts, to learn which replicas they count on here, and how far these
-//! must catch up. A host does so at its start, and whenever a lost contact returns.
+//! A *survey* lists the replicas of another host. From the list, this host learns which groups have a voter
+//! here, and how far each of these voters must catch up. A host surveys each other host after its own start,
+//! and again in each new host session with that host.
+//!
+//! The host is not ready before it has surveyed all running hosts. Suppose that it has lost its disk, and
+//! called itself ready at once. An operator could then stop the next host, and groups would lose their
+//! majority.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,26 +20,30 @@ use crate::host::{GroupError, GroupId, GroupStatus};
 use crate::runtime::within;
 use crate::sync::lock;
 
-/// For this time after the start, a silent host is asked again. Afterwards it counts as down until it is in
-/// contact.
+/// For this time after its start, a host keeps asking another host that does not answer. Afterwards, that host
+/// counts as down until it is in contact.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) struct Surveys {
+    /// The end of [`ANSWER_WITHIN`].
     patient_until: Duration,
     peers: BTreeMap<NodeId, Peer>,
-    /// Each gives its host, and whether that host has sent its whole list.
+    /// The surveys in progress. Each returns the surveyed host, and whether that host has sent its whole list.
     running: FuturesUnordered<BoxFuture<'static, (NodeId, bool)>>,
-    /// Whether the first surveys have ended.
+    /// Whether all running hosts have been surveyed once since the start.
     has_concluded: bool,
 }
 
 #[derive(Default)]
 struct Peer {
+    /// Whether a survey of this host is in progress.
     is_asked: bool,
+    /// Whether any survey of this host has succeeded.
     has_answered: bool,
-    /// The number of the latest session that has been seen open.
+    /// The number of the latest host session that the healing task has seen open.
     session: Option<u64>,
-    /// Whether a session has ended since the latest survey began.
+    /// Whether the host needs another survey, because the latest one has failed, or a new host session has
+    /// begun.
     is_outdated: bool,
 }
 
@@ -49,7 +58,7 @@ impl Surveys {
         }
     }
 
-    /// Begins the surveys that are due, and takes results for the time `duration`.
+    /// Begins the surveys that are due, and handles their results until `duration` has passed.
     pub(super) async fn run_for(&mut self, healer: &Healer, duration: Duration) {
         self.follow_contacts(healer);
         self.begin(healer);
@@ -67,13 +76,15 @@ impl Surveys {
         within(&*healer.runtime, duration, results).await;
     }
 
+    /// Notices new host sessions, and new addresses of the other hosts.
     fn follow_contacts(&mut self, healer: &Healer) {
         let parts = &healer.groups.parts;
         let contacts = &parts.routes.host.contacts;
         for host in contacts.open() {
             let peer = self.peers.entry(host).or_default();
             let number = contacts.session(host).number;
-            peer.is_outdated |= peer.session.replace(number).is_some_and(|it| it != number);
+            let before = peer.session.replace(number);
+            peer.is_outdated |= before.is_some_and(|it| it != number);
             if let Some(address) = parts.routes.transport.address_of(host) {
                 parts.hosts.follow(host, address);
             }
@@ -98,14 +109,17 @@ impl Surveys {
         }
     }
 
-    /// Only the first survey of a host delays the readiness. Otherwise the restart of one host would take all
-    /// others out of service.
+    /// Tells the rest of the host which other hosts it still waits for. Only the first survey of each host
+    /// delays the readiness. Otherwise the restart of one host would make all others unready, because they
+    /// survey it again.
     pub(super) fn publish(&mut self, healer: &Healer) {
         let is_awaited = |(host, peer): &(&NodeId, &Peer)| {
             !peer.has_answered && (peer.is_asked || self.may_run(healer, **host))
         };
         let awaited = Vec::from_iter(self.peers.iter().filter(is_awaited).map(|(host, _)| *host));
-        if awaited.is_empty() && !std::mem::replace(&mut self.has_concluded, true) {
+        if awaited.is_empty() && !self.has_concluded {
+            self.has_concluded = true;
+            // If no survey has reported a need for a replica by now, no running host counts on it.
             let replicas = healer.groups.replicas(GroupId(0), usize::MAX);
             replicas.iter().for_each(|replica| replica.raise_need(Need::None));
         }
@@ -120,14 +134,18 @@ async fn survey(healer: &Healer, host: NodeId) -> Result<(), GroupError> {
     healer.client.visit_groups(host, false, |theirs| compare(healer, &theirs)).await
 }
 
-/// The other replica may be outdated itself. So a difference only leads to an examination.
+/// Compares a replica of another host with the replica of the same group here. The other replica may itself be
+/// outdated, so a difference only leads to an examination.
 fn compare(healer: &Healer, theirs: &GroupStatus) {
     let host = healer.host();
     let members = &theirs.configuration;
     let own = healer.groups.replica(theirs.id).ok().filter(|it| it.stored.origin == theirs.origin);
     if !members.contains(host) {
-        // A sole voter on an old copy shows no other sign.
-        own.iter().for_each(|_| healer.healing().suspect(theirs.id));
+        // The group may have removed the replica here. If that replica is a sole voter on an old copy of the
+        // directory, it leads and looks healthy, so this is the only sign.
+        if own.is_some() {
+            healer.healing().suspect(theirs.id);
+        }
         return;
     }
     match own.filter(|own| members.is_voter_as(host, own.stored.identity.incarnation)) {

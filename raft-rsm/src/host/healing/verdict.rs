@@ -1,11 +1,15 @@
-//! Decides the fate of this host's replica from the answers of the other hosts. It performs no I/O.
+//! Decides from the answers of the other hosts whether this host must create, keep or delete its replica of a
+//! group. It performs no I/O.
 //!
-//! **Nothing is created or deleted without a live majority:** a leader whom a majority of its voters follow
-//! at this moment. A replica that has missed a move would otherwise bring back the members that it knows.
+//! Invariant: **the healing creates or deletes no replica without a live majority**, unless the group was
+//! destroyed. A *live majority* is a leader together with a majority of its voters that follow it at this
+//! moment. Suppose that the word of any replica were enough. One that has missed a move would then bring back
+//! the former members, and together they could elect a second leader.
 //!
 //! A live majority is not enough to delete a voter. Suppose that a group has moved from host 1 to hosts 2, 3
-//! and 4, and host 1 then starts on an old copy. It leads alone, and knows none of the true voters. So a voter
-//! is deleted only if the voters that it knows itself have given it up.
+//! and 4, and host 1 then starts on an old copy of its directory. Its replica leads alone, so it has a live
+//! majority, and its configuration names none of the true voters. So a host deletes a voter only if this voter
+//! can never again get a majority in its own configuration: see [`Findings::is_given_up`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,12 +24,15 @@ pub(super) struct Own {
     pub(super) status: GroupStatus,
 }
 
+/// The results of one examination of a group.
 pub(super) struct Findings {
+    /// This host.
     host: NodeId,
     own: Option<Own>,
     /// Whether this host has deleted a replica after a committed removal.
     has_left: bool,
-    /// The answers of the other hosts.
+    /// The answers of the other hosts, except those in `left`, and except replicas of another group with this
+    /// id.
     answers: BTreeMap<NodeId, Result<GroupStatus, GroupError>>,
     /// The other hosts that have deleted their replicas after a committed removal.
     left: BTreeSet<NodeId>,
@@ -43,20 +50,17 @@ pub(super) struct Leader<'f> {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict<'f> {
-    /// The group names the replica on this host, or wants none here.
-    Member {
-        leader: Option<Leader<'f>>,
-    },
-    /// The group waits for a replica on this host that no longer exists.
-    Awaited {
-        leader: Leader<'f>,
-    },
-    /// The replica on this host is no member. The removal may still have to commit.
-    Removed {
-        leader: Leader<'f>,
-    },
+    /// Nothing needs to change. Either the replica on this host is a member, or the host has no replica and the
+    /// group wants none here. In the second case, `leader` is `None`.
+    Member { leader: Option<Leader<'f>> },
+    /// The group names a member on this host that no longer exists, so a new replica must take its place.
+    Awaited { leader: Leader<'f> },
+    /// The replica on this host must be deleted, usually because it is no longer a member. The caller must
+    /// first wait until the leader's configuration is committed.
+    Removed { leader: Leader<'f> },
     /// A member of the group remembers its destruction.
     Destroyed,
+    /// The answers do not allow a safe decision, for example because there is no live majority.
     Undecided,
 }
 
@@ -67,10 +71,13 @@ impl Findings {
         has_left: bool,
         all: Vec<(NodeId, Answer)>,
     ) -> Findings {
-        let left = all.iter().filter(|(_, it)| matches!(it, Ok(None))).map(|it| it.0).collect();
+        let left =
+            all.iter().filter(|(_, it)| matches!(it, Ok(None))).map(|(host, _)| *host).collect();
         let others = all.into_iter().filter_map(|(host, it)| Some((host, it.transpose()?)));
         let mut answers = BTreeMap::from_iter(others);
-        // Two groups can have the same id by mistake. Only an operator can sort them out.
+        // Two groups can have the same id by mistake, and then differ in their origins. Only the replicas
+        // with the origin of the replica here count. If this host has no replica and the origins differ, none
+        // counts, because only an operator can choose between the groups.
         let mut origins = answers.values().flatten().map(|status| status.origin);
         let origin = own.as_ref().map(|own| own.status.origin).or_else(|| origins.next());
         let is_ambiguous = own.is_none() && origins.any(|other| Some(other) != origin);
@@ -84,6 +91,7 @@ impl Findings {
         others.chain(self.own.iter().map(|own| (self.host, &own.status)))
     }
 
+    /// Returns the leader with the latest term, if it has a live majority.
     fn leader(&self) -> Option<Leader<'_>> {
         let leaders = self.replicas().filter(|(host, status)| status.leader == Some(*host));
         let (host, status) = leaders.max_by_key(|(_, status)| status.term)?;
@@ -115,6 +123,8 @@ impl Findings {
     pub(super) fn lacks_voter(&self) -> bool {
         let Some(members) = self.members() else { return false };
         let is_lost = |voter: &Member| voter.id == self.host && !self.is_own(voter);
+        // This host knows of its own removal. Without a leader, a configuration that still names the host
+        // probably comes from a replica that has missed the move.
         let is_outdated = self.has_left && self.leader().is_none();
         let stays = members.voters().iter().any(|voter| voter.id == self.host);
         let mut all = members.voters().iter().chain(members.outgoing());
@@ -127,15 +137,18 @@ impl Findings {
         self.answers.iter().filter(move |(_, it)| is_silent(it)).map(|(host, _)| *host)
     }
 
-    /// Returns whether only silent hosts can know the group, so that the answers prove nothing.
+    /// Returns whether some host is silent, and no other host that has answered knows the group's voters. The
+    /// answers then prove nothing.
     pub(super) fn is_blind(&self) -> bool {
         let is_informed = |it: &GroupStatus| !it.configuration.voters().is_empty();
         self.silent().next().is_some() && !self.answers.values().flatten().any(is_informed)
     }
 
-    /// Returns another host that leads the group apart from the replica here, which is a sole voter. One of
-    /// the two runs on an old copy, and only an operator knows which. `known` is the previous result, which
-    /// outlasts an election or a silence of that host.
+    /// If the replica here is a sole voter, returns another host that leads the same group without this host.
+    /// One of the two hosts then runs on an old copy of its directory, and only an operator knows which.
+    ///
+    /// `known` is the result of the previous examination. It stays valid while that host is silent, or still
+    /// has a configuration without this host. So the warning does not vanish during an election.
     pub(super) fn other_leader(&self, known: Option<NodeId>) -> Option<NodeId> {
         let own = &self.own.as_ref()?.status.configuration;
         let is_sole = !own.is_joint() && matches!(own.voters(), [voter] if self.is_own(voter));
@@ -157,8 +170,9 @@ impl Findings {
         has_partner && self.voters().iter().any(|voter| self.is_own(voter))
     }
 
-    /// Only the word of a member counts, because another group may have had the same id. A replica that
-    /// knows no members has no data to lose.
+    /// Returns whether a member of the group remembers its destruction. Other hosts do not count, because
+    /// they may have destroyed another group with the same id. If no replica knows any members, each host
+    /// counts, because the replica here then has no data to lose.
     fn is_destroyed(&self) -> bool {
         let own = self.own.as_ref().map(|own| &own.status.configuration);
         let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
@@ -197,8 +211,12 @@ impl Findings {
         }
     }
 
-    /// Suppose that a voter has missed the replacement of all other voters, and is a learner now. It takes the
-    /// leader for one of another cluster, so it must begin anew.
+    /// Returns whether the replica is a member, but can never follow this leader, and must therefore be
+    /// replaced.
+    ///
+    /// Suppose that a voter has missed the replacement of all other voters, and that the group has since made
+    /// it a learner. The replica knows none of the current voters, so it takes the leader for a node of
+    /// another cluster, and refuses its entries.
     fn is_estranged(&self, own: &Own, leader: Leader<'_>) -> bool {
         let members = &leader.status.configuration;
         own.status.is_voter
@@ -210,14 +228,19 @@ impl Findings {
             && self.is_given_up(own, leader)
     }
 
-    /// Returns whether the replica knows that it is no voter, or can never get a majority of its own voters.
+    /// Returns whether the replica is no voter in its own configuration, or can never again get a majority
+    /// there.
+    ///
+    /// The second is true if at least half of these voters have *given up* the replica: they follow `leader`,
+    /// have deleted their replicas after a removal, or do not know the group.
     fn is_given_up(&self, own: &Own, leader: Leader<'_>) -> bool {
         let voters = own.status.configuration.voters();
         if !voters.iter().any(|voter| self.is_own(voter)) {
             return true;
         }
-        // A sole voter on an old copy follows itself, and a wiped host has forgotten the group. So neither
-        // proves that such a leader is the true one.
+        // A leader that is a sole voter may run on an old copy, so it needs stronger evidence. Its own word
+        // is not enough, because it always follows itself. A host that does not know the group does not count
+        // either, because it may only have lost its disk.
         let leads_alone = leader.status.configuration.voters().len() == 1;
         let has_given_up = |voter: &&Member| match self.answers.get(&voter.id) {
             Some(Ok(status)) => follows(status, leader),
@@ -236,7 +259,8 @@ fn follows(status: &GroupStatus, leader: Leader<'_>) -> bool {
         && status.leader == Some(leader.host)
 }
 
-/// Returns whether a replica knows this voter with the same incarnation.
+/// Returns whether the configuration in `status` has this voter, with the same incarnation. A voter without an
+/// incarnation always passes.
 fn names(status: &GroupStatus, voter: &Member) -> bool {
     voter.incarnation.is_none_or(|it| status.configuration.is_voter_as(voter.id, it))
 }

@@ -6,7 +6,8 @@ use crate::host::GroupId;
 const HERE: NodeId = NodeId(1);
 const GROUP: GroupId = GroupId(7);
 
-/// A replica in term 2 that follows `leader`, or no host if that is 0. Each voter has its id as its incarnation.
+/// Returns a replica in term 2 that follows the host `leader`, or has no leader if `leader` is 0. The
+/// incarnation of each voter equals its id.
 fn replica(voters: &[u64], leader: u64) -> GroupStatus {
     let member = |id: &u64| Member::of_incarnation(NodeId(*id), Incarnation(*id), "");
     GroupStatus {
@@ -27,7 +28,7 @@ fn replica(voters: &[u64], leader: u64) -> GroupStatus {
     }
 }
 
-/// `own` has the voters that the replica on host 1 knows.
+/// `own` lists the voters in the configuration of the replica on host 1. It is `None` if host 1 has no replica.
 fn findings(own: Option<&[u64]>, answers: &[(u64, Answer)]) -> Findings {
     let own = own.map(|voters| Own { incarnation: Incarnation(1), status: replica(voters, 0) });
     let answers = answers.iter().map(|(host, answer)| (NodeId(*host), answer.clone())).collect();
