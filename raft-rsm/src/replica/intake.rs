@@ -88,7 +88,7 @@ impl Queued {
         batch.refused_packets += mem::take(&mut self.refused_packets);
         batch.refused_requests += mem::take(&mut self.refused_requests);
         self.packet_bytes = 0;
-        self.pending.queries += mem::take(&mut self.queries);
+        self.pending.queries = self.pending.queries + mem::take(&mut self.queries);
         self.pending.others += mem::take(&mut self.others).count;
     }
 }

@@ -76,6 +76,8 @@ impl<M: StateMachine> std::fmt::Debug for Raft<M> {
 impl<M: StateMachine> Raft<M> {
     /// Starts a replica from the contents of `storage`.
     ///
+    /// [`crate::ServeOptions`] supersedes this method, which remains supported.
+    ///
     /// The newest snapshot is restored into `machine`, and the committed entries after the snapshot
     /// are applied to it. The state machine must be in its initial state, which must be the same on
     /// every replica, unless it has a database of its own ([`StateMachine::database`]). The
@@ -103,6 +105,8 @@ impl<M: StateMachine> Raft<M> {
     /// Does the same as [`Raft::start`], for a replica that can ask the other nodes for their
     /// status. So it does not follow another cluster with the same id, and it does not vote as if an
     /// old copy of its data were up to date.
+    ///
+    /// [`crate::ServeOptions`] supersedes this method, which remains supported.
     ///
     /// The replica takes no part in Raft until the nodes of `connector` and the members have answered
     /// or failed. It waits for at most a second or an election timeout, whichever is longer, unless

@@ -163,6 +163,8 @@ impl std::fmt::Debug for ConnectOptions {
 /// executor can poll its futures. It connects when it is first used. [`ConnectOptions`] creates a
 /// client from plain addresses, with other options, or on tokio.
 ///
+/// [`ConnectOptions`] supersedes this function, which remains supported.
+///
 /// `cluster` does not have to contain all members, because the client learns the others. If the
 /// listed nodes belong to several clusters, the client uses the cluster of their majority.
 #[must_use]
@@ -171,6 +173,8 @@ pub fn connect<M: StateMachine>(cluster: &Cluster) -> Client<M> {
 }
 
 /// Does the same as [`connect`], over mutual TLS. `None` means plain TCP.
+///
+/// [`ConnectOptions`] supersedes this function, which remains supported.
 #[cfg(feature = "tls")]
 #[must_use]
 pub fn connect_with_tls<M: StateMachine>(

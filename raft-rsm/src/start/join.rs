@@ -59,6 +59,8 @@ pub enum JoinError {
 /// Asks all nodes of `cluster` except `own` for the id of their cluster, at the same time. One
 /// answer is enough. `patience` is the longest wait for each answer.
 ///
+/// [`crate::ServeOptions::auto`] supersedes this function, which remains supported.
+///
 /// # Errors
 /// No node answered, or the answers differ.
 pub async fn cluster_to_join(

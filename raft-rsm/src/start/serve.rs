@@ -240,6 +240,8 @@ impl std::fmt::Debug for ServeOptions {
 /// in `dir`, and it listens on its address in `cluster`. [`ServeOptions`] starts a replica with
 /// other options, or on tokio.
 ///
+/// [`ServeOptions::auto`] supersedes this function, which remains supported.
+///
 /// At the first start, all nodes in `cluster` become voters. Later, the replica reads the members
 /// from its log, and `cluster` only gives the address to listen on and addresses of other nodes. A
 /// replica that [joins](Begin::Join) asks the other nodes in `cluster` for the id of their cluster.
