@@ -1,5 +1,8 @@
-//! Hosts on the simulator's network and disks. This module is for the tests of this workspace.
-//! `HOST_SEEDS` sets the seeds of a test, and `HOST_TRACE` prints the events.
+//! Runs real hosts on the simulator's network and disks. This module is for the tests of this workspace.
+//!
+//! A test provides a *story*: an async function that plays the clients and the operators, and injects faults.
+//! A *machine* is a state machine. The environment variable `HOST_SEEDS` sets the seeds of a test, for
+//! example `0..100`, and `HOST_TRACE` prints the events.
 //!
 //! | file | job |
 //! |---|---|
@@ -55,20 +58,26 @@ use crate::executor::{Executor, ProcessId, Step, WORLD};
 use crate::network::Network;
 use crate::runtime::{Clock, ProcessRuntime, WorkTime};
 
-/// The group in the beats, promises and notices between hosts.
+/// The group id in the packets that concern two hosts and not one group: beats, promises and withdrawal
+/// notices.
 pub const BEATS: GroupId = GroupId(u64::MAX);
 
 /// A machine may panic with this text. Any other panic is a violation.
 pub const PLANNED_PANIC: &str = "a planned panic";
 
-/// A host calls other hosts as the client with this number plus its id.
+/// The simulated network treats a host that calls another host as a client. The number of this client is this
+/// constant plus the id of the calling host.
 const HOST_CLIENT: u64 = 1000;
 
+/// A run that has not ended after this much virtual time fails, because it hangs.
 const RUN_MAX: Duration = Duration::from_secs(900);
 
+/// Registers the state machines in the options of a host. It is called at each start of the host.
 pub type AddMachines = Box<dyn Fn(HostOptions, &World, NodeId) -> HostOptions + Send + Sync>;
+/// How often each kind of event has happened, by the name of the kind.
 pub type Counts = BTreeMap<&'static str, u64>;
 
+/// The hosts of one run, with their network, their disks and the state of the faults.
 pub struct World {
     pub ids: Vec<NodeId>,
     pub network: Network,
@@ -78,32 +87,38 @@ pub struct World {
     executor: Executor,
     random: Random,
     watch: Arc<Watch>,
-    /// A disk without faults.
+    /// The file system that stores the backups. No fault affects it.
     backups: Arc<dyn FileSystem>,
+    /// The current process of each host. A host that has crashed has no entry.
     lives: Mutex<BTreeMap<NodeId, Life>>,
+    /// Whether a starting host may draw the old program, which offers only version 1 of its machines.
     allows_old_versions: AtomicBool,
     /// The hosts that need a restart when the current faults end.
     restarts: Mutex<BTreeSet<NodeId>>,
     /// The hosts that have the option `verify_start`.
     verifying: Mutex<BTreeSet<NodeId>>,
-    /// Those of them that have passed a check since their start on an old copy, so they no longer need it.
+    /// The hosts in `verifying` that no longer need that option, because [`World::check`] has succeeded since
+    /// their start on an old copy.
     verified: Mutex<BTreeSet<NodeId>>,
-    /// The hosts that may lack replicas until an operator places the groups again, because they do not heal.
+    /// The hosts that have lost data in a run without healing. They may lack replicas until an operator
+    /// places the groups again.
     lost_replicas: Mutex<BTreeSet<NodeId>>,
     /// The hosts that have lost data at some time.
     victims: Mutex<BTreeSet<NodeId>>,
-    /// The host that may lose data now.
+    /// The only host that may lose data at present: see `losses.rs`.
     unreliable: Mutex<Option<NodeId>>,
-    /// The sizes of the disks that stay small when the faults end.
+    /// The capacity in bytes of each disk that stays limited after [`World::heal`].
     capacities: Mutex<BTreeMap<NodeId, u64>>,
     directory: Arc<Mutex<Directory>>,
-    /// The number of faults that were drawn, with the skipped ones.
+    /// The number of faults drawn so far, including those that [`Setup::keep`] has skipped.
     drawn_faults: AtomicUsize,
+    /// The old copy of a disk that [`World::roll_back`] restores.
     copy: Mutex<Option<Image>>,
-    /// When the last stuck disk continues.
+    /// The time at which all stuck disks and hanging state machines work again.
     stuck_until: Mutex<Duration>,
 }
 
+/// One process of a host, from its start to its end.
 #[derive(Clone)]
 struct Life {
     process: ProcessId,
@@ -112,12 +127,15 @@ struct Life {
     is_old: bool,
     /// `None` until the start has succeeded.
     host: Arc<Mutex<Option<Host>>>,
-    /// Why the start has failed, if a fault excuses that.
+    /// The error of a failed start, if an injected fault explains it. Any other failed start is a violation.
     refusal: Arc<Mutex<Option<String>>>,
-    /// Until this time, no machine that may block completes a command.
+    /// Until this time, the state machines complete no command, except those that declare that they never
+    /// block.
     machines_hang_until: Arc<Mutex<Duration>>,
 }
 
+/// Ignores the events of the network. The checkers get the packets from `ports.rs` instead, with their
+/// groups.
 struct Deaf;
 
 impl Listener for Deaf {
@@ -193,6 +211,7 @@ impl World {
             }
             lock(&self.watch.violation).take().map_or(Ok(()), Err)?;
         }
+        // If the first segment of a shared log is gone, the run has tested the freeing of segments.
         let first = format!("/shared/log/{:020}", 1);
         for disk in self.disks.values() {
             if !disk.files().iter().any(|it| it.to_string_lossy().starts_with(&first)) {
@@ -207,6 +226,8 @@ impl World {
         Ok(counts)
     }
 
+    /// Reports the status changes of the host that has just run. Then crashes this host, if a planned crash
+    /// has interrupted one of its disk operations.
     fn after_step(&self, process: ProcessId) {
         let found = lock(&self.lives).iter().find(|it| it.1.process == process).map(|it| *it.0);
         let Some(id) = found else { return };
@@ -275,7 +296,7 @@ impl World {
         let Setup { snapshot_log_bytes: log_bytes, batch_delay_max, .. } = self.setup;
         let verifies = lock(&self.verifying).contains(&id);
         let options = HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/");
-        // An old program stands for a release that does not heal.
+        // The old program imitates an earlier release of the library, which has no healing.
         (if is_old || !self.setup.heals { options.without_healing() } else { options })
             .segment_bytes(self.setup.segment_bytes)
             .tail_bytes_max(self.setup.tail_bytes_max)
@@ -311,7 +332,7 @@ impl World {
         self.start(id);
     }
 
-    /// From now on, `passes` may change each packet, and returns whether it is sent.
+    /// Sets a filter for all further packets. `passes` may change a packet, and returns whether it is sent.
     pub fn filter_packets(
         &self,
         passes: impl FnMut(GroupId, &mut Packet) -> bool + Send + 'static,
@@ -357,10 +378,12 @@ impl World {
         other.map_or(Ok(()), |host| Err(format!("host {host} has files of group {group}")))
     }
 
+    /// Returns a client that gives up on a request after one second.
     pub fn client(&self, number: u64) -> HostClient {
         self.client_with(number, Duration::from_secs(1))
     }
 
+    /// Returns a client that gives up on a request only after 90 seconds.
     pub fn patient_client(&self) -> HostClient {
         self.client_with(HOST_CLIENT, Duration::from_secs(90))
     }
@@ -396,11 +419,13 @@ impl World {
         self.executor.sleep(time).await;
     }
 
+    /// Sleeps for a random time below `millis_max` milliseconds.
     pub async fn pause(&self, random: &mut Random, millis_max: u64) {
         self.sleep(random.duration(&(Duration::ZERO..Duration::from_millis(millis_max)))).await;
     }
 
-    /// Drops `work` after a random time, as the crash of its caller would.
+    /// Runs `work`, but drops it after a random time, as a crash of its caller would. Returns `None` if
+    /// `work` has not completed by then.
     pub async fn briefly<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut random = self.random_now();
         let millis_max = *random.choose(&[40, 3000, 3000]);
@@ -410,6 +435,7 @@ impl World {
         }
     }
 
+    /// Returns a generator that depends on the seed and on the number of the executor's current step.
     fn random_now(&self) -> Random {
         self.random(&self.executor.steps().to_string())
     }

@@ -71,7 +71,8 @@ pub struct BudgetsChecker {
     is_healed: bool,
 }
 
-/// The longest contents of an entry in a run. A single such entry may exceed a limit.
+/// The sizes of the longest command and the longest configuration in a run. An entry cannot be split, so the
+/// limits leave room for one of this size.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Longest {
     /// The size of the longest configuration so far, in bytes.
@@ -93,7 +94,8 @@ impl Longest {
 }
 
 impl BudgetsChecker {
-    /// Returns the checker for a restored cluster, whose log has the entries of an earlier run.
+    /// Adapts the checker to a restored cluster. Its log has the entries of an earlier run, whose sizes are
+    /// in `longest`.
     pub(crate) fn after_restore(self, longest: Longest) -> BudgetsChecker {
         BudgetsChecker { longest, ..self }
     }
@@ -190,7 +192,7 @@ struct Causes {
     /// The calls of all queries, except stale reads. A query stays here after its client has given
     /// up, because it may still arrive.
     queries: BTreeSet<CallId>,
-    /// The packets with which followers forwarded reads to the leader.
+    /// The packets in which followers have asked the leader for a read index.
     sent_on: BTreeSet<ParcelId>,
     /// For each node: the times at which a read reached it, or at which it changed the
     /// configuration as leader.

@@ -1,7 +1,10 @@
-//! Durability: a restarted node finds the term, vote, commit index and entries that its disk had
-//! acknowledged (Raft paper, Fig. 2). Between two restarts, the node's term and commit index never
-//! decrease. Only a leader applies entries that are not on its disk, and no node stores a state with
-//! such entries.
+//! Durability: a restarted node finds the term, vote, commit index and entries that its disk had acknowledged
+//! (Raft paper, Fig. 2). Between two restarts, the node's term and commit index never decrease. A node that
+//! forgot its vote, for example, could vote again and elect a second leader in the same term.
+//!
+//! Only a leader may apply entries that are not yet on its own disk (early apply). No node may store a
+//! snapshot of its own, or save its database, with such entries. After a crash, its state would otherwise be
+//! ahead of its log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,13 +23,14 @@ pub struct Durability {
     nodes: BTreeMap<NodeId, (Term, LogIndex)>,
     /// The terms that each node has led since its start.
     led: BTreeSet<(NodeId, Term)>,
-    /// The last entries of the snapshots that were sent to each node. A node stores such a snapshot
-    /// before it replaces its log.
+    /// Each node, with the last entry of each snapshot that was sent to it. A node stores a received snapshot
+    /// before it replaces its log, so such a snapshot may be ahead of the log.
     sent: BTreeSet<(NodeId, EntryId)>,
 }
 
 impl Durability {
-    /// Checks that a node is ahead of its disk only with the entries of a term that it has led.
+    /// Checks the rule of early apply. A node may apply entries that are not durable on its own disk only if
+    /// it has led the term of its last durable entry.
     fn applied(&self, view: &View, node: NodeId, applied: LogIndex) -> Result<(), String> {
         let Some(known) = view.node(node) else { return Ok(()) };
         let durable = known.stored.durable.log.last();
@@ -38,7 +42,8 @@ impl Durability {
         Ok(())
     }
 
-    /// Checks a snapshot or a saved state that ends with `last`.
+    /// Checks that the node's durable log has reached `last`, the last entry of a snapshot or of a saved
+    /// state.
     fn stores(&self, view: &View, node: NodeId, last: EntryId) -> Result<(), String> {
         let Some(known) = view.node(node) else { return Ok(()) };
         let log = &known.stored.durable.log;

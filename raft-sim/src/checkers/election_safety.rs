@@ -1,4 +1,7 @@
 //! Election safety: at most one leader can be elected in a given term (Raft paper, §5.2).
+//!
+//! Two leaders of one term could write different entries with the same index and term. A follower compares
+//! only these two numbers, so it could not tell the entries apart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +68,8 @@ impl Checker for ElectionSafety {
             return self.leads(*term, *node);
         }
         if let Event::OldCopy { node, is_restored: true } = event {
-            // The node cannot remember these votes. Each term must still have only one leader.
+            // A node on an old copy has forgotten its votes, so it may vote again in the same term. Each term
+            // must still have only one leader.
             self.votes.retain(|(voter, ..), _| voter != node);
         }
         let Event::Sent { packet, .. } = event else { return Ok(()) };

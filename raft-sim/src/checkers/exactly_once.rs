@@ -1,5 +1,8 @@
 //! Exactly once: no acknowledged command is lost, no refused command is applied, and no command is
 //! applied more often than it was sent.
+//!
+//! For example, a client repeats a command in its session because the answer was lost. If the nodes applied
+//! both copies, a counter would grow twice for one call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +23,7 @@ pub struct ExactlyOnce {
     /// idempotency key or belong to a session. The flag is true if a client has received an answer
     /// to the command.
     known: BTreeMap<Digest, bool>,
+    /// The greatest index at which a node has applied a command.
     applied: LogIndex,
 }
 

@@ -1,5 +1,8 @@
 //! Leader append-only: a leader never overwrites or deletes entries in its log; it only appends new
 //! ones (Raft paper, §5.3).
+//!
+//! Suppose that a leader replaced one of its entries. It would count the acknowledgements of the old entry
+//! for the new one, and could commit an entry that no majority has.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

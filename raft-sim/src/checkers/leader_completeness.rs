@@ -1,5 +1,8 @@
 //! Leader completeness: an entry committed in a term is in the logs of the leaders of all later
 //! terms (Raft paper, §5.4).
+//!
+//! A leader that lacked a committed entry would overwrite it on its followers, and so undo an acknowledged
+//! write.
 
 use std::time::Duration;
 

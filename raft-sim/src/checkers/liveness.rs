@@ -33,6 +33,7 @@ pub struct Liveness {
     /// its log may answer queries too late, which is no violation. A node that has stopped making
     /// progress gets no such allowance.
     catching_up_at: Option<Duration>,
+    /// Whether the cluster has had a leader since `healed_at`.
     led_since: bool,
     slow_catch_up: SlowCatchUp,
 }

@@ -1,5 +1,8 @@
 //! Log matching: if two logs contain an entry with the same index and term, both are identical up
 //! to this entry (Raft paper, §5.3).
+//!
+//! A follower relies on this when it checks only the one entry before the new ones. Without the property, it
+//! could acknowledge a log that differs from the leader's in an earlier entry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

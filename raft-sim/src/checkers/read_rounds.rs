@@ -1,6 +1,9 @@
-//! Checks that a leader confirms a follower's read only by a heartbeat round that started after the
-//! request had arrived (diss. §6.4). The clients' history shows a confirmation by an older round
-//! only if another leader commits an entry in that moment, which is rare.
+//! Checks that a leader confirms a follower's read only by a heartbeat round that started after the request
+//! had arrived (Raft dissertation, §6.4).
+//!
+//! An older round proves only that the node led before the read began. Another node may have become leader
+//! and committed a write since then, and the read would miss this write. That timing is rare, so the clients'
+//! history would seldom show the mistake. This checker therefore examines the messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +14,8 @@ use raft_rsm::transport::Packet;
 use super::{Checker, LINEARIZABILITY, View};
 use crate::event::{Event, ParcelId};
 
-/// Removes the bits of a round that differ between its receivers: see `docs/formats.md`.
+/// Returns the number of a heartbeat round, which is the same for all followers. The higher bits of the field
+/// `round` hold a flag and a hash of the receiver's incarnation: see `docs/formats.md`.
 pub(crate) fn round_number(round: u64) -> u64 {
     round & ((1 << 47) - 1)
 }
@@ -19,7 +23,8 @@ pub(crate) fn round_number(round: u64) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct ReadRounds {
     leaders: BTreeMap<(NodeId, Term), Leader>,
-    /// The requests for a read index that are in flight, and the answers that could confirm a read.
+    /// The requests for a read index that are in flight, and the heartbeat responses in flight that could
+    /// confirm a read.
     in_flight: BTreeMap<ParcelId, Envelope>,
 }
 
@@ -49,7 +54,8 @@ impl ReadRounds {
                 self.in_flight.insert(parcel, envelope.clone());
             }
             Message::ReadIndexResponse { context, outcome } => {
-                // The view can lack the leader's latest configuration, which may have one voter less.
+                // The view may not have the leader's latest configuration yet, which can have one voter less.
+                // So `needed` is the number of peers that a majority needs in that smaller configuration.
                 let voters = view.node(from).map_or(0, |node| node.configuration.voters().len());
                 let needed = voters.saturating_sub(1) / 2;
                 let leader = self.leader(from, term);

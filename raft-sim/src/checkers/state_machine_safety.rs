@@ -1,6 +1,9 @@
 //! State machine safety: all nodes apply the same entry at each index and leave none out (Raft
 //! paper, §5.4.3). Their state machines give the same responses. A node stops when it notices that
 //! its state differs from the state of the majority, so such a stop is a violation too.
+//!
+//! If two nodes applied different commands at one index, a client's answer would depend on the node that it
+//! asks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -100,6 +103,8 @@ impl Checker for StateMachineSafety {
             Event::Stopped { node, reason: reason @ StopReason::Diverged { .. }, .. } => {
                 Err(format!("node {node} has stopped: {reason}"))
             }
+            // An injected fault of the disk has made the state machine's database fail, so this stop is
+            // expected.
             Event::Stopped { reason: StopReason::Machine { problem }, .. }
                 if problem.contains(DATABASE_FAILED) =>
             {

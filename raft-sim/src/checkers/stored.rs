@@ -83,8 +83,8 @@ impl Stored {
         }
     }
 
-    /// Returns the last entry that a crash must leave on the disk: the less up-to-date of the log's
-    /// ends before and after the write in progress.
+    /// Returns the entry that the log must at least reach after a crash. The write in progress may survive or
+    /// not, so this is the less up-to-date of the last entries with and without that write.
     pub(super) fn least_last(&self) -> EntryId {
         let written = self.writing.iter().map(|writing| self.durable.with(writing).log.last());
         written.fold(self.durable.log.last(), EntryId::min)

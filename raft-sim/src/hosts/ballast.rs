@@ -1,4 +1,5 @@
-//! A machine whose groups only take space and time. Raft's checkers watch them like all others.
+//! A state machine for groups whose only purpose is to use a host's disk space and time. The checkers of
+//! Raft's safety watch these groups too.
 
 use std::io;
 

@@ -1,4 +1,10 @@
 //! Checks that each group has one history, applies each command at most once, and is linearizable.
+//!
+//! Each command is a number that is unique within its group. The state of a [`Chain`] is the number of
+//! applied commands together with the last one, so each answer names one position in the group's history. The
+//! first replica that applies a command appends it to that history, and all other replicas and all answers
+//! must agree with it. Suppose that a client has got the answer `(5, x)`. A read that begins later and
+//! returns `(4, y)` is then stale, and fails the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,17 +14,17 @@ use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::LogIndex;
 use raft_rsm::{Context, SnapshotView, StateMachine};
 
-/// The number of commands, and the last one.
+/// The number of applied commands, and the last of these commands.
 pub(super) type State = (usize, u64);
 
 pub(super) struct Chain {
     pub(super) group: GroupId,
     pub(super) state: State,
-    /// A snapshot has this many further bytes.
+    /// The number of filler bytes in each snapshot, so that some groups have large images.
     pub(super) padding_bytes: usize,
     pub(super) never_blocks: bool,
     pub(super) checks: Arc<Checks>,
-    /// Tells whether a command must panic.
+    /// Returns whether the machine must panic at the current command, as an injected fault.
     pub(super) trap: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -69,23 +75,27 @@ impl StateMachine for Chain {
     }
 }
 
+/// The history of each group, which all replicas and clients share. The methods panic at a violation.
 #[derive(Default)]
 pub(super) struct Checks(Mutex<BTreeMap<GroupId, History>>);
 
 #[derive(Default)]
 struct History {
+    /// The commands of the group, in the order in which they were applied.
     commands: Vec<u64>,
-    /// The entry of each command that a replica has applied.
+    /// The log index of each command that a replica of this group has applied.
     indexes: Vec<LogIndex>,
-    /// The commands of the group from whose backup this one was restored. A snapshot has the first of them.
+    /// If this group was restored from a backup: all commands of the original group. The backup contains a
+    /// prefix of them.
     inherited: Vec<u64>,
-    /// The commands whose callers were told that they have no effect.
+    /// The commands that have failed with the outcome *definitely not*. No replica may ever apply them.
     refused: BTreeSet<u64>,
-    /// The greatest number of commands in an answer so far.
+    /// The greatest count of commands that an answer has shown so far. No later call may see fewer.
     acknowledged: usize,
 }
 
 impl History {
+    /// Returns whether the group has passed through this state.
     fn has(&self, (count, last): State) -> bool {
         count == 0 || self.commands.get(count - 1) == Some(&last)
     }
@@ -96,8 +106,11 @@ impl Checks {
         check(self.0.lock().unwrap_or_else(|it| it.into_inner()).entry(group).or_default())
     }
 
+    /// Checks that a replica in the state `before` may apply `command`. Extends the history if this replica
+    /// is the first one to do so.
     fn applies(&self, group: GroupId, before: State, index: LogIndex, command: u64) {
         self.of(group, |history| {
+            // A restored group may start from a snapshot with more commands than `inherit` has demanded.
             if history.indexes.is_empty() {
                 let in_snapshot = history.inherited.get(history.commands.len()..before.0);
                 history.commands.extend(in_snapshot.unwrap_or_default());
@@ -113,7 +126,8 @@ impl Checks {
         });
     }
 
-    /// `group` begins with a backup of `source`, which must have all commands up to the entry `durable`.
+    /// Records that `group` is restored from a backup of `source`. The backup must contain all commands up to
+    /// the log index `durable`.
     pub(super) fn inherit(&self, group: GroupId, source: GroupId, durable: LogIndex) {
         let (inherited, acknowledged) = self.of(source, |it| {
             (it.commands.clone(), it.indexes.partition_point(|index| *index <= durable))
@@ -128,7 +142,8 @@ impl Checks {
         self.of(group, |history| history.acknowledged)
     }
 
-    /// `before` is the result of [`Checks::acknowledged`] when the call began.
+    /// Checks the `state` in an answer: it must be part of the history, and have at least `before` commands.
+    /// For a read, `before` is the result of [`Checks::acknowledged`] when the call began.
     pub(super) fn read(&self, group: GroupId, before: usize, state: State) {
         self.of(group, |history| {
             assert!(
@@ -139,7 +154,8 @@ impl Checks {
         });
     }
 
-    /// An error tells whether the command may take effect.
+    /// Checks the result of a proposal. `Err(true)` means that the command may take effect, and `Err(false)`
+    /// that it definitely does not.
     pub(super) fn proposed(
         &self,
         group: GroupId,

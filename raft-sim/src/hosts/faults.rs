@@ -14,9 +14,11 @@ use crate::disk::{Operation, Speed};
 use crate::event::{Crash, Site};
 use crate::network::{Conditions, SlowLink};
 
+/// The name of a fault, and the function that injects it at a host.
 type Fault = (&'static str, fn(&World, NodeId, &mut Random));
 
-/// The first faults take one host out, and leave the others connected.
+/// The number of outages at the beginning of `FAULTS`. An outage makes one host unavailable, and leaves the
+/// others connected.
 const OUTAGES: usize = 5;
 
 pub(super) const FAULTS: [Fault; 23] = [
@@ -36,7 +38,7 @@ pub(super) const FAULTS: [Fault; 23] = [
         world.disks[&id].cut_within_work(random.index(40).try_into().unwrap(), any_crash(random));
     }),
     ("partition", |world, _, random| {
-        // The hosts on side 0 reach both other sides.
+        // Only the links between the sides -1 and 1 are cut. The hosts on side 0 reach both of them.
         let sides: Vec<_> =
             world.ids.iter().map(|id| (*id, *random.choose(&[-1, -1, 0, 1, 1]))).collect();
         for (from, side) in &sides {
@@ -131,7 +133,8 @@ impl World {
         }
     }
 
-    /// Lets up to three faults overlap with the consequences of a loss of data, and ends them.
+    /// Injects a loss of data if the run allows one, and then up to three other faults while the hosts still
+    /// recover from that loss. Finally ends these faults.
     pub(super) async fn round_of_faults(&self, random: &mut Random) {
         self.lose_data(&mut Random::new(random.next())).await;
         for _ in 0..=random.index(3) {
@@ -141,7 +144,7 @@ impl World {
         self.heal();
     }
 
-    /// Takes a host out until [`World::heal`], and returns it.
+    /// Makes a random host unavailable until [`World::heal`], and returns its id.
     pub(super) fn outage(&self, random: &mut Random) -> NodeId {
         self.inject(&FAULTS[..OUTAGES], random)
     }
@@ -149,7 +152,8 @@ impl World {
     fn inject(&self, faults: &[Fault], random: &mut Random) -> NodeId {
         let (kind, begin) = *random.choose(faults);
         let id = *random.choose(&self.ids);
-        // With a generator of its own, a skipped fault changes no later draw.
+        // The fault gets its own generator. So the later draws stay the same if `Setup::keep` skips this
+        // fault.
         let random = &mut Random::new(random.next());
         if self.happens(kind, id) {
             begin(self, id, random);
@@ -157,7 +161,8 @@ impl World {
         id
     }
 
-    /// Numbers a drawn fault, and reports it unless the setup skips it.
+    /// Gives a drawn fault the next number, and returns whether `Setup::keep` lets it happen. If so, also
+    /// reports the fault.
     pub(super) fn happens(&self, kind: &'static str, id: NodeId) -> bool {
         let number = self.drawn_faults.fetch_add(1, Ordering::Relaxed);
         let happens = self.setup.keep.as_ref().is_none_or(|keep| keep.contains(&number));
@@ -180,7 +185,8 @@ impl World {
         }
     }
 
-    /// Ends all faults. Work that a stuck disk has begun stays delayed.
+    /// Ends all faults, and restarts the hosts that need it. Disk work that began while its disk was stuck
+    /// still ends at the delayed time.
     pub fn heal(&self) {
         self.trace(format_args!("the faults end"));
         self.network.heal();
@@ -207,6 +213,7 @@ impl World {
         hosts.into_iter().for_each(|id| self.restart(id, Crash::Killed));
     }
 
+    /// Waits until all stuck disks and hanging state machines work again.
     pub(super) async fn await_disks(&self) {
         let left = lock(&self.stuck_until).saturating_sub(self.now());
         self.sleep(left).await;

@@ -1,4 +1,8 @@
 //! Checks that groups elect a leader, catch up and sleep again. No check sends a request or wakes a replica.
+//!
+//! This restriction matters because a request wakes a sleeping group. Suppose that a bug lets the followers
+//! sleep on after their leader has crashed. A check that sent a request would cause the missing election, and
+//! so hide the bug.
 
 use std::time::Duration;
 
@@ -9,7 +13,8 @@ use raft_rsm::{NodeId, Status};
 use super::watch::Totals;
 use super::{World, lock};
 
-/// A repair can wait 15 seconds for its next attempt, and a hanging disk shows within 6 seconds.
+/// The time within which a group must recover after the faults. It allows for a repair that waits 15 seconds
+/// for its next attempt, and for the 6 seconds that a host needs to notice a hanging disk.
 const SETTLES_WITHIN: Duration = Duration::from_secs(25);
 
 impl World {
@@ -22,7 +27,8 @@ impl World {
         }
     }
 
-    /// Waits until each group has a leader, has caught up and sleeps, without the hosts in `down`.
+    /// Waits until each group has a leader, has caught up and sleeps. The hosts in `down` are ignored. Panics
+    /// if this takes too long.
     pub async fn settle(&self, groups: &[GroupId], down: &[NodeId]) {
         let within = if down.is_empty() { SETTLES_WITHIN } else { Duration::from_secs(10) };
         let ends_at = self.now() + within + self.time_for_turns();
@@ -30,7 +36,8 @@ impl World {
             let explain = |problem| format!("group {id} {problem}{}", self.describe(*id));
             while let Err(problem) = self.is_settled(*id, down) {
                 assert!(self.now() < ends_at, "{}", explain(problem));
-                // The stop of a replica can outlast the fault.
+                // A full disk can stop a replica during `restore`, and the stop may be reported only after
+                // the fault has ended.
                 self.restart_stopped_restores();
                 if self.now() + within / 2 > ends_at {
                     self.end_needless_verification(*id);
@@ -40,12 +47,13 @@ impl World {
         }
     }
 
-    /// Returns how long a group may wait behind the crowd, if only a few replicas of a host may work at a time.
+    /// Returns the additional time that a group may need. If a host has few turns, the group may have to wait
+    /// until the groups of the crowd have had theirs.
     fn time_for_turns(&self) -> Duration {
         Duration::from_secs(self.setup.crowd / (2 * self.setup.turns_max as u64))
     }
 
-    /// Judges like `/readyz` of one host.
+    /// Checks whether a host is ready, by the conditions of its route `/readyz`.
     pub fn readiness(&self, id: NodeId) -> Result<(), String> {
         let status = self.host(id).ok_or(format!("host {id} does not run"))?.status();
         let led: usize = status.leaders.values().sum();
@@ -54,7 +62,8 @@ impl World {
         reason.map_or(Ok(()), |reason| Err(format!("host {id} waits for {reason}")))
     }
 
-    /// Judges like `hosts --check`, apart from its warning about small disks.
+    /// Checks all hosts by the conditions of the command `hosts --check`, except for its warning about small
+    /// disks.
     pub fn check(&self) -> Result<(), String> {
         let mut statuses = Vec::new();
         for id in &self.ids {
@@ -101,7 +110,9 @@ impl World {
                 Some(it)
                     if (it.leader, it.last, it.applied)
                         == (Some(leader.id), leader.last, leader.last.index) => {}
-                // An interrupted move can leave a learner whose replica is deleted.
+                // A missing replica is acceptable in three cases. An interrupted move can leave a learner
+                // whose replica is deleted. And without healing, a host may have lost the replica, or never
+                // have started it.
                 None if !leader.configuration.is_voter(host)
                     || lock(&self.lost_replicas).contains(&host)
                     || (!self.setup.heals && self.watch.missing_founders(id).contains(&host)) =>
@@ -111,7 +122,7 @@ impl World {
                 Some(_) | None => return Err(format!("does not catch up on host {host}")),
             }
         }
-        // A leader keeps trying to reach a missing replica.
+        // The group need not sleep while a replica is missing, because the leader keeps trying to reach it.
         if all_run {
             if down.is_empty() && leader.version.max(1) < leader.version_known {
                 return Err("does not raise its version".to_owned());
@@ -124,17 +135,20 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a time without elections, heartbeats and entries.
+    /// Waits until each group has had a period without Raft messages: no elections, heartbeats or entries.
     pub async fn await_no_messages(&self, groups: &[GroupId]) {
         self.await_none(groups, Duration::from_millis(400), SETTLES_WITHIN, |it| it.messages).await;
     }
 
-    /// Waits for a time without any packet. A preferred voter that has often failed sends offers for minutes.
+    /// Waits until each group has had a period without any packet. This can take minutes: a voter with a
+    /// higher priority keeps offering to lead, and waits longer if its earlier attempts have failed.
     pub async fn await_no_packets(&self, groups: &[GroupId]) {
         self.await_none(groups, Duration::from_secs(2), Duration::from_secs(300), |it| it.packets)
             .await;
     }
 
+    /// Waits until each group has had a period of the length `time` in which `count` has not grown. Panics if
+    /// this takes longer than `within`.
     async fn await_none(
         &self,
         groups: &[GroupId],

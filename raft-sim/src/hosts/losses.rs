@@ -1,7 +1,13 @@
-//! The faults that destroy data. No loss is ever undone: the hosts and the operator of the manual must cope.
+//! The faults that destroy data. The simulator never undoes a loss: the hosts must recover by themselves, or
+//! with the steps that the manual gives to an operator.
 //!
-//! One host at a time may lose data. The turn passes to another host only when `hosts --check` would succeed.
-//! That check cannot see a founder that has not started yet, so a new group can still lose its majority.
+//! Only one host at a time may lose data. Another host takes over this role only when `hosts --check` would
+//! succeed. Otherwise two of a group's three voters could lose a committed entry, and the checkers would
+//! report a loss that Raft cannot prevent.
+//!
+//! One gap remains. A *founder* is one of the first voters of a group, and `hosts --check` cannot see a
+//! founder that has not started yet. So a new group can still lose its majority: see
+//! [`World::lost_founders`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,10 +32,10 @@ pub(super) const LOSSES: [Loss; 5] = [
     ("old copy", |world, id, _| async move { world.roll_back(id, true) }.boxed()),
 ];
 
-/// A host has opened its log within this time after its start, unless its disk is slow or full.
+/// The time that a starting host needs at most to open its log, unless its disk is slow or full.
 const OPENS_WITHIN: Duration = Duration::from_millis(20);
 
-/// The operator looks at a host that verifies its start after this time.
+/// The interval at which the operator looks for hosts that wait needlessly because of `verify_start`.
 const VERIFIES_WITHIN: Duration = Duration::from_secs(15);
 
 /// Returns whether a host must start although this file is damaged in one place.
@@ -37,7 +43,7 @@ fn may_be_damaged(path: &Path) -> bool {
     path != Path::new("/shared/identity")
 }
 
-/// Returns whether the file has records, their lists, a snapshot or a database.
+/// Returns whether the file belongs to the shared log or its lists, to a snapshot or to a database.
 fn has_data(path: &Path) -> bool {
     ["/shared/log", "/shared/lists", "/groups"].iter().any(|folder| path.starts_with(folder))
 }
@@ -57,6 +63,8 @@ impl World {
         }
     }
 
+    /// Returns the host that may lose data next. Returns `None` if the run has no losses, or if a group
+    /// already lacks a voter on another host.
     fn next_victim(&self, random: &mut Random) -> Option<NodeId> {
         let mut victim = (*lock(&self.unreliable))?;
         let other = *random.choose(&self.ids);
@@ -70,8 +78,8 @@ impl World {
         self.watch.tolerates_loss_of(victim).then_some(victim)
     }
 
-    /// Returns the hosts whose voters are lost, if a loss of data and a founder that has never started together
-    /// take the majority of the group.
+    /// Detects a group that has no majority for two reasons together: one voter has lost data, and another is
+    /// a founder that has never started. Returns the hosts of the unavailable voters of such a group.
     pub(super) fn lost_founders(&self, id: GroupId) -> Option<Vec<NodeId>> {
         let statuses = self.watch.statuses(id);
         let newest = statuses.values().max_by_key(|status| status.last)?;
@@ -109,7 +117,8 @@ impl World {
         lock(&self.lost_replicas).extend((!self.setup.heals).then_some(id));
     }
 
-    /// The host must stop by itself. The operator then treats its disk as lost.
+    /// Deletes or replaces the directory of a running host, which must notice this and stop by itself. The
+    /// operator then treats its disk as lost.
     async fn lose_directory(&self, id: NodeId, random: &mut Random) {
         self.await_disks().await;
         if let Some(host) = self.host(id) {
@@ -132,7 +141,8 @@ impl World {
 
     async fn rot(&self, id: NodeId, random: &mut Random) {
         self.stop_for_damage(id).await;
-        // Most bytes of the log are dead or have a copy, so a single flip seldom needs a repair.
+        // Most bytes of the log are obsolete or stored twice, so a single flipped bit seldom needs a repair.
+        // Some faults therefore flip many bits.
         let count = *random.choose(&[1, 8, 32]);
         let mut must_start = count == 1;
         for _ in 0..count {
@@ -153,8 +163,11 @@ impl World {
         self.start_damaged(id, true).await;
     }
 
-    /// Only files at rest get damage, and a start syncs all of them. It also renews the sync marker, without
-    /// which damage to the last record would look like a torn write.
+    /// Prepares a host for damage: restarts it, and kills it once it has opened its log.
+    ///
+    /// The restart has two purposes. It syncs all files, and the simulated disk damages only files without
+    /// unsynced changes. It also renews the sync marker, without which damage to the last record would look
+    /// like a torn write.
     async fn stop_for_damage(&self, id: NodeId) {
         self.await_disks().await;
         self.restart(id, Crash::Killed);
@@ -162,7 +175,8 @@ impl World {
         self.crash(id, Crash::Killed);
     }
 
-    /// If the host refuses to start, the operator gives it an empty directory, as the error says.
+    /// Starts a host on its damaged disk. If the host refuses to start, the operator gives it an empty
+    /// directory, as the error message advises. With `must_start`, a refusal is a violation.
     async fn start_damaged(&self, id: NodeId, must_start: bool) {
         lock(&self.watch.failing).insert(id);
         self.start(id);
@@ -191,7 +205,8 @@ impl World {
         self.start(id);
     }
 
-    /// Acts as the operator while a story waits for groups after the faults. Never ends.
+    /// Regularly restarts the hosts that wait needlessly because of `verify_start`, as an operator would. The
+    /// future never completes: run it while a story waits for its groups after the faults.
     pub async fn end_needless_verifications(&self) {
         loop {
             self.sleep(VERIFIES_WITHIN).await;
@@ -201,8 +216,11 @@ impl World {
         }
     }
 
-    /// A host that has kept `verify_start` waits for a voter that another host has lost, because it cannot
-    /// know that its own data is current. The operator knows, and starts it without the option, as its status says.
+    /// Restarts without `verify_start` each host that waits needlessly in this group.
+    ///
+    /// Suppose that a host still has the option from an earlier rollback, and another host then loses a
+    /// voter. After a restart, the first host waits for this voter, because it cannot know that its own data
+    /// is current. The operator does know this, and removes the option, as the host's status advises.
     pub(super) fn end_needless_verification(&self, group: GroupId) {
         for (id, status) in self.watch.statuses(group) {
             if status.waits_for.is_some() && lock(&self.verified).remove(&id) {

@@ -1,5 +1,5 @@
-//! The transport and the connector of a host. They show the packets of each group to the checkers, and add the
-//! addresses and the limits of connections, which the simulated network lacks.
+//! The transport and the connector of a host. They show the packets of each group to the checkers. They also
+//! simulate addresses and limits on connections, because the simulated network has neither.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -17,7 +17,7 @@ use raft_rsm::{ClusterId, Identity, NodeId, Ports, Transport};
 use super::lock;
 use super::watch::Watch;
 
-/// The present state of the ports of all hosts.
+/// The current address, the open calls and the limit on calls of each host.
 #[derive(Default)]
 pub(super) struct Directory {
     pub(super) addresses: BTreeMap<NodeId, String>,
@@ -102,7 +102,7 @@ impl Transport for HostPorts {
         }
     }
 
-    /// A real transport learns the address when the peer connects.
+    /// Always returns the peer's current address, because a real transport learns it when the peer connects.
     fn address_of(&self, peer: NodeId) -> Option<String> {
         lock(&self.directory).addresses.get(&peer).cloned()
     }
@@ -136,12 +136,15 @@ impl Inbox for WatchedInbox {
     }
 }
 
-/// Reaches a host only at its present address, and only within its limit of calls.
+/// A connector whose calls fail if the caller has an outdated address of the host, or if the host has reached
+/// its limit of calls.
 pub(super) struct Dialer {
     connector: Arc<dyn Connector>,
     directory: Arc<Mutex<Directory>>,
-    /// The addresses at the start of the calling host. `None` for a client, which always has the present ones.
+    /// The addresses that the calling host was given at its start. `None` for a client, which always knows
+    /// the current addresses.
     listed: Option<BTreeMap<NodeId, String>>,
+    /// The addresses from the latest call of [`Connector::learn`].
     learned: Mutex<Vec<(NodeId, String)>>,
 }
 

@@ -15,7 +15,7 @@ use super::losses::LOSSES;
 use super::{Counts, lock};
 use crate::{Random, Timeline};
 
-/// The seeds of a test. They must draw each kind of fault.
+/// The default number of seeds in a test. It must be large enough for each kind of fault to occur.
 const SEEDS: u64 = 40;
 
 /// The settings of a run.
@@ -24,24 +24,28 @@ const SEEDS: u64 = 40;
 pub struct Setup {
     pub seed: u64,
     pub hosts: u64,
-    /// The first host that may lose data. If there is one, each of its groups needs three voters.
+    /// The first host that may lose data. If it is set, each group needs at least three voters to survive the
+    /// loss. With `None`, the drawn faults destroy no data.
     pub unreliable: Option<NodeId>,
     /// Whether hosts may start with version 1 of their machines.
     pub upgrades: bool,
     pub segment_bytes: u64,
     pub snapshot_log_bytes: u64,
     pub tail_bytes_max: usize,
-    /// Scales the limits on the replicas of a host that work without a request.
+    /// Scales the limits on turns: on how many replicas of a host may work at a time without a request. A
+    /// small value lets a run with few groups reach these limits.
     pub turns_max: usize,
     pub batch_delay_max: Duration,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
-    /// The number of further groups, which get no commands.
+    /// The size of the *crowd*: additional groups that get no commands.
     pub crowd: u64,
-    /// Whether the hosts heal themselves. Otherwise they stand for an earlier release.
+    /// Whether the hosts have healing. Otherwise they imitate an earlier release, which leaves lost replicas
+    /// to the operator.
     pub heals: bool,
     /// If set, only the faults with these numbers happen.
     pub keep: Option<BTreeSet<usize>>,
+    /// Whether the run prints its events to stdout.
     pub traces: bool,
     /// Records the events of one group.
     pub timeline: Option<(GroupId, Timeline)>,
@@ -122,7 +126,8 @@ pub(crate) fn sweep(
     (counts.into_inner().unwrap(), failed.into_inner().unwrap())
 }
 
-/// Runs the seeds of a test. Panics if one fails, or if no run has counted some fault or some kind of `work`.
+/// Runs the seeds of a test, and panics if one of them fails. With at least the default number of seeds, it
+/// also panics if a kind of fault or an event named in `work` has occurred in no run.
 pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, String> + Sync) {
     let seeds = std::env::var("HOST_SEEDS").map_or(0..SEEDS, |text| {
         let (first, end) = text.split_once("..").unwrap();

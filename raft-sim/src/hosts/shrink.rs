@@ -7,7 +7,7 @@ use super::{Counts, Setup};
 /// The most runs that a search tries.
 const TRIES_MAX: usize = 150;
 
-/// No run draws more faults.
+/// An upper bound for the number of faults that a run draws.
 const FAULTS_MAX: usize = 256;
 
 /// Returns the smallest setup that was found to fail like `setup`, with its violation. `None` if `setup` passes.
@@ -28,8 +28,8 @@ pub fn shrink(
     }
     let all = || (0..FAULTS_MAX).collect();
     let mut kept = Vec::from_iter(setup.keep.clone().unwrap_or_else(all));
-    // Leaves out halves, then quarters, and at last single faults. The late faults go first, because the run
-    // may not reach them.
+    // Try to leave out all faults, then each half of them, each quarter, and so on down to single faults. The
+    // late faults are tried first, because the run may fail before it reaches them.
     let mut length = kept.len();
     while length > 0 {
         let mut end = kept.len();
@@ -46,7 +46,8 @@ pub fn shrink(
     Some(best)
 }
 
-/// Returns the first words of a violation, without its time and its numbers.
+/// Returns the first words of a violation, without its time and its numbers. Two runs fail in the same way if
+/// these words are equal.
 fn kind_of(problem: &str) -> Vec<String> {
     let words = problem.split_whitespace().filter(|word| !word.contains(|c: char| c.is_numeric()));
     words.take(6).map(str::to_owned).collect()

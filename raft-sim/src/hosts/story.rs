@@ -23,16 +23,18 @@ use crate::observed::{Features, Folder, ObservedMachine};
 type Machine = ObservedMachine<Chain>;
 
 const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::MAX - 1)];
+/// The only group in `GROUPS` that the operators may destroy while the clients work.
 const DESTROYED: GroupId = GROUPS[1];
+/// The id under which a backup is restored during the faults.
 const RESTORED: GroupId = GroupId(3);
 
-/// The groups of [`Setup::crowd`] have ids from here on.
+/// The id of the first group of [`Setup::crowd`].
 const FIRST_OF_CROWD: u64 = 1000;
 
-/// A host has deleted a replica that it does not need within this time.
+/// The time within which a host must delete a replica that its group has removed.
 const DELETES_WITHIN: Duration = Duration::from_secs(25);
 
-/// A replica that can recover from a loss has done so within this time.
+/// The time within which a replica must recover from a loss of data, if it can recover at all.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(25);
 
 /// Runs the story of a seed. A test of the checkers can `plant` an error before it begins.
@@ -48,7 +50,8 @@ pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
     })
 }
 
-/// Each group draws the size of its state, and whether it has a database.
+/// Registers both state machines on a host. The size of the snapshots and the use of a database are drawn for
+/// each group, so all replicas of a group get the same choice.
 fn add_machine(
     options: HostOptions,
     world: &World,
@@ -111,7 +114,8 @@ impl Story<'_> {
             world.assert_only_on(id, &[]);
         }
         self.create_ballast(client, &self.crowd()).await.into_iter().for_each(Result::unwrap);
-        // This completes an interrupted creation. It sends no request to a replica.
+        // Repeating `create` completes an interrupted creation. It sends no request to a replica, so it wakes
+        // no group.
         for id in groups.iter().filter(|id| **id != RESTORED) {
             self.create(client, *id).await.unwrap();
         }
@@ -141,7 +145,9 @@ impl Story<'_> {
         all.filter(|id| !lock(&self.given_up).contains(id)).collect()
     }
 
-    /// A host must report a group whose founders are lost. The operator then destroys it, as the hosts advise.
+    /// Handles the groups that have lost their majority during their creation: see [`World::lost_founders`].
+    /// At least one host with a lost voter must report that it is not ready. The operator then destroys the
+    /// group, as the hosts advise.
     async fn give_up_lost_creations(&self, groups: &[GroupId]) {
         let world = self.world;
         for id in [groups, &self.crowd()].concat() {
@@ -164,7 +170,8 @@ impl Story<'_> {
         }
     }
 
-    /// The faults can interrupt these creations too.
+    /// Creates the groups of the crowd. Errors are ignored, because the faults can interrupt these creations.
+    /// [`Story::run`] repeats them after the faults.
     async fn gather_crowd(&self) {
         self.create_ballast(&self.world.client(11), &self.crowd()).await;
     }
@@ -183,7 +190,8 @@ impl Story<'_> {
         join_all(groups.iter().copied().map(create)).await
     }
 
-    /// Follows the state of one group after the other. The updates of a subscription never go back.
+    /// Subscribes to one random group after the other. Checks that no update shows an older state than the
+    /// previous one.
     async fn subscribe(&self) {
         let Story { world, checks, .. } = self;
         let hosts = world.client(9);
@@ -205,7 +213,7 @@ impl Story<'_> {
         }
     }
 
-    /// Takes one or two hosts out. The groups that keep a majority must recover without them.
+    /// Makes one or two hosts unavailable. The groups that keep a majority must recover without them.
     async fn outages(&self, groups: &[GroupId], random: &mut Random) {
         let world = self.world;
         let mut down = Vec::new();
@@ -229,13 +237,15 @@ impl Story<'_> {
         world.settle(groups, &[]).await;
     }
 
+    /// Moves each group to its final hosts, and checks that all other hosts delete their replicas of it.
     async fn place_all(&self, groups: &[GroupId]) {
         let world = self.world;
         let place = |id: GroupId| async move {
             let hosts = self.hosts_of(id, "last");
             let placed = self.client.place(id, &hosts).await;
             placed.unwrap_or_else(|error| panic!("{hosts:?}: {error}{}", world.describe(id)));
-            // A host may have begun to bring back a replica that the move has just removed.
+            // The deletion can take a while: a host's healing may have begun to recreate a replica that the
+            // move has just removed.
             world.until(DELETES_WITHIN, || world.is_only_on(id, &hosts)).await;
         };
         join_all(groups.iter().copied().map(place)).await;
@@ -251,6 +261,8 @@ impl Story<'_> {
         self.checks.proposed(id, before, command, Ok(state));
     }
 
+    /// Appends a last command to each group, and checks that all replicas of the group then have the same
+    /// state.
     async fn compare_states(&self, groups: &[GroupId]) {
         join_all(groups.iter().map(|id| self.append(*id, u64::MAX))).await;
         self.world.settle(groups, &[]).await;
@@ -311,7 +323,8 @@ impl Story<'_> {
         }
     }
 
-    /// Several operators work at the same time, and some of their calls are dropped halfway.
+    /// Runs one operator, who creates, moves and destroys groups. Several operators work at the same time,
+    /// and some of their calls are dropped before they end.
     async fn operate(&self, number: u64) {
         const KINDS: [&str; 8] =
             ["create", "create", "place", "place", "place", "drain", "destroy", "transfer"];
@@ -360,7 +373,7 @@ impl Story<'_> {
         let client = world.client(10);
         for attempt in (0_u32..).take_while(|_| world.is_busy()) {
             world.pause(&mut random, 4000).await;
-            // The restored group has only one voter, so it must stay away from the hosts that lose data.
+            // The restored group has only one voter, so its host `to` must be one that never loses data.
             let id = *random.choose(&GROUPS);
             let from = *random.choose(&world.ids);
             let to = world.reliable_host();
@@ -375,7 +388,8 @@ impl Story<'_> {
                 "backup of {id} from host {from}: {:?}",
                 backup.as_ref().map(|it| it.as_ref().err())
             ));
-            // After a start, the backup may come from another replica with a shorter log.
+            // If a replica has started meanwhile, the backup may have a shorter log than `source` shows. The
+            // checks would then expect too many commands in it.
             if !matches!(backup, Some(Ok(_))) || world.watch.totals(id).starts > starts {
                 continue;
             }
@@ -397,6 +411,8 @@ impl Story<'_> {
         client.create::<Machine>(id, &self.hosts_of(id, "first")).await
     }
 
+    /// Returns the hosts of a group at its creation (`when` is `"first"`) or after the faults (`"last"`). The
+    /// same arguments always give the same hosts.
     fn hosts_of(&self, id: GroupId, when: &str) -> Vec<NodeId> {
         self.draw_hosts(&mut self.world.random(&format!("{when} hosts of {id}")))
     }

@@ -1,4 +1,9 @@
 //! Gives each group its own [checkers](crate::checkers), and reports the events of its replicas to them.
+//!
+//! The checkers were written for a cluster of single nodes, so they see each replica as a node with the id of
+//! its host. But a host can delete its replica of a group and later get a new one. The checkers must learn of
+//! this as of a lost disk. Otherwise they would expect the entries of the old replica in the new one, and
+//! report a false violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Write};
@@ -24,9 +29,11 @@ use crate::network::describe;
 use crate::observed::{DATABASE_FAILED, ObservedStorage, Observer};
 use crate::recorder::Violation;
 
+/// Calls its argument with the current status of one replica.
 type ReadStatus = Box<dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync>;
 type Filter = Box<dyn FnMut(GroupId, &mut Packet) -> bool + Send>;
 
+/// The checkers of all groups of a run, with the counts and the first violation.
 pub(super) struct Watch {
     executor: Executor,
     traces: bool,
@@ -38,7 +45,8 @@ pub(super) struct Watch {
     groups: Mutex<BTreeMap<GroupId, Group>>,
     /// The hosts whose disks may return errors until their next start.
     pub(super) failing: Mutex<BTreeSet<NodeId>>,
-    /// The hosts on which a full disk has stopped a database during `restore`, as the manual says.
+    /// The hosts on which a replica has stopped because its database found the disk full during `restore`.
+    /// The manual allows this stop, and the operator restarts these hosts.
     pub(super) stopped_restores: Mutex<BTreeSet<NodeId>>,
     pub(super) filter: Mutex<Option<Filter>>,
     pub(super) counts: Mutex<Counts>,
@@ -48,9 +56,11 @@ pub(super) struct Watch {
 struct Group {
     view: View,
     checkers: [Box<dyn Checker>; 5],
-    /// The replica of each host whose writes the view has.
+    /// For each host: the incarnation of the replica whose writes `view` has recorded.
     incarnations: BTreeMap<NodeId, Incarnation>,
+    /// For each host with a running replica: access to its status, and the status that was last reported.
     running: BTreeMap<NodeId, (ReadStatus, Seen)>,
+    /// The incarnations of all replicas that have ever started.
     started: BTreeSet<Incarnation>,
     /// The configuration of the first leader, and that of the leader that has last made progress.
     configurations: Option<(Configuration, Configuration)>,
@@ -61,7 +71,8 @@ struct Group {
 pub(super) struct Totals {
     pub(super) starts: u64,
     pub(super) packets: u64,
-    /// The packets that belong to Raft. The offers of a voter with a higher priority do not.
+    /// The number of packets with a Raft message. Other packets do not count, such as those in which a voter
+    /// with a higher priority offers to lead.
     pub(super) messages: u64,
 }
 
@@ -80,8 +91,10 @@ impl Default for Group {
 }
 
 impl Group {
-    /// Returns the hosts of the voters that an interrupted creation has not started, and can no longer start:
-    /// the group has changed its hosts since, or the host has another replica. Only a leader replaces them.
+    /// Returns the hosts of the voters that have never started, because the creation of the group was
+    /// interrupted, and that a repeated creation can no longer start. This is the case if the group's voters
+    /// have changed since, or if the host has had another replica of the group. Only a leader can replace
+    /// such a voter.
     fn missing_founders(&self) -> Vec<NodeId> {
         let Some((first, latest)) = &self.configurations else { return Vec::new() };
         let has_moved = first.voters() != latest.voters();
@@ -114,7 +127,7 @@ impl Watch {
         self.timeline.as_ref().filter(|(group, _)| *group == id).map(|(_, timeline)| timeline)
     }
 
-    /// Adds an event to the timeline that no checker needs.
+    /// Adds an event to the timeline, without showing it to the checkers.
     fn draw(&self, event: impl FnOnce() -> Event) {
         if let Some((id, timeline)) = &self.timeline {
             self.with(*id, |group| timeline.record(self.executor.now(), &group.view, &event()));
@@ -237,7 +250,8 @@ impl Watch {
         }
     }
 
-    /// The checkers no longer expect the writes and the votes of this host.
+    /// Tells the checkers that a host restarts from an old copy, so that they no longer expect its writes and
+    /// votes.
     pub(super) fn rolled_back(&self, node: NodeId) {
         for (id, group) in lock(&self.groups).iter_mut() {
             group.incarnations.remove(&node);
@@ -261,7 +275,8 @@ impl Watch {
         self.with(id, |group| member.incarnation.is_none_or(|it| group.started.contains(&it)))
     }
 
-    /// Returns whether no group lacks a voter on another host.
+    /// Returns whether `host` may lose its data. It may not while a group has a missing founder on another
+    /// host, because that group would then lack two voters.
     pub(super) fn tolerates_loss_of(&self, host: NodeId) -> bool {
         lock(&self.groups).values().flat_map(Group::missing_founders).all(|it| it == host)
     }
@@ -270,7 +285,8 @@ impl Watch {
         self.with(id, |group| group.totals)
     }
 
-    /// Drops the handles of the replicas, which refer to this value.
+    /// Drops the handles of the replicas. They refer back to this `Watch`, so it would otherwise never be
+    /// freed.
     pub(super) fn clear(&self) {
         let dropped = (std::mem::take(&mut *lock(&self.groups)), lock(&self.filter).take());
         drop(dropped);

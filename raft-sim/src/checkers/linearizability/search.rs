@@ -105,7 +105,10 @@ enum Stage {
 struct Task {
     position: u32,
     used_count: Reverse<u32>,
+    /// The number of operations that the task puts between the last explained answer and the next one, except
+    /// for an unknown operation that makes the next answer right.
     detour: Reverse<u32>,
+    /// The order of creation. Among otherwise equal tasks, the oldest comes first.
     number: Reverse<u64>,
     prefix: PrefixId,
     stage: Stage,

@@ -10,13 +10,14 @@ use raft_rsm::transport::Packet;
 use super::View;
 use crate::event::{Event, ParcelId};
 
-/// The kind of the fault that lasts as long as such a catch-up.
+/// The name of the fault whose start and end mark such a catch-up in the events.
 pub(crate) const SLOW_CATCH_UP: &str = "catch-up on a slow link";
 
 /// The rate of the slowest link: 250 kbit/s.
 pub(crate) const SLOW_LINK_BYTES_PER_SECOND_MIN: u64 = 31_250;
 
-/// How long a heartbeat may wait behind the send window. Two long commands may come on top.
+/// How long a heartbeat may wait behind the data of a full send window. The checker adds the time that the
+/// link needs for two of the longest commands.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]

@@ -1,4 +1,5 @@
-//! Lets the leader of a group depart as planned, after all faults have ended. No command may be left in doubt.
+//! Lets the leader of a group give up its leadership in a planned way, after all faults have ended. No
+//! command that is proposed meanwhile may end with the outcome *maybe*.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +13,8 @@ use super::{Machine, Story};
 use crate::Random;
 use crate::hosts::chain::State;
 
-/// The writers have numbers from here on, so that their commands differ from all earlier ones.
+/// The number of the first writer. A command contains its writer's number, so these commands differ from all
+/// earlier ones.
 const FIRST_WRITER: u64 = 100;
 
 /// How a leader departs.
@@ -25,7 +27,8 @@ enum Kind {
 }
 
 impl Story<'_> {
-    /// The writers are a client of the hosts, and each replica that stays.
+    /// Lets the leader of a group with at least three voters depart while writers propose commands. One
+    /// writer uses a client of the hosts. Each of the others proposes through one of the followers.
     pub(super) async fn departure(&self, groups: &[GroupId]) {
         let world = self.world;
         let random = &mut world.random("departure");
@@ -94,7 +97,8 @@ impl Story<'_> {
         world.count("departures");
     }
 
-    /// `propose` also returns whether its error leaves the command in doubt.
+    /// Proposes commands until the leader has departed. The flag in an error of `propose` tells whether the
+    /// command may take effect.
     async fn write<E: Display, F: Future<Output = Result<State, (bool, E)>>>(
         &self,
         id: GroupId,

@@ -1,4 +1,4 @@
-//! An operator follows a procedure of the manual, and then relies on what it promises.
+//! An operator follows a procedure of the manual. The run then checks the result that the manual promises.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::hosts::faults::any_crash;
 /// The number of the client that drains a host.
 const OPERATOR: u64 = 20;
 
-/// The commands of the procedures have numbers from here on.
+/// The first command of the procedures. It is so large that their commands differ from all earlier ones.
 const FIRST_COMMAND: u64 = 200 << 32;
 
 /// The id under which a group without a majority is restored.
@@ -25,7 +25,7 @@ const REPLACEMENT: GroupId = GroupId(4);
 
 const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
-/// The troubles during a drain.
+/// A fault that affects the drained host during a drain.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum Trouble {
     /// The link between the operator and the drained host fails for a moment.
@@ -67,12 +67,13 @@ impl Story<'_> {
         groups.iter().copied().filter(|id| self.voters(*id).len() >= 3).collect()
     }
 
-    /// Each group must take a command, and so show that it has all earlier ones.
+    /// Appends a command to each group. The response shows whether the group still has all acknowledged
+    /// commands.
     pub(super) async fn append_to_all(&self, groups: &[GroupId], round: u64) {
         join_all(groups.iter().map(|id| self.append(*id, FIRST_COMMAND + round))).await;
     }
 
-    /// After a successful drain, the host can be lost.
+    /// Drains a host during a fault. If the drain reports success, no group may need this host any more.
     async fn drain_and_lose(&self, groups: &[GroupId], random: &mut Random) {
         use Trouble::{Down, Glitch, HangingDisk, NoLink, Restart};
         let world = self.world;
@@ -125,18 +126,20 @@ impl Story<'_> {
         self.append_to_all(groups, 0).await;
     }
 
-    /// After a successful check, any one host can be stopped without harm to a group of three voters.
+    /// Restarts two random hosts, one after the other. Once `hosts --check` succeeds, stopping any one host
+    /// must not harm a group with three voters.
     async fn restart_in_turn(&self, groups: &[GroupId], random: &mut Random) {
         let world = self.world;
         let all = [groups, &self.crowd()].concat();
-        // An interrupted move may have left a learner, which fails the check until it is placed again.
+        // An interrupted move may have left a learner. The check fails until its group is placed again.
         let place = |id: GroupId| async move { self.client.place(id, &self.voters(id)).await };
         join_all(all.iter().copied().map(place)).await.into_iter().for_each(Result::unwrap);
         world.settle(&all, &[]).await;
         let redundant = self.redundant(groups);
         let commits = || Vec::from_iter(redundant.iter().map(|id| (*id, self.commit(*id))));
         let mut answered = commits();
-        // A host that runs may lag for a moment, so only the restarted one must have the latest entries.
+        // A host that has kept running may lag for a moment. So after a restart, only the restarted host must
+        // have the latest entries.
         let mut restarted = world.ids.clone();
         for round in 0..2 {
             world.until(HEALS_WITHIN, || world.check()).await;
@@ -179,7 +182,8 @@ impl Story<'_> {
         }
     }
 
-    /// The operator replaces each host by an empty one, and only waits until it is ready.
+    /// Wipes three hosts, one after the other. Before the next one, the operator only waits until the wiped
+    /// host reports that it is ready. No acknowledged command may be lost.
     async fn replace_in_turn(&self, groups: &[GroupId], random: &mut Random) {
         let world = self.world;
         let place = |id: GroupId| self.client.place(id, &world.ids[..3]);
@@ -203,8 +207,9 @@ impl Story<'_> {
         world.settle(&[groups, &self.crowd()].concat(), &[]).await;
     }
 
-    /// Two hosts lose their disks at once. A group without a majority must stay as it is, until the operator
-    /// restores it under a new id.
+    /// Two hosts lose their disks at once. They must not recreate their replicas of a group that has lost its
+    /// majority. The operator then restores this group under a new id, from a backup of the surviving
+    /// replica.
     async fn lose_majority(&self, groups: &[GroupId], random: &mut Random) {
         let world = self.world;
         let Some(id) = groups.iter().copied().find(|id| self.voters(*id).len() == 3) else {

@@ -1,4 +1,4 @@
-//! A disk stays full. The host must get its room back from the groups that leave it.
+//! The disk of a host stays full. When groups leave this host, it must free the space that they have used.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::hosts::ballast::Ballast;
 use crate::hosts::faults::any_crash;
 use crate::hosts::lock;
 
-/// The groups that fill the disk have ids from here on.
+/// The id of the first group that fills the disk.
 const FIRST_FILLER: u64 = 2000;
 
 const FREES_WITHIN: Duration = Duration::from_secs(30);
@@ -57,7 +57,8 @@ impl Story<'_> {
         self.append_to_all(groups, 0).await;
     }
 
-    /// The other two voters have room, so the groups take the commands.
+    /// Proposes this many commands to each group. They succeed even if one disk is full, because the other
+    /// two voters have room.
     async fn write_ballast(&self, groups: &[GroupId], commands: u64) {
         let command = &"x".repeat(150);
         let write = |id| async move {
@@ -72,6 +73,8 @@ impl Story<'_> {
         join_all(groups.iter().copied().map(write)).await;
     }
 
+    /// Checks that the host has room again, or else that its shared log has little obsolete data left to
+    /// free.
     fn has_freed_its_log(&self, host: NodeId) -> Result<(), String> {
         let status = self.world.host(host).ok_or(format!("the full host {host} does not start"))?;
         let status = status.status();
