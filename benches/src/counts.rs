@@ -34,7 +34,8 @@ const CREATIONS_MAX: usize = 256;
 /// The time in which the leaders reach their preferred hosts, and the groups fall asleep.
 const SETTLING: Duration = Duration::from_secs(10);
 
-/// Work that is not done after this many polls of the sockets waits for a timer.
+/// How often the sockets are polled before the clock may advance. Work that is not done by then is assumed to
+/// wait for a timer.
 const POLLS_MAX: usize = 24;
 
 struct Case {
@@ -45,7 +46,8 @@ struct Case {
     wave: usize,
     /// The time from one wave to the next, in milliseconds.
     period_millis: u64,
-    /// The number of waves that are counted. As many precede them, so that the counts leave out the start.
+    /// The number of waves that are counted. The same number of waves runs before them, so that the counts
+    /// leave out the start.
     waves: usize,
 }
 
@@ -99,7 +101,8 @@ async fn measure(case: &Case, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// `.ci/counts` names this function and the next one. Their bodies differ, so that they are not merged.
+/// Marks the start of the counted work: `.ci/counts` names this function and the next one. Their bodies
+/// differ, so that the compiler does not merge them.
 #[inline(never)]
 fn begin_counting() {
     black_box(1);

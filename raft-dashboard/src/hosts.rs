@@ -51,7 +51,8 @@ pub fn unready(status: &HostStatus) -> Option<(&'static str, String)> {
             format!("has stopped; check its disk, and restart it: {failure}"),
         ));
     }
-    // With a stricter rule, one broken group would take all its hosts out of service.
+    // A host is unready only if most of its replicas know no leader. If one such replica were enough, one
+    // broken group would take all its hosts out of service.
     if without_leader(status) > status.replicas / 2 && status.missing == 0 {
         return Some(("no-leader", "knows no leader for most of its replicas".to_owned()));
     }
@@ -153,7 +154,8 @@ impl Survey {
         warnings
     }
 
-    /// Returns whether groups have no leader, and hosts or replicas are gone that could give them a majority.
+    /// Returns whether groups have no leader, probably because they lack a majority: a host does not answer,
+    /// or several hosts have lost replicas.
     #[must_use]
     pub fn has_outage(&self) -> bool {
         // The new replicas of a single wiped host know no leader at first, although their groups work.
@@ -167,13 +169,16 @@ impl Survey {
         self.total(|it| it.voters.get(&host).copied().unwrap_or(0))
     }
 
-    /// Like [`Survey::led_voters_on`], with some or all of the groups that have no leader.
+    /// Like [`Survey::led_voters_on`], but also counts groups without a leader. The result can be too low,
+    /// because it is the greatest single count and not a sum over the hosts.
     fn voters_on(&self, host: NodeId) -> usize {
         let named = self.statuses().filter_map(|it| it.named_voters.get(&host).copied());
         named.fold(self.led_voters_on(host), usize::max)
     }
 
-    /// A drain needs the leaders, and all hosts that it does not name.
+    /// Returns the advice for a host that does not answer. A drain needs the groups' leaders, so it is not
+    /// advised during an outage. It also needs every host that it does not drain, so the advice names all
+    /// silent hosts.
     fn remedy_for_silence(&self) -> String {
         if self.has_outage() {
             return "start it, because groups have no majority; if it is lost for ever, start it with an empty \
@@ -187,7 +192,8 @@ impl Survey {
 
     fn warnings_of(&self, status: &HostStatus) -> Vec<String> {
         let mut texts = Vec::from_iter(unready(status).map(|(_, text)| text));
-        // A host of release 0.1.2 does not know that it lacks replicas.
+        // A host of release 0.1.2 does not know that it lacks replicas, so the leaders' count of its voters
+        // is compared with its own count of replicas.
         let voters = self.led_voters_on(status.id);
         if voters > status.replicas && status.missing == 0 {
             texts.push(format!(

@@ -32,7 +32,7 @@ use stateright::{Model, Property};
 pub use self::state::{Event, State};
 use crate::properties::{Broken, Claim};
 
-/// The election timeout, in heartbeat intervals. A session survives one lost beat, but not two.
+/// The election timeout, in heartbeat intervals. A host session survives one lost beat, but not two.
 const TIMEOUT: u8 = 3;
 /// The heartbeat intervals within which a group must have a leader, catch up and sleep again.
 pub const DEADLINE: u8 = 6 * TIMEOUT;
@@ -63,7 +63,7 @@ pub struct Hosts {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// A host drops the notices of its replica, and does not count them.
+    /// A host drops the withdrawal notices of its replica, and does not count them.
     DropsNotices,
     /// A host does not wake its replica when a session ends.
     IgnoresEnd,
@@ -79,7 +79,7 @@ pub enum Fault {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
-    /// The next event happens. If no disturbance can follow, so do the other events of this interval.
+    /// The next event happens. If no disturbance can follow, the other events of this interval happen too.
     Deliver(Event),
     /// The next heartbeat interval begins.
     Wait,
@@ -89,9 +89,9 @@ pub enum Action {
     Lose(Event),
     /// The next event happens after the others that are pending.
     Reorder(Event),
-    /// The next event waits for the healing.
+    /// The next event is delayed until [`Action::Heal`].
     Delay(Event),
-    /// The next packet arrives now, and again at the healing.
+    /// The next packet arrives now, and again at [`Action::Heal`].
     Repeat(Event),
     /// A connection closes and loses its packets. Both hosts notice this.
     Break(NodeId, NodeId),
@@ -131,8 +131,8 @@ impl Hosts {
         state.disturbances < self.disturbances && (is_in_window || state.is_at_end())
     }
 
-    /// Carries out `action`, and continues to the next state that is worth storing: the checker has a
-    /// choice there, or other runs may reach it too.
+    /// Carries out `action`, and continues to the next state that is worth storing. That is a state in which
+    /// the checker has a choice, or one that other runs may reach too.
     fn advance(&self, state: &mut State, action: &Action) -> Option<()> {
         state.act(action)?;
         loop {

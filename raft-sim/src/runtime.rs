@@ -104,7 +104,9 @@ impl Runtime for ProcessRuntime {
         true
     }
 
-    /// An audit lets the duties see more rounds. So the other half of the processes runs without it.
+    /// In an audit, the driver verifies that a light step has skipped no work of the duties. The duties then
+    /// run in more rounds than in production, which could hide a bug. So only every second process has
+    /// audits.
     fn audits_steps(&self) -> bool {
         self.process.is_odd()
     }

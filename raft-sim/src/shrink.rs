@@ -167,8 +167,9 @@ impl<W: Workload> Search<'_, W> {
         }
     }
 
-    /// If more than half of the faults remain, tries random selections of at most half of them. A
-    /// violation can disappear by chance without any one fault, and still occur without many of them.
+    /// If more than half of the faults remain, tries random selections of at most half of them. This can
+    /// succeed where the removal of single faults has failed: each removal changes the timing of the run, so
+    /// the violation can disappear by chance, and return when more faults are removed.
     fn any_half_of(&mut self, mut all: Vec<usize>) {
         let half = all.len() / 2;
         let mut random = Random::new(self.seed);

@@ -105,8 +105,9 @@ impl Clerk {
         })
     }
 
-    /// After a failed attempt, the clerk completes a move of its shard. So a mover that has crashed leaves
-    /// no key unavailable.
+    /// Returns the group that owns the shard. If the shard is moving and the last attempt has failed, the
+    /// clerk completes the move itself. So the keys become available again even if the process that began the
+    /// move has crashed.
     async fn find_owner(&self, shard: usize, has_failed: bool) -> Result<GroupId, Error> {
         let Controller { current, next, .. } = self.store.state().await?;
         let owner = current.owners.get(shard).copied();

@@ -18,7 +18,7 @@ pub(crate) struct Controller {
     /// The assignment to which the shards are moving.
     pub(crate) next: Option<Assignment>,
     pub(crate) groups: BTreeSet<GroupId>,
-    /// These groups may be destroyed, so a late `Join` must not give them shards.
+    /// The groups that have left. They may be destroyed already, so a late `Join` must not give them shards.
     left: BTreeSet<GroupId>,
 }
 

@@ -1,10 +1,14 @@
 //! Holds the shards of one group.
 //!
-//! Each step of a move names the number of its assignment, and a shard ignores the steps of older ones. So
-//! steps can be repeated, and any process can complete a move.
+//! A move has three steps: the old group freezes the shard, the new group installs its rows, and the old
+//! group deletes them. The process that sends these steps is the *mover*. Each step names the number of its
+//! assignment, and a shard ignores the steps of older assignments. So steps can be repeated, and any process
+//! can complete a move. Without the number, a late step of a slow mover could overwrite newer values with old
+//! rows.
 //!
-//! The sessions of the library belong to one group. So each shard has a row with the last write of each
-//! clerk, which moves with the keys.
+//! A client session of the library belongs to one group, so it cannot recognize a write that is repeated at
+//! another group after a move. Each shard therefore has a row with the last write of each clerk, and these
+//! rows move with the keys.
 
 use std::collections::BTreeMap;
 use std::io;

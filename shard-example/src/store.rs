@@ -13,7 +13,7 @@ use crate::Error;
 use crate::controller::{CONTROLLER, Change, Controller};
 use crate::shards::{Chunk, Command, Query, Reply, Shards, Step};
 
-/// At most this many shards are frozen by one mover.
+/// The maximum number of shards that one process moves at a time. A shard is frozen while it moves.
 const MOVES_MAX: usize = 8;
 
 /// A connection to the store. Each method can be repeated after an error, in any process.
@@ -80,7 +80,8 @@ impl Store {
         Ok(())
     }
 
-    /// A shard without a `source` is new. A step that another mover has done already has no effect.
+    /// Moves a shard from `source` to `target` for the assignment `number`, or creates it if there is no
+    /// `source`. Several processes may do this at once, because a repeated step has no effect.
     pub(crate) async fn move_shard(
         &self,
         shard: usize,

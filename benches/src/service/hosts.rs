@@ -192,7 +192,8 @@ impl Hosts {
     }
 }
 
-/// Returns the group of a write. Neighbours in memory do not follow each other.
+/// Returns the group of a write. Consecutive writes are scattered over the groups, so that they do not go to
+/// neighbours in memory.
 pub(super) fn group_of(number: u64, groups: usize) -> usize {
     const PRIME: u64 = 1_000_003;
     usize::try_from(number * PRIME % groups as u64).unwrap_or_default()

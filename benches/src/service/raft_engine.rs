@@ -17,7 +17,7 @@ use super::hosts::{group_of, measure};
 use super::load::{Load, payload};
 use super::process::{Servers, connect, free_addresses};
 
-/// These numbers take the place of a group, and ask for a total of the host.
+/// A request with one of these three numbers in place of a group id asks for a total of the whole host.
 const LEADERS: u32 = u32::MAX;
 const COMMANDS: u32 = u32::MAX - 1;
 const SYNCS: u32 = u32::MAX - 2;

@@ -54,7 +54,8 @@ impl ThreadsNode {
         })
     }
 
-    /// `serve` takes no other storage. Unlike there, the driver gets a thread of its own.
+    /// Starts the node from its parts, so that its storage can be wrapped. Unlike with `serve`, the driver
+    /// then gets a thread of its own.
     async fn start_with_slow_disk(&self, delay: Duration) -> Result<Raft<Store>> {
         let id = NodeId(self.id);
         let cluster = &self.cluster;

@@ -21,9 +21,9 @@ pub(super) struct Report {
     pub(super) status: Option<Status>,
     /// Why the member counts as unreachable.
     pub(super) problem: Option<String>,
-    /// Whether `problem` is a refusal by TLS, so that the member runs.
+    /// Whether `problem` is a refusal by TLS, which shows that the member is running.
     pub(super) is_tls_refusal: bool,
-    /// Whether `problem` is a limit of the member, so that it runs.
+    /// Whether `problem` says that the member has reached a limit, which shows that the member is running.
     pub(super) is_busy: bool,
     /// When the call in flight was started.
     asked_at: Option<Instant>,

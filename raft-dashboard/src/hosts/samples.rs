@@ -66,7 +66,7 @@ fn values(own: &HostStatus, (now, counters): Reading, previous: Option<Reading>)
     })
 }
 
-/// JavaScript would round an id with more than 53 bits.
+/// Turns large numbers into strings, because JavaScript would round an id with more than 53 bits.
 fn quote_large_numbers(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(quote_large_numbers),

@@ -4,7 +4,8 @@ use raft_core::{NodeId, Role};
 
 use super::{IDS, LINKS, State};
 
-/// Whether the run has ended. A host that still delays the round of its replica may delay an election.
+/// Whether the properties must hold now: the run has ended, and no round of a replica is still delayed. A
+/// delayed round may hold up an election, which is no violation.
 pub(super) fn is_due(state: &State) -> bool {
     state.is_at_end() && state.delayed.iter().all(|event| event.link().is_some())
 }

@@ -272,7 +272,8 @@ impl State {
             let sleeper = self.hosts[place(id)].sleeper.as_ref();
             let next_tick = sleeper.map_or(Duration::MAX, |it| it.next_tick(self.node(id)));
             if self.is_asleep(id) && next_tick < Duration::MAX {
-                // A reminder has a longer timer than `IDLE_MAX`.
+                // The sleeping replica still has a reminder to send. Its timer is longer than `IDLE_MAX`, so
+                // the run must not end as idle yet.
                 self.idle = 0;
             }
             if next_tick <= now {
@@ -451,7 +452,7 @@ impl Hash for State {
             old_host: _,
         } = self;
         for (server, host) in raft.servers.iter().zip(hosts) {
-            // Only the disk of a stopped replica has an effect.
+            // The node of a stopped replica is left out, because only its disk can affect later states.
             (host.sleeper.is_some().then_some(&server.node), &server.disk, host).hash(hasher);
         }
         (&raft.past, raft.broken, now, pending, delayed, cut, disturbances, calm, idle)

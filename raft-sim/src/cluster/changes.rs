@@ -56,7 +56,8 @@ impl Seen {
                 changed,
             });
         }
-        // Without the second condition, the checkers would miss a compaction after the last entry.
+        // A compaction after the last entry changes only `log_bytes`. It must be reported too, or the
+        // checkers would keep the old size of the log.
         if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last)
             || now.log_bytes < before.log_bytes
         {

@@ -56,8 +56,8 @@ struct Round {
 }
 
 impl Round {
-    /// Whether the client had no choice but the foreign cluster. `age` is the time since the round
-    /// began.
+    /// Whether only a foreign node has answered in time, so that the client had to choose the foreign
+    /// cluster. `age` is the time since the round began.
     fn is_misleading(&self, age: Duration) -> bool {
         let has_waited = self.open == 0 || age >= OTHERS_WAIT_MAX.min(self.wait / 2);
         self.has_foreign_node && !self.is_answered && has_waited

@@ -29,7 +29,8 @@ const REQUESTED_KEPT: Duration = Duration::from_secs(70);
 pub(super) struct Databases {
     /// Whether only the newest version of the state machine has a database.
     only_newest: bool,
-    /// Whether they implement [`raft_rsm::Database`]. Otherwise they only save.
+    /// Whether the databases implement [`raft_rsm::Database`], and so have database commits. Otherwise they
+    /// have only saves.
     commit: bool,
 }
 
@@ -45,7 +46,8 @@ impl Databases {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Gives the nodes databases in half of the runs. Two thirds of these commit.
+    /// Gives the nodes databases in half of the runs. In two thirds of these runs, the databases have
+    /// commits.
     pub(crate) fn draw_databases(&self) {
         let mut random = self.shared.random.fork("databases");
         let mut drawn = random
@@ -104,8 +106,8 @@ impl<M: StateMachine> Cluster<M> {
         ObservedMachine::new(Arc::new(Mutex::new((shared.machine)())), observer).with_folder(folder)
     }
 
-    /// A node that offers an old version runs either the old program, or the new program limited by
-    /// `version_max`.
+    /// Draws whether the node runs an old program, which has no database. A node that offers an old version
+    /// can also be running the new program, limited by `version_max`.
     fn is_old_program(
         &self,
         databases: Databases,
@@ -134,7 +136,7 @@ impl<M: StateMachine> Cluster<M> {
     pub(crate) async fn requested_snapshots_end(&self) {
         let until =
             || Duration::from_secs(self.shared.snapshot_kept_until_seconds.load(Ordering::Relaxed));
-        // A backup over the network may move the time while this method waits.
+        // A backup over the network may request another snapshot during the sleep, which extends the wait.
         while let Some(left) = until().checked_sub(self.now()).filter(|left| !left.is_zero()) {
             self.sleep(left).await;
         }

@@ -181,9 +181,10 @@ impl<M: StateMachine> Cluster<M> {
             .cloned()
     }
 
-    /// Returns the node `second` of a second founding, if the node `id` of the real cluster can
-    /// reach it. The simulator keeps the two apart in the case that the manual lists as
-    /// undetectable.
+    /// Returns the node `second` of a second founding, if the node `id` of the real cluster can reach it. The
+    /// manual says that a node cannot always tell the two clusters apart. The simulator therefore connects
+    /// them only if `id` knows a committed command, and its configuration has the incarnations that reveal
+    /// the difference.
     pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Endpoint> {
         let endpoint = {
             let ports = self.ports();

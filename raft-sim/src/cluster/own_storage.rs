@@ -29,7 +29,8 @@ pub(super) const COUNTED_AS: &str = "runs with storages of the user";
 enum Since {
     Never,
     FirstStart,
-    /// The node moves its files into the storage. If a crash interrupts this, it may return to the files.
+    /// At some restart, the node moves its data from the library's files into its own storage. If a crash
+    /// interrupts the move, the node may use the files again.
     SomeRestart,
 }
 

@@ -180,7 +180,8 @@ impl<M: StateMachine> Connector for NodeConnector<M> {
             None if is_apart => Err(unreachable(to)),
             None => self.inner.call(to, request, wait).await,
         };
-        // The rest concerns only the checks of a start.
+        // The code below concerns only the calls with which a node checks its start, and not forwarded
+        // commands.
         if is_forwarded {
             return result;
         }

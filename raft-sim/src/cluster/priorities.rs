@@ -16,11 +16,13 @@ const SHARE: f64 = 0.25;
 /// The chance that a node restarts with a newly drawn priority.
 const CHANGE_CHANCE: f64 = 0.25;
 
-/// The election timeouts within which the leadership must settle. A leader that the operator has
-/// chosen waits for 120. Each hand-over takes at most 194, and the priorities allow two in a row.
+/// The number of election timeouts within which the leadership must settle. A leader that the operator has
+/// chosen keeps its role for 120 timeouts. Each hand-over to a higher priority then takes at most 194. There
+/// are three priorities, so two hand-overs can follow each other.
 const SETTLED_WITHIN_TIMEOUTS: u32 = 600;
 
-/// For how many election timeouts the leader must then stay. A first hand-over would take 8.
+/// For how many election timeouts the leader must then keep its role. This is twice the time that a first
+/// hand-over would take, so a needless one is noticed.
 const STAYS_TIMEOUTS: u32 = 16;
 
 #[derive(Default)]
@@ -32,7 +34,7 @@ pub(super) struct Priorities {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// In some runs, lets the nodes draw priorities at their starts, unless the plan has some.
+    /// In some runs, lets the nodes draw priorities at their starts, unless the plan already sets priorities.
     pub(crate) fn draw_priorities(&self) {
         let are_drawn = self.shared.random.fork("priorities").chance(SHARE);
         self.priorities().are_drawn = are_drawn && !self.has_priorities();

@@ -117,8 +117,9 @@ impl<M: StateMachine> Cluster<M> {
         } else if is_under_repair(&node.disk) {
             "bit rot (repaired)"
         } else {
-            // A node with a database does not read a snapshot that it does not need. The bit could
-            // become a second damage later.
+            // A node with a database does not read a snapshot that it does not need, so the flipped bit can
+            // stay unnoticed. Undo it, because the disk could otherwise be damaged at the same time as
+            // another one.
             if flip.path().starts_with(storage_folder(&node.disk).join("snapshots")) {
                 node.disk.undo(&flip);
             }

@@ -24,8 +24,9 @@ pub(super) struct Versions {
     /// Whether the node was not a member when a version came into force. The cluster did not wait
     /// for this node, so the node may be too old when it becomes a member.
     was_outside: bool,
-    /// The last index of the leader's log when it first listed the node, until the leader has applied
-    /// this entry. An earlier entry may put a version in force that the node lacks.
+    /// Set while the node joins: the leader's last index when its configuration first listed the node. It is
+    /// cleared when the leader has applied that index. Until then, an earlier entry may still put a version
+    /// in force that the node lacks.
     joins_at: Option<LogIndex>,
     /// Whether the leader has listed the node in its latest status.
     is_listed: bool,

@@ -33,7 +33,7 @@ pub(super) struct Witnesses {
     answered: BTreeSet<NodeId>,
     has_failed_call: bool,
     first_answer_at: Option<Duration>,
-    /// For this time after the first answer, the node votes as if it had its whole log.
+    /// For this time after the first answer, the simulator relies on the node's vote limit.
     careful_for: Duration,
     are_too_late: bool,
 }

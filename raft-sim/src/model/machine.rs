@@ -273,9 +273,10 @@ impl<M: StateMachine> Model for MachineModel<M> {
         if verdict.is_linearizable() && !replay.has_extra_commands {
             return Some(verdict);
         }
-        // If the commands ignore their context, a search has the last word: another order may
-        // explain the answers, and a command that takes effect twice may contradict them. If they
-        // depend on it, a search would pass the wrong context, which can even make a command panic.
+        // If the commands ignore their context, return `None`, so that a search decides. Another order may
+        // explain the answers, and a command that took effect twice may contradict them. If the commands
+        // depend on their context, the verdict of the replay stands. A search would pass them the wrong
+        // context, which can even make a command panic.
         let depends = catch_unwind(AssertUnwindSafe(|| self.depends_on_context(log)));
         depends.unwrap_or(Ok(true)).ok()?.then_some(verdict)
     }
@@ -326,8 +327,8 @@ pub(crate) fn create<M: StateMachine>(factory: &(impl Fn() -> M + ?Sized)) -> M 
     machine
 }
 
-/// Calls the methods that a node calls at the beginning of an entry. `version` is in force from this entry
-/// on, and `in_force` was before.
+/// Calls the methods that a node calls at the beginning of an entry. `version` is the version in force from
+/// this entry on, and `in_force` is the one before it.
 pub(crate) fn advance<M: StateMachine>(
     machine: &mut M,
     in_force: &mut u32,

@@ -43,7 +43,8 @@ impl<M: StateMachine> Nemesis<M> {
     async fn expect_stop(&self, id: NodeId, kind: &'static str, end: Duration) {
         let cluster = &self.cluster;
         self.emit(Event::Fault { kind, what: format!("node {id}") });
-        // Only its own optional check could tell a storage of the user that its files were replaced.
+        // A node with a storage of the user cannot notice replaced files. That needs an optional method of
+        // `Storage`, which `minimal_storage.rs` does not implement.
         let can_notice = !(cluster.has_own_storage(id) && cluster.disk(id).files_are_replaced());
         let life = cluster.life(id);
         let mut ran_for = Duration::ZERO;

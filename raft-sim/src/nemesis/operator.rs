@@ -40,8 +40,9 @@ pub(super) struct Operator {
     /// The nodes that lost their disks and have not regained their earlier role yet. The flag is
     /// true for a former voter.
     pub(super) wiped: BTreeSet<(NodeId, bool)>,
-    /// The incarnations that leaders have chosen for requests that named none, apart from refused
-    /// requests. A leader takes the process that answers, which may run without the node's disk.
+    /// The incarnations that leaders have filled in when a request added a member without one. Refused
+    /// requests do not count. A leader takes the incarnation of the process that answers. This can be the
+    /// wrong one, because that process may be running without the node's disk.
     chosen: BTreeSet<Incarnation>,
     /// The addresses that requests have given to nodes, apart from refused requests.
     addresses: BTreeSet<(NodeId, String)>,
@@ -302,7 +303,8 @@ impl<M: StateMachine> Nemesis<M> {
     pub(crate) async fn recover(&self, within: Duration) {
         let until = self.cluster.now().saturating_add(within);
         while self.cluster.now() < until {
-            // The operator need not be idle for this: it may wait for this very node to catch up.
+            // This step does not wait for `is_idle`, because the operator may be waiting for the outdated
+            // learner itself to catch up.
             let outdated = self.committed().and_then(|present| {
                 present.learners().iter().map(|it| it.id).find(|id| self.is_outdated(*id, &present))
             });
@@ -330,8 +332,8 @@ impl<M: StateMachine> Nemesis<M> {
         }
     }
 
-    /// Returns the learner as it runs, if an earlier request of the operator has given it a wrong
-    /// address or incarnation. The manual says to add such a node again.
+    /// Returns the learner with its real address or incarnation, if an earlier request of the operator has
+    /// given it a wrong one. The manual says to add such a node again.
     fn corrected(&self, learner: &Member) -> Option<Member> {
         if let Some(address) = self.cluster.address_of_waiting(learner.id) {
             let was_given =

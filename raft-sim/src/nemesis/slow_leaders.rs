@@ -26,8 +26,9 @@ const NUMBER: usize = usize::MAX;
 const MS: Duration = Duration::from_millis(1);
 
 impl<M: StateMachine> Nemesis<M> {
-    /// If the plan has slow disks, starts with the probability `CHANCE` a task that slows down one
-    /// leader after the other. Leaders crash only in the ways that the plan has too.
+    /// With the probability `CHANCE`, starts a task that slows down the disk of one leader after the other.
+    /// This happens only if the plan has slow disks. The task uses only the kinds of crashes that the plan
+    /// has.
     pub(crate) fn draw_slow_leaders(&self, mut random: Random, plan: &Plan) {
         let has = |is_wanted: &dyn Fn(&Fault) -> bool| {
             plan.faults.iter().any(|planned| is_wanted(&planned.fault))
@@ -61,7 +62,8 @@ impl<M: StateMachine> Nemesis<M> {
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());
     }
 
-    /// Waits for a third of `lasts`. During the next third, crashes the node as soon as its state is ahead of its disk.
+    /// Waits for a third of `lasts`. During the next third, crashes the node as soon as it has applied an
+    /// entry that is not yet on its disk.
     async fn crash_ahead_of_disk(&self, id: NodeId, crash: Option<Crash>, lasts: Duration) {
         let (Some(crash), cluster) = (crash, &self.cluster) else { return };
         cluster.sleep(lasts / 3).await;

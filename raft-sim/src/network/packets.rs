@@ -38,7 +38,7 @@ pub(super) struct Flight {
     /// the packet arrives, the packet is lost.
     life: u64,
     connection: u64,
-    /// Set between hosts.
+    /// The group of a packet between hosts. `None` between single nodes.
     group: Option<GroupId>,
     packet: Bytes,
     /// The forged sender. `None`: the sender is `from`.

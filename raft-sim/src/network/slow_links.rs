@@ -33,7 +33,9 @@ impl Network {
         links.for_each(|(_, link)| link.stop_waiting(now));
     }
 
-    /// Schedules the repetitions of the last heartbeat for the time in which a packet arrives.
+    /// Schedules repeated deliveries of the last heartbeat while the bytes of a long packet are still
+    /// arriving. The TCP transport does the same, so that a follower does not time out while new heartbeats
+    /// wait behind the packet.
     pub(super) fn repeat_heartbeats(
         &self,
         way: (Site, Site),

@@ -35,8 +35,8 @@ pub(crate) struct Folder<M> {
     committed: Arc<Mutex<Committed<M>>>,
 }
 
-/// The optional parts of a [`raft_rsm::Database`] that a folder offers. A machine with a database of its own decides
-/// itself about read scopes and early commits.
+/// The optional parts of a [`raft_rsm::Database`] that a folder offers. If the machine has a database of its
+/// own, that database decides whether it uses read scopes and when it asks for a commit.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Features {
     has_reader: bool,
@@ -100,7 +100,8 @@ impl<M: StateMachine> Folder<M> {
         last_of(&self.bookmark)
     }
 
-    /// Saves `frame` as the bookmark, or commits it as an addition.
+    /// Stores the machine's state with a bookmark. A save replaces the bookmark by `frame`, and a database
+    /// commit appends `frame` to it.
     pub(super) fn write(
         &mut self,
         machine: &mut M,

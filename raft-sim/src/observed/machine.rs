@@ -23,7 +23,8 @@ const RESTART: &str = "restart from a bookmark";
 /// The name under which a node spawns its own task.
 const DRIVER_TASK: &str = "raft";
 
-/// Some commands in that task take this long. The node then moves its work to another thread.
+/// The duration of some of the commands that a node applies in its own task. It is long enough to make the
+/// node move the state machine's work to another thread.
 const STALL: Duration = Duration::from_millis(2);
 const STALL_PROBABILITY: f64 = 0.02;
 
@@ -33,15 +34,17 @@ const STALL_PROBABILITY: f64 = 0.02;
 pub struct ObservedMachine<M> {
     machine: Arc<Mutex<M>>,
     observer: Observer,
-    /// Without one of these two, the node treats the state machine as one that keeps its state in memory.
+    /// If both `database` and `folder` are `None`, the node treats the state machine as one that keeps its
+    /// state in memory.
     database: Option<Database>,
     folder: Option<Folder<M>>,
     /// If `false`, the node does not learn that the state machine never blocks.
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
     stalls: Option<Random>,
-    /// The rules outside of a node. The inner machine runs under these, so that its [`Context::date`] follows from
-    /// the log time, as in a model. The ledger compares the real dates.
+    /// The rules that apply to a state machine outside of a node. The inner machine runs under these, so that
+    /// its [`Context::date`] follows from the log time, as it does in a model. The ledger still compares the
+    /// dates that the nodes really pass.
     rules: Rules,
 }
 
@@ -60,7 +63,8 @@ impl<M> ObservedMachine<M> {
         }
     }
 
-    /// Draws whether the node learns that the state machine never blocks. A slow machine hides it.
+    /// Draws whether the node learns that the state machine never blocks. Unless `is_quick` is set, the node
+    /// never learns it.
     pub(crate) fn draw_inline(self, is_quick: bool, mut random: Random) -> ObservedMachine<M> {
         let may_run_inline = is_quick && random.chance(0.5);
         ObservedMachine { may_run_inline, stalls: Some(random), ..self }

@@ -36,7 +36,8 @@ pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Wri
     if nodes.is_empty() {
         return false;
     }
-    // The tables of names and sessions can be full even though all faults have ended.
+    // The tables of names and sessions can be full even after all faults have ended. So a write uses them
+    // only while it is allowed to fail.
     let remembers_names = cluster.all_allow(|options| options.name_age_max >= NAMES_REMEMBERED_MIN);
     let known = match random.index(3) {
         0 if may_fail && remembers_names => {
@@ -91,7 +92,9 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// Repeats the write while the node is busy or departs, and if it is safe after an unknown outcome.
+    /// Sends the write, and repeats it in three cases: the node is busy; the node has stopped or was removed,
+    /// and the write must not fail; or the outcome is unknown, and a name or a session makes a repetition
+    /// safe.
     async fn run(&mut self, write: &Write) -> Result<Written, ProposeError> {
         let ends_at = self.cluster.now() + RETRIES_WITHIN;
         let mut uncertain = None;
@@ -115,7 +118,7 @@ impl Attempts {
                 return Err(uncertain.unwrap_or(error));
             }
             self.cluster.sleep(RETRY_PAUSE).await;
-            // During a change of the members, the list may hold only the node that departs.
+            // During a membership change, `self.nodes` may hold only the node that departs, so it is renewed.
             let members = current_members(&self.cluster);
             if departs && !self.may_fail && !members.is_empty() {
                 self.nodes = members;

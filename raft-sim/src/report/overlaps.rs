@@ -18,8 +18,8 @@ const RECENT: Duration = Duration::from_millis(15);
 pub(super) struct Overlaps(BTreeMap<NodeId, VecDeque<(u64, Duration)>>);
 
 impl Overlaps {
-    /// Returns whether `sent` starts a round while two recent ones are unanswered. Two of these three
-    /// rounds were started for reads, apart from the few for changes of membership.
+    /// Returns whether `sent` starts a round while two recent ones are unanswered. At most one of these three
+    /// rounds is periodic. So the other two were started for reads or, rarely, for a membership change.
     pub(super) fn starts_one(&mut self, now: Duration, sent: &Envelope) -> bool {
         if let Message::HeartbeatResponse { round, .. } = sent.message {
             self.0.entry(sent.to).or_default().retain(|(open, _)| *open > round_number(round));

@@ -1,4 +1,8 @@
 //! Runs work of the leader on each node, and checks its fencing numbers and confirmations.
+//!
+//! The work is a task of `Raft::while_leading`. The work of a later term must have a greater fencing number,
+//! also after a restore. A number must not be confirmed once work with a greater one has started. Otherwise
+//! an external system could accept the writes of a former leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,9 +28,9 @@ pub(super) struct Fencing(Arc<Mutex<Numbers>>);
 
 #[derive(Default)]
 struct Numbers {
-    /// The number of each term in which work has started in the current cluster.
+    /// For each term of the current cluster in which work has started: the fencing number of this work.
     started: BTreeMap<Term, u64>,
-    /// The greatest number of the earlier clusters.
+    /// The greatest fencing number of the earlier clusters.
     inherited: u64,
     problem: Option<String>,
 }
@@ -36,7 +40,8 @@ impl Numbers {
         self.started.last_key_value().map_or(self.inherited, |(_, number)| *number)
     }
 
-    /// The work of a paused leader can start after that of its successor, so the terms give the order.
+    /// Checks and records the fencing number of work that starts. The numbers must grow with the terms, and
+    /// not with the start times, because the work of a paused leader can start after that of its successor.
     fn start(&mut self, term: Term, number: u64) {
         let before = self.started.range(..=term).next_back().map_or(self.inherited, |(_, it)| *it);
         let after = self.started.range(term..).next().map_or(u64::MAX, |(_, it)| *it);
@@ -48,7 +53,8 @@ impl Numbers {
         self.started.insert(term, number);
     }
 
-    /// `greatest` is the result of [`Numbers::greatest`] when the confirmation began.
+    /// Checks a confirmed fencing number. `greatest` is the result of [`Numbers::greatest`] when the
+    /// confirmation began.
     fn confirm(&mut self, number: u64, greatest: u64) {
         if number < greatest {
             self.problem.get_or_insert(format!(

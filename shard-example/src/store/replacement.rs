@@ -1,6 +1,7 @@
 //! Finds the groups that were restored under new ids, after they had lost their majorities.
 //!
-//! A restored group counts only after its original is destroyed. Otherwise both could serve the same keys.
+//! The store uses a restored group only after its original is destroyed. Otherwise both could serve the same
+//! keys.
 
 use std::collections::BTreeSet;
 

@@ -70,7 +70,7 @@ async fn idle(hosts: &Hosts, time: Duration) -> Result<Figures> {
         Ok(std::fs::read_to_string("/sys/class/net/lo/statistics/tx_packets")?.trim().parse()?)
     };
     hosts.until_asleep(&IDS).await?;
-    // The timers of the last requests expire.
+    // Wait until the timers of the last requests have expired, so that they do not count as idle work.
     sleep(Duration::from_secs(12)).await;
     let before = (hosts.servers.cpu_seconds()?, packets()?);
     sleep(time).await;

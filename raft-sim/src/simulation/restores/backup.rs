@@ -66,7 +66,8 @@ impl Backup {
         let mut files = files_of(&cluster.disk(node));
         let (copy, target) = match back_up(&files) {
             Ok(made) => made,
-            // A node goes on saving to the original of a replaced database, so the copy is outdated.
+            // Refusing an intact database is a violation, unless copies have replaced the node's files. The
+            // node then goes on saving to the original database, so the copy really is outdated.
             Err(refusal)
                 if refuses_intact_database(&refusal, &files)
                     && !cluster.disk(node).files_are_replaced() =>
@@ -102,7 +103,8 @@ impl Backup {
         cluster.snapshot_is_requested(node);
         match ended {
             Either::Left((Ok(copy), _)) => {
-                // A node may restart from an old copy of its disk.
+                // If the node has restarted meanwhile, its earlier status proves nothing, because it may run
+                // on an old copy of its disk now.
                 let status = status.filter(|_| cluster.life(node) == life);
                 Backup::checked(cluster, node, status, copy, &target).map(Ok)
             }
@@ -267,7 +269,8 @@ impl Backup {
     }
 }
 
-/// An intact database must always fit its log, except between a recovery and the next start.
+/// Returns whether the library has wrongly refused to back up an intact database. Such a database must always
+/// fit its log, except between a recovery and the next start.
 fn refuses_intact_database(refusal: &StorageError, files: &Files) -> bool {
     let text = refusal.to_string();
     files.get(Path::new(FOLDER_FILE)).and_then(|file| last_in_file(file)).is_some()

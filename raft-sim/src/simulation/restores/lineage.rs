@@ -27,8 +27,8 @@ type Applied = (u32, Told<Bytes>);
 #[derive(Clone)]
 struct Entry {
     applied: Applied,
-    /// The index in the log. The entries that a recovery has cut off, and that a database has kept,
-    /// have the last index before that recovery.
+    /// The index in the log. A recovery can cut entries off the log while a database keeps their effects. All
+    /// such entries get the last index that the log had at that recovery.
     at: LogIndex,
     /// The index to which this entry jumps ahead, if it begins a restored cluster.
     skips_to: Option<LogIndex>,
@@ -90,7 +90,8 @@ impl Lineage {
         let last = backup.last.index;
         let kept = backup.commit.max(backup.snapshot);
         skips.0.retain(|(at, _)| *at <= last.max(kept));
-        // A database keeps the jump of an entry that the recovery has cut off.
+        // A recovery may have cut off an entry that made the indexes jump. The database still contains that
+        // jump, so it moves to the last remaining entry.
         for (at, to) in skips.0.iter_mut().filter(|(at, _)| *at > last) {
             (*at, *to) = (last, LogIndex(to.0 - (at.0 - last.0)));
         }
