@@ -141,7 +141,8 @@ impl World {
     }
 
     /// Waits until each group has had a period without any packet. This can take minutes: a voter with a
-    /// higher priority keeps offering to lead, and waits longer if its earlier attempts have failed.
+    /// higher priority keeps offering to lead, and each of its recent attempts doubles the time that the
+    /// leader lets it wait.
     pub async fn await_no_packets(&self, groups: &[GroupId]) {
         self.await_none(groups, Duration::from_secs(2), Duration::from_secs(300), |it| it.packets)
             .await;
