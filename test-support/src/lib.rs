@@ -4,6 +4,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
 mod chromium;
+mod cluster;
+mod dir;
+pub mod http;
 mod length;
 pub mod nginx;
 mod ports;
@@ -14,8 +17,10 @@ mod skip;
 mod wait;
 
 pub use self::chromium::Browser;
+pub use self::cluster::{NodeProcess, ProcessCluster};
+pub use self::dir::TestDir;
 pub use self::length::{is_long, seeds, short_or_long};
-pub use self::ports::{free_address, free_members};
+pub use self::ports::{free_address, free_members, member_list};
 pub use self::process::{Process, is_ignored, signal};
 pub use self::ran::Ran;
 pub use self::skip::skip;

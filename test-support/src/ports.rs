@@ -75,6 +75,13 @@ fn close(listener: TcpListener) {
 
 /// Returns the members 1 to `count` with free addresses, in the form of `--cluster`.
 pub fn free_members(count: usize) -> String {
-    let members: Vec<_> = (1..=count).map(|id| format!("{id}={}", free_address())).collect();
+    let addresses: Vec<_> = (0..count).map(|_| free_address()).collect();
+    member_list(&addresses)
+}
+
+/// Returns the members 1, 2 and so on with these addresses, in the form of `--cluster`.
+pub fn member_list(addresses: &[String]) -> String {
+    let member = |(index, address): (usize, &String)| format!("{}={address}", index + 1);
+    let members: Vec<_> = addresses.iter().enumerate().map(member).collect();
     members.join(",")
 }

@@ -6,11 +6,11 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::Command;
 
-use test_support::{Ran, eventually};
+use test_support::{NodeProcess, Ran, eventually};
 
 use crate::bad_input::files;
 use crate::damage::damage;
-use crate::process::{Cluster, NodeProcess, PROGRAM};
+use crate::process::{Cluster, PROGRAM};
 
 /// Runs a command that needs a tool or a right. Reports a skip if the command fails.
 fn works(command: &mut Command) -> bool {
@@ -177,7 +177,7 @@ fn start_when_room_is_freed(
     disk: &SmallDisk,
 ) -> NodeProcess {
     let log = cluster.dir().join("waiting.log");
-    let node = NodeProcess::spawn(PROGRAM, &cluster.command(id, init), &log);
+    let node = NodeProcess::spawn(Command::new(PROGRAM).args(cluster.command(id, init)), &log);
     eventually("the node waits", || node.logged().find("waits for room on the disk"));
     assert!(!node.is_ready());
     fs::remove_file(disk.0.join(FILLER)).unwrap();

@@ -3,7 +3,6 @@
 mod bad_input;
 mod browser;
 mod catch_up;
-pub(crate) mod client;
 mod closing;
 mod dashboard;
 mod idempotency;

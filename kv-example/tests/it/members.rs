@@ -6,7 +6,7 @@ use std::fs;
 use test_support::eventually;
 
 use crate::load::Load;
-use crate::process::{Cluster, NodeProcess, run};
+use crate::process::{Cluster, run, start_node};
 
 /// How often `machines_are_replaced_under_load` replaces all three nodes.
 fn rounds() -> usize {
@@ -113,7 +113,7 @@ fn invalid_membership_changes_are_refused() {
         let mut command = cluster.command(id, false);
         command.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let log = cluster.dir().join("refused.log");
-        NodeProcess::start(&command, &log).map(drop).expect_err("the node is refused")
+        start_node(&command, &log).map(drop).expect_err("the node is refused")
     };
     assert!(start(2, &["--join"]).contains("a data directory already"));
     assert!(start(2, &["--rejoin"]).contains("a data directory already"));
@@ -123,7 +123,7 @@ fn invalid_membership_changes_are_refused() {
     cluster.moves(3);
     let log = cluster.dir().join("refused.log");
     let rejoins = [cluster.command(3, false), vec!["--rejoin".to_owned()]].concat();
-    let refused = NodeProcess::start(&rejoins, &log).map(drop).expect_err("no node answers");
+    let refused = start_node(&rejoins, &log).map(drop).expect_err("no node answers");
     assert!(refused.contains("none of the nodes answers"), "{refused}");
     assert!(!cluster.data(3).exists());
 }
@@ -156,7 +156,7 @@ fn node_without_disk_rejoins_when_added_again() {
     });
     cluster.lose(2);
     let log = cluster.dir().join("refused.log");
-    let refused = NodeProcess::start(&cluster.command(2, true), &log).map(drop);
+    let refused = start_node(&cluster.command(2, true), &log).map(drop);
     let refused = refused.expect_err("the node is refused");
     assert!(refused.contains("node 2 has run before") && refused.contains("--rejoin"), "{refused}");
     assert!(!cluster.data(2).exists());
@@ -179,7 +179,7 @@ fn init_refuses_intact_directory() {
     cluster.run(&["put", "k", "v"]).ok();
     cluster.kill(2);
     let log = cluster.dir().join("refused.log");
-    let refused = NodeProcess::start(&cluster.command(2, true), &log).map(drop);
+    let refused = start_node(&cluster.command(2, true), &log).map(drop);
     let refused = refused.expect_err("the node is refused");
     assert!(refused.contains("it is a data directory already"), "{refused}");
     cluster.restart(2);
@@ -203,8 +203,8 @@ fn node_initialized_after_disk_loss_does_not_count() {
     let log = cluster.dir().join("again.log");
     // Pause the other nodes. Otherwise they would tell the new node that node 2 has run before.
     [1, 3].iter().for_each(|id| cluster.node(*id).signal("STOP"));
-    let _again = NodeProcess::start(&command, &log)
-        .expect("its empty disk does not show that it ran before");
+    let _again =
+        start_node(&command, &log).expect("its empty disk does not show that it ran before");
     [1, 3].iter().for_each(|id| cluster.node(*id).signal("CONT"));
     assert_eq!(cluster.member(2)["other_incarnation"], true);
     assert!(cluster.run(&["members"]).ok().text().contains("as another incarnation"));

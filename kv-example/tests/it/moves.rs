@@ -2,7 +2,7 @@
 
 use test_support::{free_address, free_members};
 
-use crate::process::{Cluster, NodeProcess, run};
+use crate::process::{Cluster, run, start_node};
 
 #[test]
 fn nodes_find_member_at_new_address() {
@@ -46,8 +46,7 @@ fn node_outside_cluster_text_starts_with_listen_option() {
     let command =
         ["node", "--id", "9", "--cluster", &cluster.members, "--data", &data, "--init", "--listen"];
     let command: Vec<String> = command.into_iter().chain([&*address]).map(str::to_owned).collect();
-    let _node =
-        NodeProcess::start(&command, &cluster.dir().join("node9.log")).expect("the node starts");
+    let _node = start_node(&command, &cluster.dir().join("node9.log")).expect("the node starts");
     let status = run(&["status", "--json", "--cluster", &format!("9={address}")]).ok().json();
     let own = status.as_array().unwrap().iter().find(|status| status["id"] == 9).unwrap();
     assert_eq!(own["role"], "follower");

@@ -8,10 +8,10 @@ use std::net::{TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::process::Command;
 
-use test_support::{Ran, eventually};
+use test_support::http::get;
+use test_support::{NodeProcess, Ran, eventually};
 
-use crate::http::client::get;
-use crate::process::{NodeProcess, PROGRAM, run};
+use crate::process::{PROGRAM, run, start_node};
 
 /// Adds the addresses 10.0.0.2 and 2001:db8::2 to the loopback interface. Packets to any other
 /// address of 2001:db8::/32 are lost.
@@ -88,7 +88,7 @@ fn start(members: &str, ids: &[usize], options: &[&str]) -> (tempfile::TempDir, 
         let mut args = args.map(str::to_owned).to_vec();
         args.push(data.display().to_string());
         args.extend(options.iter().map(|option| (*option).to_owned()));
-        NodeProcess::start(&args, &dir.path().join(format!("log{id}"))).unwrap()
+        start_node(&args, &dir.path().join(format!("log{id}"))).unwrap()
     };
     let nodes = std::thread::scope(|scope| {
         let starting: Vec<_> = ids.iter().map(|id| scope.spawn(move || start(id))).collect();
@@ -157,7 +157,8 @@ fn automatic_node_waits_until_its_own_name_is_known() {
     // Start twice: the node must wait both at its first start and when it already has data.
     for _ in 0..2 {
         std::fs::write(hosts_file(), "").unwrap();
-        let mut node = NodeProcess::spawn(PROGRAM, &args, &dir.path().join("log"));
+        let mut node =
+            NodeProcess::spawn(Command::new(PROGRAM).args(&args), &dir.path().join("log"));
         eventually("the node says why it waits", || {
             assert!(node.runs(), "{}", node.logged());
             node.logged().contains("waits for its own name: alpha").then_some(())

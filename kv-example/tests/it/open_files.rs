@@ -8,10 +8,10 @@ use std::process::Command;
 
 use raft_rsm::{Client, NodeId, block_on};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
-use test_support::{Ran, TIME_LIMIT, eventually, free_address};
+use test_support::http::get;
+use test_support::{NodeProcess, Ran, TIME_LIMIT, eventually, free_address};
 
-use crate::http::client::get;
-use crate::process::{Cluster, NodeProcess, PROGRAM};
+use crate::process::{Cluster, PROGRAM};
 
 const LIMIT: usize = 128;
 
@@ -27,7 +27,8 @@ fn restart_limited(cluster: &mut Cluster, foreign: usize) -> NodeProcess {
     let prepare =
         format!("ulimit -n {LIMIT}; for ((n = 0; n < {foreign}; n++)); do exec {{fd}}<&0; done");
     let args = in_shell(cluster, &prepare);
-    let node = NodeProcess::spawn("bash", &args, &cluster.dir().join("limited.log"));
+    let log = cluster.dir().join("limited.log");
+    let node = NodeProcess::spawn(Command::new("bash").args(args), &log);
     assert!(node.becomes_ready(), "{}", node.logged());
     node
 }

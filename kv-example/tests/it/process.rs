@@ -1,12 +1,11 @@
-//! Runs the program as processes, for the tests. Dropping a node kills its process.
+//! Runs the program as processes, for the tests: its command lines, and its client commands.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::ops::{Deref, DerefMut};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 
-use test_support::{Process, Ran, eventually, free_address, free_members};
+use test_support::{NodeProcess, ProcessCluster, Ran, eventually, free_address};
 
 /// The maximum number of attempts to start a cluster. A start can fail because another process has
 /// taken a port that was free a moment ago.
@@ -19,17 +18,35 @@ pub(crate) fn run(args: &[&str]) -> Ran {
     Ran::of(Command::new(PROGRAM).args(args))
 }
 
-/// A cluster of nodes in their own processes, with their data in a temporary directory.
+/// Starts a node outside of any [`Cluster`], and returns when it listens. If the node ends instead,
+/// returns its output on stderr.
+pub(crate) fn start_node(args: &[String], log: &Path) -> Result<NodeProcess, String> {
+    NodeProcess::start(Command::new(PROGRAM).args(args), log)
+}
+
+/// A cluster of nodes of this program. It dereferences to [`ProcessCluster`], which has the field
+/// `members`, the directories, and the methods that kill a node.
 pub(crate) struct Cluster {
-    pub(crate) members: String,
-    dir: tempfile::TempDir,
+    processes: ProcessCluster,
+    /// More options for later starts. `{id}` in an option stands for the id of the node.
     pub(crate) options: Vec<String>,
-    nodes: BTreeMap<usize, NodeProcess>,
     /// The current addresses of nodes that do not listen at the address in `members`.
     moved: BTreeMap<usize, String>,
+    /// The HTTP address that each node has reported at its latest start, if it serves HTTP.
+    reported_http: BTreeMap<usize, String>,
 }
 
 impl Cluster {
+    /// Chooses the addresses of nodes 1 to `count`, and starts none of them.
+    pub(crate) fn new(count: usize, options: &[&str]) -> Cluster {
+        Cluster {
+            processes: ProcessCluster::new(count),
+            options: options.iter().map(|option| (*option).to_owned()).collect(),
+            moved: BTreeMap::new(),
+            reported_http: BTreeMap::new(),
+        }
+    }
+
     /// Starts nodes 1 to `count` for the first time, with `options` added to their command lines.
     /// `{id}` in an option stands for the id of the node.
     pub(crate) fn start(count: usize, options: &[&str]) -> Cluster {
@@ -39,35 +56,29 @@ impl Cluster {
     /// Starts a cluster whose nodes run `program`, which must accept the same command line.
     pub(crate) fn start_as(program: &str, count: usize, options: &[&str]) -> Cluster {
         for _ in 0..STARTS_MAX {
-            let mut cluster = Cluster {
-                members: free_members(count),
-                dir: tempfile::tempdir().expect("a temporary directory"),
-                options: options.iter().map(|option| (*option).to_owned()).collect(),
-                nodes: BTreeMap::new(),
-                moved: BTreeMap::new(),
-            };
-            let all = (1..=count).all(|id| {
+            let mut cluster = Cluster::new(count, options);
+            let started = (1..=count).try_for_each(|id| {
                 let command = cluster.command(id, true);
-                let node = NodeProcess::start_as(program, &command, &cluster.log(id));
-                node.map(|node| cluster.nodes.insert(id, node)).is_ok()
+                cluster.launch(id, program, &command)
             });
-            if all {
+            if started.is_ok() {
                 return cluster;
             }
         }
         panic!("no cluster could be started in {STARTS_MAX} tries");
     }
 
-    pub(crate) fn data(&self, id: usize) -> PathBuf {
-        self.dir.path().join(format!("node{id}"))
-    }
-
-    pub(crate) fn dir(&self) -> &Path {
-        self.dir.path()
-    }
-
-    fn log(&self, id: usize) -> PathBuf {
-        self.dir.path().join(format!("node{id}.log"))
+    /// Starts a node, waits until it listens, and remembers its HTTP address. If the node ends instead,
+    /// returns its output on stderr.
+    fn launch(&mut self, id: usize, program: &str, args: &[String]) -> Result<(), String> {
+        self.processes.try_start(id, Command::new(program).args(args))?;
+        self.reported_http.remove(&id);
+        let line = self.processes.node(id).line(0);
+        let http = line.rsplit(' ').next().filter(|_| line.contains(", serves HTTP"));
+        if let Some(address) = http {
+            self.reported_http.insert(id, address.to_owned());
+        }
+        Ok(())
     }
 
     /// Returns the command line of a node.
@@ -98,16 +109,15 @@ impl Cluster {
     pub(crate) fn restart_with(&mut self, id: usize, options: &[&str]) {
         let mut command = self.command(id, false);
         command.extend(options.iter().map(|option| (*option).to_owned()));
-        let node = NodeProcess::start(&command, &self.log(id));
-        self.nodes.insert(id, node.unwrap_or_else(|error| panic!("node {id}: {error}")));
+        self.launch(id, PROGRAM, &command).unwrap_or_else(|error| panic!("node {id}: {error}"));
     }
 
     /// Kills a node, and starts it again with another program.
     #[track_caller]
     pub(crate) fn replace(&mut self, id: usize, program: &str) {
         self.kill(id);
-        let node = NodeProcess::start_as(program, &self.command(id, false), &self.log(id));
-        self.nodes.insert(id, node.unwrap_or_else(|error| panic!("node {id}: {error}")));
+        let command = self.command(id, false);
+        self.launch(id, program, &command).unwrap_or_else(|error| panic!("node {id}: {error}"));
     }
 
     /// Starts a node with an empty directory on a free port, so that it can be added. Returns its
@@ -132,7 +142,7 @@ impl Cluster {
         let now = std::mem::replace(&mut self.members, members.to_owned());
         let command = self.command(id, false);
         self.members = now;
-        NodeProcess::start(&command, &self.log(id)).expect("its directory is sound")
+        start_node(&command, &self.log(id)).expect("its directory is sound")
     }
 
     /// Returns the addresses of nodes that were started by [`Cluster::join`], in the form of
@@ -140,12 +150,6 @@ impl Cluster {
     pub(crate) fn addresses(&self, ids: &[usize]) -> String {
         let texts = ids.iter().map(|id| format!("{id}={}", self.moved[id]));
         texts.collect::<Vec<_>>().join(",")
-    }
-
-    /// Kills a node and deletes its data.
-    pub(crate) fn lose(&mut self, id: usize) {
-        self.kill(id);
-        std::fs::remove_dir_all(self.data(id)).expect("there is a directory");
     }
 
     /// Adds a node to the cluster, with the command `add`.
@@ -180,23 +184,16 @@ impl Cluster {
         voters.filter_map(|member| member["id"].as_u64()).collect()
     }
 
-    /// Kills a node, as `kill -9` does.
-    pub(crate) fn kill(&mut self, id: usize) {
-        self.nodes.remove(&id);
-    }
-
-    pub(crate) fn node(&mut self, id: usize) -> &mut NodeProcess {
-        self.nodes.get_mut(&id).expect("the node runs")
-    }
-
     /// Returns the HTTP address of a node, or `None` if the node is down.
     pub(crate) fn http_if_it_runs(&self, id: usize) -> Option<String> {
-        self.nodes.get(&id)?.http.clone()
+        let is_started = self.started().contains(&id);
+        self.reported_http.get(&id).filter(|_| is_started).cloned()
     }
 
     #[track_caller]
     pub(crate) fn http(&self, id: usize) -> &str {
-        self.nodes[&id].http.as_deref().expect("the node serves HTTP")
+        assert!(self.started().contains(&id), "node {id} is down");
+        self.reported_http.get(&id).map(String::as_str).expect("the node serves HTTP")
     }
 
     /// Runs a client command. `args` begins with the name of the command.
@@ -225,55 +222,16 @@ impl Cluster {
     }
 }
 
-/// A node in its own process, whose stderr goes to a file.
-pub(crate) struct NodeProcess {
-    process: Process,
-    log: PathBuf,
-    /// The HTTP address of the node, if it serves HTTP and its start was awaited.
-    http: Option<String>,
-}
+impl Deref for Cluster {
+    type Target = ProcessCluster;
 
-impl NodeProcess {
-    /// Starts a node, and returns when it listens. If the node ends instead, returns its output on
-    /// stderr.
-    pub(crate) fn start(args: &[String], log: &Path) -> Result<NodeProcess, String> {
-        NodeProcess::start_as(PROGRAM, args, log)
-    }
-
-    fn start_as(program: &str, args: &[String], log: &Path) -> Result<NodeProcess, String> {
-        let node = NodeProcess::spawn(program, args, log);
-        if !node.becomes_ready() {
-            return Err(node.logged());
-        }
-        let line = node.line(0);
-        let http = line.rsplit(' ').next().filter(|_| line.contains(", serves HTTP"));
-        Ok(NodeProcess { http: http.map(str::to_owned), ..node })
-    }
-
-    /// Starts a node, and does not wait for it.
-    pub(crate) fn spawn(program: &str, args: &[String], log: &Path) -> NodeProcess {
-        let mut command = Command::new(program);
-        command.args(args).stdin(Stdio::null()).stdout(Stdio::piped());
-        let process = Process::spawn(command.stderr(File::create(log).unwrap()));
-        NodeProcess { process, log: log.to_owned(), http: None }
-    }
-
-    /// Returns the node's output on stderr.
-    pub(crate) fn logged(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+    fn deref(&self) -> &ProcessCluster {
+        &self.processes
     }
 }
 
-impl Deref for NodeProcess {
-    type Target = Process;
-
-    fn deref(&self) -> &Process {
-        &self.process
-    }
-}
-
-impl DerefMut for NodeProcess {
-    fn deref_mut(&mut self) -> &mut Process {
-        &mut self.process
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut ProcessCluster {
+        &mut self.processes
     }
 }

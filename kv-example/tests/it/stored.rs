@@ -4,7 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::http::client::{ask, get};
+use test_support::http::{ask, get};
+
 use crate::process::{Cluster, run};
 use crate::recovery::copy;
 

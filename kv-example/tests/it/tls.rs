@@ -7,12 +7,12 @@ use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
+use test_support::http::{self, Response};
 use test_support::{Browser, Ran, eventually};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
 
-use crate::http::client::{self, Response};
 use crate::process::{Cluster, PROGRAM, run};
 
 type Https = BufReader<StreamOwned<ClientConnection, TcpStream>>;
@@ -84,15 +84,15 @@ impl Certs {
             Err(_) => config.with_no_client_auth(),
         };
         let tls = ClientConnection::new(config.into(), "127.0.0.1".try_into().unwrap()).unwrap();
-        let mut stream = StreamOwned::new(tls, client::connect(node));
+        let mut stream = StreamOwned::new(tls, http::connect(node));
         let bearer = format!("Bearer {proof}");
         let header = proof.starts_with("kv_").then_some(("authorization", &*bearer));
-        stream.write_all(&client::request(node, method, path, header.as_slice(), b"")).unwrap();
+        stream.write_all(&http::request(node, method, path, header.as_slice(), b"")).unwrap();
         BufReader::new(stream)
     }
 
     fn ask(&self, node: &str, proof: &str, method: &str, path: &str) -> Response {
-        client::read(&mut self.send(node, proof, method, path))
+        http::read(&mut self.send(node, proof, method, path))
     }
 }
 
@@ -264,10 +264,10 @@ fn https_takes_roles_from_tokens_and_certificates() {
     for path in ["/v1/kv", "/v1/watch", "/v1/status", "/metrics", "/healthz/../metrics"] {
         assert_eq!(certs.ask(node, "", "GET", path).is(401).header("www-authenticate"), "Bearer");
         certs.ask(node, "kv_wrong", "GET", path).fails(401, "unauthenticated");
-        client::get(node, path).fails(403, "tls-required");
+        http::get(node, path).fails(403, "tls-required");
     }
     certs.ask(node, "", "GET", "/readyz").is(200);
-    client::get(node, "/healthz").is(200);
+    http::get(node, "/healthz").is(200);
 
     cluster.run(&["status"]).fails(2, &["requires TLS"]);
     let metrics = certs.ask(node, &reader, "GET", "/metrics").is(200);
@@ -307,7 +307,7 @@ fn revocation_ends_open_watches() {
         certs.send(node, "read", "GET", "/v1/watch"),
     ];
     for watch in &mut watches {
-        client::read_head(watch).is(200);
+        http::read_head(watch).is(200);
     }
     fs::write(certs.path("tokens"), "a mistake").unwrap();
     certs.change(&["--revoke", "read"]).ok();
@@ -347,11 +347,11 @@ fn stalled_handshakes_displace_no_http_client() {
         &["--tls", &certs.path("node1"), "--http", "127.0.0.1:0", "--http-connections-max", "16"],
     );
     let node = cluster.http(1);
-    let mut idle = BufReader::new(client::connect(node));
+    let mut idle = BufReader::new(http::connect(node));
     for _ in 0..3 {
         idle.get_mut().write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-        client::read(&mut idle).is(200);
-        let stalled = std::iter::repeat_with(|| client::connect(node)).take(40);
+        http::read(&mut idle).is(200);
+        let stalled = std::iter::repeat_with(|| http::connect(node)).take(40);
         let _stalled: Vec<_> =
             stalled.inspect(|mut stream| stream.write_all(&[22, 3, 1]).unwrap()).collect();
         certs.ask(node, "read", "GET", "/v1/status").is(200);
@@ -367,7 +367,7 @@ fn node_in_transition_serves_both_and_says_so() {
     cluster.kill(1);
     cluster.restart_with(1, &["--tls", &certs.path("node1"), "--tls-accept-plain"]);
     certs.run(&cluster, "read", &["get", "k"]).ok();
-    client::get(cluster.http(1), "/v1/kv/k").is(200);
+    http::get(cluster.http(1), "/v1/kv/k").is(200);
     // The client first opens a connection to ask for the cluster id. The node may still count that
     // connection.
     let status = eventually("one plain connection", || {

@@ -13,7 +13,7 @@ use std::thread;
 
 use futures::future::try_join_all;
 use raft_rsm::{Client, block_on};
-use test_support::{Process, Ran, eventually, free_members};
+use test_support::{ProcessCluster, Ran, eventually};
 
 use crate::{Command, Queue};
 
@@ -107,9 +107,7 @@ fn respond(mut stream: &TcpStream, status: &str) {
 }
 
 struct Site {
-    nodes: BTreeMap<usize, Process>,
-    dir: tempfile::TempDir,
-    members: String,
+    cluster: ProcessCluster,
     webhook: String,
     receiver: Arc<Mutex<Receiver>>,
     client: Client<Queue>,
@@ -120,7 +118,7 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let members = free_members(3);
+        let cluster = ProcessCluster::new(3);
         let webhook = format!("http://{}", listener.local_addr().unwrap());
         let receiver = Arc::<Mutex<Receiver>>::default();
         let shared = Arc::clone(&receiver);
@@ -130,31 +128,21 @@ impl Site {
                 thread::spawn(move || serve(stream, &receiver));
             }
         });
-        let dir = tempfile::tempdir().unwrap();
-        let client = raft_rsm::connect(&members.parse().unwrap());
-        (1..=3).for_each(|id| std::fs::create_dir(dir.path().join(format!("node{id}"))).unwrap());
-        Site {
-            nodes: BTreeMap::new(),
-            dir,
-            members,
-            webhook,
-            receiver,
-            client,
-            jobs: BTreeMap::new(),
-        }
+        let client = raft_rsm::connect(&cluster.members.parse().unwrap());
+        (1..=3).for_each(|id| cluster.test_dir().create_data(id));
+        Site { cluster, webhook, receiver, client, jobs: BTreeMap::new() }
     }
 
     fn command(&self, line: &str) -> process::Command {
-        let mut command = process::Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "tests::jobs_processes::program", "--ignored", "--nocapture"]);
-        command.current_dir(self.dir.path()).env_clear();
-        command.env(LINE, format!("jobs {line} --cluster {}", self.members));
+        let mut command = self.cluster.test_dir().ignored_test("tests::jobs_processes::program");
+        command.env(LINE, format!("jobs {line} --cluster {}", self.cluster.members));
         command
     }
 
     fn start(&mut self, id: usize) {
         let line = format!("node --auto --id {id} --data node{id} --webhook {}/{id}", self.webhook);
-        self.nodes.insert(id, Process::start(&mut self.command(&line)));
+        let mut command = self.command(&line);
+        self.cluster.spawn(id, &mut command);
     }
 
     /// Adds `count` jobs at once, and returns the id of one of them.
@@ -179,8 +167,8 @@ impl Site {
     /// delivered a job that was added after the fault.
     fn replace_leader(&mut self, old: usize, fault: Fault) {
         match fault {
-            Fault::Kill => drop(self.nodes.remove(&old)),
-            Fault::Pause => self.nodes[&old].signal("STOP"),
+            Fault::Kill => self.cluster.kill(old),
+            Fault::Pause => self.cluster.node(old).signal("STOP"),
             Fault::Transfer => {}
         }
         eventually("a call of another node", || {
@@ -193,7 +181,7 @@ impl Site {
         });
         match fault {
             Fault::Kill => self.start(old),
-            Fault::Pause => self.nodes[&old].signal("CONT"),
+            Fault::Pause => self.cluster.node(old).signal("CONT"),
             Fault::Transfer => {}
         }
     }
@@ -235,7 +223,7 @@ fn jobs_arrive_and_stale_calls_are_refused_in_processes() {
     eventually("a duplicate", || (site.receiver.lock().unwrap().duplicates > 0).then_some(()));
     let failures = || Some(block_on(site.client.query(&Some(redirected))).ok()?.first()?.failures);
     eventually("a retry of the redirected job", || failures().filter(|failures| *failures > 0));
-    assert!(site.nodes.values_mut().all(Process::runs));
+    assert!((1..=3).all(|id| site.cluster.node(id).runs()));
 
     let Receiver { calls, accepted, duplicates, refused, .. } = &*site.receiver.lock().unwrap();
     let callers: BTreeSet<_> = calls.iter().map(|call| (call.number, call.node)).collect();

@@ -12,7 +12,7 @@ use raft_rsm::{Context, SnapshotView, StateMachine};
 use raft_service::{ClientArgs, Node, Service};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use test_support::{Process, eventually, free_address};
+use test_support::{Process, TestDir, eventually, free_address, member_list};
 
 pub(crate) const LINE: &str = "SERVICE_COMMAND_LINE";
 
@@ -86,17 +86,18 @@ pub(crate) fn exit_after(service: Service, line: &str) {
     std::process::exit((0..=2).find(|known| ExitCode::from(*known) == code).unwrap().into());
 }
 
-/// A temporary directory in which processes run.
+/// A temporary directory in which processes run. Unlike `test_support::ProcessCluster`, it leaves each
+/// process to the test that has started it.
 pub(crate) struct Site {
-    dir: tempfile::TempDir,
+    dir: TestDir,
     /// The addresses of the nodes 1, 2 and so on.
     pub(crate) addresses: Vec<String>,
 }
 
 impl Site {
     pub(crate) fn new(nodes: usize) -> Site {
-        let dir = tempfile::tempdir().unwrap();
-        (1..=nodes).for_each(|id| fs::create_dir(dir.path().join(format!("node{id}"))).unwrap());
+        let dir = TestDir::create();
+        (1..=nodes).for_each(|id| dir.create_data(id));
         let addresses = (0..nodes).map(|_| free_address()).collect();
         Site { dir, addresses }
     }
@@ -111,8 +112,7 @@ impl Site {
 
     /// Returns the list of the first nodes, with their ids.
     pub(crate) fn list(&self, nodes: usize) -> String {
-        let items = (1..=nodes).map(|id| format!("{id}={}", self.addresses[id - 1]));
-        items.collect::<Vec<_>>().join(",")
+        member_list(&self.addresses[..nodes])
     }
 
     pub(crate) fn service(&self, line: &str) -> Command {
@@ -121,21 +121,14 @@ impl Site {
 
     /// Returns the command that runs the ignored test `main` as a service.
     pub(crate) fn program(&self, main: &str, line: &str) -> Command {
-        let mut command = self.command(std::env::current_exe().unwrap());
-        command.args(["--exact", main, "--ignored", "--nocapture", "--quiet"]);
+        let mut command = self.dir.ignored_test(main);
         command.env(LINE, line);
         command
     }
 
     pub(crate) fn raftctl(&self, line: &str) -> Command {
-        let mut command = self.command(env!("CARGO_BIN_EXE_raftctl").into());
+        let mut command = self.dir.command(env!("CARGO_BIN_EXE_raftctl"));
         command.args(line.split(' '));
-        command
-    }
-
-    fn command(&self, program: PathBuf) -> Command {
-        let mut command = Command::new(program);
-        command.current_dir(self.dir.path()).env_clear().stdin(Stdio::null());
         command
     }
 

@@ -2,36 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::PathBuf;
+use std::ops::{Deref, DerefMut};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use test_support::{Ran, eventually, free_address, free_members};
+use test_support::http::{Response, try_ask};
+use test_support::{eventually, free_address};
 
-use crate::http::client::{Response, try_ask};
-use crate::process::{NodeProcess, PROGRAM, run};
+use crate::process::{Cluster, PROGRAM};
 
-/// The processes and the directories of nodes with `--auto`.
+/// A cluster whose nodes start with `--auto`. It dereferences to [`Cluster`].
 pub(super) struct Nodes {
-    /// The value of `--cluster`.
-    pub(super) members: String,
-    /// More options for later starts.
-    pub(super) options: Vec<String>,
-    running: BTreeMap<usize, NodeProcess>,
-    http: BTreeMap<usize, String>,
-    dir: tempfile::TempDir,
+    cluster: Cluster,
+    /// The HTTP address of each node. The test chooses it, because it sends requests to nodes that are not
+    /// ready, and such a node has not reported an address yet.
+    chosen_http: BTreeMap<usize, String>,
 }
 
 impl Nodes {
     /// Chooses the addresses of nodes 1 to `count`, and starts none of them.
     pub(super) fn new(count: usize) -> Nodes {
-        Nodes {
-            members: free_members(count),
-            options: Vec::new(),
-            running: BTreeMap::new(),
-            http: BTreeMap::new(),
-            dir: tempfile::tempdir().unwrap(),
-        }
+        Nodes { cluster: Cluster::new(count, &[]), chosen_http: BTreeMap::new() }
     }
 
     /// Starts all nodes, and waits until they have written the key `k`.
@@ -47,39 +39,32 @@ impl Nodes {
         self.members.split(',').nth(id - 1).unwrap().split_once('=').unwrap().1.to_owned()
     }
 
-    pub(super) fn data(&self, id: usize) -> PathBuf {
-        self.dir.path().join(id.to_string())
-    }
-
     /// Starts a node, and does not wait for it.
     pub(super) fn start(&mut self, id: usize) {
-        let data = self.data(id);
-        let http = self.http.entry(id).or_insert_with(free_address);
-        fs::create_dir_all(&data).unwrap();
-        let number = id.to_string();
-        let path = data.to_str().unwrap();
-        let args = ["node", "--auto", "--id", &number, "--cluster", &self.members];
-        let args = args.into_iter().chain(["--data", path, "--http", http]).map(str::to_owned);
-        let args: Vec<_> = args.chain(self.options.iter().cloned()).collect();
-        self.running.insert(id, NodeProcess::spawn(PROGRAM, &args, &data.with_extension("log")));
+        self.cluster.test_dir().create_data(id);
+        let http = self.chosen_http.entry(id).or_insert_with(free_address).clone();
+        let mut command = Command::new(PROGRAM);
+        command.args(self.cluster.command(id, false)).args(["--auto", "--http", http.as_str()]);
+        self.cluster.spawn(id, &mut command);
     }
 
-    pub(super) fn node(&mut self, id: usize) -> &mut NodeProcess {
-        self.running.get_mut(&id).unwrap()
-    }
-
-    /// Kills a node, as `kill -9` does.
+    /// Kills a node, as `kill -9` does. Asserts that the node was still running.
     #[track_caller]
     pub(super) fn kill(&mut self, id: usize) {
-        assert!(self.node(id).runs(), "node {id} has ended by itself");
-        self.running.remove(&id);
+        self.assert_runs(id);
+        self.cluster.kill(id);
     }
 
-    /// Kills a node, and deletes its data.
+    /// Kills a node, and deletes its data. Asserts that the node was still running.
     #[track_caller]
     pub(super) fn wipe(&mut self, id: usize) {
-        self.kill(id);
-        fs::remove_dir_all(self.data(id)).unwrap();
+        self.assert_runs(id);
+        self.cluster.lose(id);
+    }
+
+    #[track_caller]
+    fn assert_runs(&mut self, id: usize) {
+        assert!(self.node(id).runs(), "node {id} has ended by itself");
     }
 
     /// Returns the id of the cluster in the directory of a node, or `None` if the node has no data.
@@ -88,18 +73,8 @@ impl Nodes {
         identity.lines().find_map(|line| line.strip_prefix("cluster ")).map(str::to_owned)
     }
 
-    /// Runs a client command. `args` begins with the name of the command.
-    pub(super) fn run(&self, args: &[&str]) -> Ran {
-        run(&[&args[..1], &["--cluster", &self.members], &args[1..]].concat())
-    }
-
-    /// Returns the output of `status --json`, which has one item for each node.
-    pub(super) fn status(&self) -> Vec<Value> {
-        serde_json::from_slice(&self.run(&["status", "--json"]).stdout).unwrap_or_default()
-    }
-
     pub(super) fn get(&self, id: usize, path: &str) -> Option<Response> {
-        try_ask(&self.http[&id], "GET", path, &[], b"", Duration::from_secs(5)).ok()
+        try_ask(&self.chosen_http[&id], "GET", path, &[], b"", Duration::from_secs(5)).ok()
     }
 
     /// Waits until the node runs without data and says why it waits. Both its log and `/readyz`
@@ -121,7 +96,7 @@ impl Nodes {
     #[track_caller]
     pub(super) fn wait_until_ready(&mut self, id: usize) {
         eventually(&format!("node {id} is ready"), || {
-            assert!(self.node(id).runs(), "node {id} has ended by itself");
+            self.assert_runs(id);
             self.node(id).is_ready().then_some(())
         });
     }
@@ -130,7 +105,7 @@ impl Nodes {
     /// and have one leader. Returns the id of the cluster.
     #[track_caller]
     pub(super) fn wait_for_one_cluster(&mut self) -> String {
-        let ids: Vec<_> = self.running.keys().copied().collect();
+        let ids = self.started();
         ids.iter().for_each(|id| self.wait_until_ready(*id));
         eventually("the configuration names all nodes as voters", || {
             let members = self.run(&["members", "--json"]).stdout;
@@ -156,12 +131,16 @@ impl Nodes {
     }
 }
 
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for (id, node) in &self.running {
-                eprintln!("the log of node {id}:\n{}", node.logged());
-            }
-        }
+impl Deref for Nodes {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl DerefMut for Nodes {
+    fn deref_mut(&mut self) -> &mut Cluster {
+        &mut self.cluster
     }
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use raft_sim::history::Ended;
 use raft_sim::model::register::{Reply, Request};
 use test_support::TIME_LIMIT;
+use test_support::http::{Response, try_ask};
 
 use super::{Chaos, KEYS, Told};
-use crate::http::client::{Response, try_ask};
 
 /// The time limit of a request. It is longer than any pause of a node.
 const TIMEOUT: Duration = Duration::from_secs(3);

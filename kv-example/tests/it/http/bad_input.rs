@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use test_support::free_members;
+use test_support::http::{ask, connect, get, put, read, send};
 
-use super::client::{ask, connect, get, put, read, send};
 use super::{cluster, leader};
 use crate::process::run;
 

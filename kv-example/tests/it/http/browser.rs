@@ -3,9 +3,9 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 
+use test_support::http::put;
 use test_support::{Browser, free_address};
 
-use super::client::put;
 use super::{cluster, leader};
 use crate::process::Cluster;
 

@@ -9,9 +9,9 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use test_support::http::{get, put};
 use test_support::{Browser, Process, eventually};
 
-use super::client::{get, put};
 use super::{cluster, leader};
 use crate::process::{Cluster, PROGRAM};
 

@@ -2,10 +2,11 @@
 
 use std::io::{BufReader, Write};
 
-use super::client::{Response, connect, read, read_head};
+use test_support::http::{Response, connect, read, read_head};
+
 use super::{cluster, leader};
 
-/// Sends a whole request, and only then reads the response. Unlike `client::send`, this function
+/// Sends a whole request, and only then reads the response. Unlike `http::send`, this function
 /// fails on a write error, because many real clients discard the response after such an error.
 fn send_all(node: &str, path: &str, body_bytes: usize) -> Response {
     let mut stream = connect(node);

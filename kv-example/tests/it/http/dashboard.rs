@@ -6,9 +6,9 @@ use std::time::Instant;
 use kv_example::store::Store;
 use raft_rsm::raft_core::Member;
 use raft_rsm::{Incarnation, MembershipChange, NodeId, block_on};
+use test_support::http::{ask, connect, get, put, read_head};
 use test_support::{Browser, TIME_LIMIT, eventually};
 
-use super::client::{ask, connect, get, put, read_head};
 use super::{cluster, leader};
 
 /// The number of samples that the page gets in two seconds, if the machine is not overloaded.

@@ -1,8 +1,8 @@
 //! Tests of writes that are sent twice with an `Idempotency-Key`.
 
 use test_support::eventually;
+use test_support::http::{ask, get, put};
 
-use super::client::{ask, get, put};
 use super::{cluster, leader};
 
 const NAME: &str = "idempotency-key";

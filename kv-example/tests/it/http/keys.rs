@@ -1,8 +1,8 @@
 //! Tests of single keys, and of pages of keys.
 
 use serde_json::json;
+use test_support::http::{ask, get, put};
 
-use super::client::{ask, get, put};
 use super::{cluster, leader};
 
 #[test]
@@ -73,7 +73,7 @@ fn recreated_key_has_new_etags() {
     let transact = |modified: u64| {
         let condition = json!({ "key": "k", "modified": modified });
         let transaction = json!({ "conditions": [condition], "writes": [] }).to_string();
-        super::client::ask(node, "POST", "/v1/transactions", &[], transaction.as_bytes())
+        test_support::http::ask(node, "POST", "/v1/transactions", &[], transaction.as_bytes())
     };
     transact(modified).is(200);
     transact(modified - 2).fails(412, "condition-failed");

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use test_support::eventually;
+use test_support::http::{ask, get};
 
-use super::client::{ask, get};
 use super::{cluster, leader};
 
 #[test]

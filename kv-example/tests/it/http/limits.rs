@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::time::Instant;
 
 use serde_json::{Value, json};
+use test_support::http::{ask, connect, get, put, read, read_head};
 use test_support::{TIME_LIMIT, eventually};
 
-use super::client::{ask, connect, get, put, read};
 use super::{cluster, leader};
 
 /// The maximum memory of a node with ten thousand idle connections, in KiB.
@@ -215,7 +215,7 @@ fn connection_above_limit_gets_503() {
             let mut stream = connect(node);
             stream.write_all(b"GET /v1/watch?from=1 HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
             let mut stream = std::io::BufReader::new(stream);
-            super::client::read_head(&mut stream).is(200);
+            read_head(&mut stream).is(200);
             stream
         })
         .collect();

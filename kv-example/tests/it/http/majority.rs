@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use test_support::eventually;
+use test_support::http::{ask, get, put};
 
-use super::client::{ask, get, put};
 use super::{cluster, leader};
 
 #[test]

@@ -4,8 +4,8 @@
 use std::process::{Command, Stdio};
 
 use test_support::eventually;
+use test_support::http::{Response, ask, connect, read_head};
 
-use super::client::{Response, connect, read_head};
 use super::{cluster, leader};
 
 const MANUAL: &str = include_str!("../../../docs/http.md");
@@ -114,7 +114,7 @@ fn http_examples_match_manual_with_test_client() {
         if ends {
             return stream(address, &path);
         }
-        let response = super::client::ask(address, &method, &path, &headers, body.as_bytes());
+        let response = ask(address, &method, &path, &headers, body.as_bytes());
         let Response { head, .. } = &response;
         match with_head {
             // The documented output comes from curl. Remove the header `connection: close`, which

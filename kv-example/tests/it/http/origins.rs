@@ -1,8 +1,8 @@
 //! Tests of requests from web pages.
 
 use test_support::Browser;
+use test_support::http::{Response, ask, get, send};
 
-use super::client::{Response, ask, get, send};
 use super::{cluster, leader};
 
 const APP: &str = "https://app.example";

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use test_support::eventually;
+use test_support::http::{get, put};
 
-use super::client::{get, put};
 use super::{cluster, leader};
 
 #[test]

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 
 use serde_json::json;
 use test_support::Browser;
+use test_support::http::{ask, connect, get, put, read_head};
 use test_support::nginx::{self, Nginx};
 
-use super::client::{ask, connect, get, put, read_head};
 use super::{cluster, leader};
 
 fn nginx_of_manual(node: &str) -> Option<Nginx> {

@@ -12,8 +12,8 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, Runtime};
 use test_support::eventually;
+use test_support::http::{Response, ask, get, put};
 
-use super::client::{ask, get, put};
 use super::watches::Watch;
 
 const ONE: NodeId = NodeId(1);
@@ -54,7 +54,7 @@ fn with_node(limits: Limits, change: impl FnOnce(&mut Options), test: impl FnOnc
     });
 }
 
-fn put_named(node: &str, key: &str, name: &str) -> super::client::Response {
+fn put_named(node: &str, key: &str, name: &str) -> Response {
     ask(node, "PUT", &format!("/v1/kv/{key}"), &[("idempotency-key", name)], b"v")
 }
 

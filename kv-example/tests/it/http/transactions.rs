@@ -1,8 +1,8 @@
 //! Tests of transactions.
 
 use serde_json::{Value, json};
+use test_support::http::{Response, ask, get, put};
 
-use super::client::{Response, ask, get, put};
 use super::{cluster, leader};
 
 fn transact(node: &str, transaction: &Value) -> Response {

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 use test_support::eventually;
+use test_support::http::{Response, ask, connect, get, put, read_head};
 
-use super::client::{Response, ask, connect, get, put, read_head};
 use super::{cluster, leader};
 
 /// An open watch, with the head of its response.

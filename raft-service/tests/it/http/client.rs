@@ -1,12 +1,13 @@
-//! A minimal client. It speaks HTTP/1.0, so a stream arrives without chunks.
+//! Adds to `test_support::http` what these tests need: TLS, and a body that is read while it arrives.
+//! The requests use HTTP/1.0, so a stream of events arrives without chunks.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use serde_json::{Value, json};
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, eventually, http};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 #[derive(Clone)]
@@ -70,8 +71,7 @@ impl Client {
             "{method} {path} HTTP/1.0\r\nhost: {address}\r\n{headers}content-length: {len}\r\n\r\n"
         );
         let request = [head.as_bytes(), body].concat();
-        let mut socket = TcpStream::connect(address).unwrap();
-        socket.set_read_timeout(Some(TIME_LIMIT)).unwrap();
+        let mut socket = http::connect(&address.to_string());
         let mut body = BufReader::new(match tls {
             Some(tls) => {
                 let tls = ClientConnection::new(Arc::clone(tls), address.ip().into()).unwrap();
@@ -84,11 +84,8 @@ impl Client {
                 Box::new(socket)
             }
         });
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            assert!(body.read_line(&mut head).unwrap() > 0, "closed after {head:?}");
-        }
-        Response { status: head[9..12].parse().unwrap(), head, body }
+        let http::Response { status, head, .. } = http::read_head(&mut body);
+        Response { status, head, body }
     }
 }
 

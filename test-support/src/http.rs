@@ -1,4 +1,8 @@
-//! A minimal HTTP client for the tests. It does not encode paths or decode bodies.
+//! A minimal HTTP client. It does not encode paths or decode bodies, so a test can send a malformed
+//! request, and sees a response as it was sent.
+//!
+//! [`ask`] sends one request and reads the whole response. A test that needs TLS, or reads a stream of
+//! events, uses the single steps instead: [`connect`], [`request`], and [`read`] or [`read_head`].
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -6,34 +10,42 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use serde_json::Value;
-use test_support::TIME_LIMIT;
 
+use crate::TIME_LIMIT;
+
+/// The response to a request.
 #[derive(Debug)]
-pub(crate) struct Response {
-    pub(crate) status: u16,
+pub struct Response {
+    /// The status code, such as 200.
+    pub status: u16,
     /// The status line and the headers, as they were received.
-    pub(crate) head: String,
-    pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) body: Vec<u8>,
+    pub head: String,
+    /// The headers by their names in lower case. If a header is repeated, this has its last value.
+    pub headers: BTreeMap<String, String>,
+    /// The body. It is empty if only the head was read.
+    pub body: Vec<u8>,
 }
 
 impl Response {
-    pub(crate) fn text(&self) -> &str {
+    /// Returns the body as text.
+    pub fn text(&self) -> &str {
         std::str::from_utf8(&self.body).expect("UTF-8")
     }
 
+    /// Returns the body as JSON.
     #[track_caller]
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    pub(crate) fn header(&self, name: &str) -> &str {
+    /// Returns the value of a header, or an empty text if it is missing. `name` must be in lower case.
+    pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value)
     }
 
     /// Asserts that the response has this status.
     #[track_caller]
-    pub(crate) fn is(self, status: u16) -> Response {
+    pub fn is(self, status: u16) -> Response {
         assert_eq!(self.status, status, "{self:?}");
         self
     }
@@ -41,7 +53,7 @@ impl Response {
     /// Asserts that the response is an error with this status and code, and has all fields that
     /// every error has. Returns the error.
     #[track_caller]
-    pub(crate) fn fails(self, status: u16, code: &str) -> Value {
+    pub fn fails(self, status: u16, code: &str) -> Value {
         assert_eq!(self.status, status, "{self:?}");
         assert_eq!(self.header("content-type"), "application/json", "{self:?}");
         let error = self.json()["error"].clone();
@@ -53,7 +65,7 @@ impl Response {
 }
 
 /// Sends one request on a new connection.
-pub(crate) fn ask(
+pub fn ask(
     address: &str,
     method: &str,
     path: &str,
@@ -64,7 +76,7 @@ pub(crate) fn ask(
 }
 
 /// Like [`ask`], for a node that may be down or may not answer in time.
-pub(crate) fn try_ask(
+pub fn try_ask(
     address: &str,
     method: &str,
     path: &str,
@@ -84,7 +96,8 @@ pub(crate) fn try_ask(
     Ok(response)
 }
 
-pub(crate) fn request(
+/// Returns the bytes of an HTTP/1.1 request that asks the server to close the connection afterwards.
+pub fn request(
     address: &str,
     method: &str,
     path: &str,
@@ -102,30 +115,33 @@ pub(crate) fn request(
     [head.as_bytes(), body].concat()
 }
 
-pub(crate) fn get(address: &str, path: &str) -> Response {
+/// Sends a `GET` request on a new connection.
+pub fn get(address: &str, path: &str) -> Response {
     ask(address, "GET", path, &[], b"")
 }
 
-pub(crate) fn put(address: &str, path: &str, body: &[u8]) -> Response {
+/// Sends a `PUT` request on a new connection.
+pub fn put(address: &str, path: &str, body: &[u8]) -> Response {
     ask(address, "PUT", path, &[], body)
 }
 
 /// Sends these bytes unchanged, and reads the response.
-pub(crate) fn send(address: &str, bytes: &[u8]) -> Response {
+pub fn send(address: &str, bytes: &[u8]) -> Response {
     let mut stream = connect(address);
     // Ignore an error: the node may answer and close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     read(&mut BufReader::new(stream))
 }
 
-pub(crate) fn connect(address: &str) -> TcpStream {
+/// Opens a connection on which a read fails after [`TIME_LIMIT`].
+pub fn connect(address: &str) -> TcpStream {
     let stream = TcpStream::connect(address).expect("the node listens");
     stream.set_read_timeout(Some(TIME_LIMIT)).expect("a timeout");
     stream
 }
 
 /// Reads a response to its end.
-pub(crate) fn read(stream: &mut BufReader<impl Read>) -> Response {
+pub fn read(stream: &mut BufReader<impl Read>) -> Response {
     let mut response = read_head(stream);
     match response.headers.get("content-length").and_then(|len| len.parse().ok()) {
         Some(len) => {
@@ -138,8 +154,8 @@ pub(crate) fn read(stream: &mut BufReader<impl Read>) -> Response {
     response
 }
 
-/// Reads the status line and the headers of a response.
-pub(crate) fn read_head(stream: &mut BufReader<impl Read>) -> Response {
+/// Reads the status line and the headers of a response, and leaves the body in `stream`.
+pub fn read_head(stream: &mut BufReader<impl Read>) -> Response {
     try_read_head(stream).expect("a response")
 }
 

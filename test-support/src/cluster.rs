@@ -1,0 +1,147 @@
+//! Runs the nodes of a cluster as processes.
+//!
+//! This module knows where the nodes keep their files, and which of them run. It does not know their
+//! program: the tests of each program build the command lines, and ask the nodes about their state.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::{Process, TestDir, free_members};
+
+/// The addresses, the directories and the processes of a cluster's nodes.
+///
+/// Dropping this kills the nodes and deletes their files. If the test has failed, it first prints the logs
+/// of the nodes that the test has not killed.
+pub struct ProcessCluster {
+    /// The value of `--cluster`. A test may change it for the commands that it starts afterwards.
+    pub members: String,
+    /// Declared before `dir`, so that the processes are killed before their files are deleted.
+    nodes: BTreeMap<usize, NodeProcess>,
+    dir: TestDir,
+}
+
+impl ProcessCluster {
+    /// Chooses free addresses for the nodes 1 to `count`, and starts none of them.
+    pub fn new(count: usize) -> ProcessCluster {
+        ProcessCluster {
+            members: free_members(count),
+            nodes: BTreeMap::new(),
+            dir: TestDir::create(),
+        }
+    }
+
+    /// Returns the directory that holds the data and the logs of all nodes.
+    pub fn test_dir(&self) -> &TestDir {
+        &self.dir
+    }
+
+    /// Returns the path of [`ProcessCluster::test_dir`]. A test may put its own files there.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Returns the path of a node's data directory, which need not exist.
+    pub fn data(&self, id: usize) -> PathBuf {
+        self.dir.data(id)
+    }
+
+    /// Returns the file that gets a node's output on stderr. Each start of the node empties it.
+    pub fn log(&self, id: usize) -> PathBuf {
+        self.data(id).with_extension("log")
+    }
+
+    /// Starts `command` as the node `id`, and does not wait for it. An earlier process of the node is
+    /// killed only after the new one has started.
+    pub fn spawn(&mut self, id: usize, command: &mut Command) {
+        let node = NodeProcess::spawn(command, &self.log(id));
+        self.nodes.insert(id, node);
+    }
+
+    /// Like [`ProcessCluster::spawn`], but waits until the node is ready. If the node does not become
+    /// ready, returns its output on stderr.
+    pub fn try_start(&mut self, id: usize, command: &mut Command) -> Result<(), String> {
+        let node = NodeProcess::start(command, &self.log(id))?;
+        self.nodes.insert(id, node);
+        Ok(())
+    }
+
+    /// Returns the ids of the nodes that the test has started and not killed, in ascending order. Such a
+    /// node may have ended by itself: see [`Process::runs`].
+    pub fn started(&self) -> Vec<usize> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// Returns the process of a node that the test has started and not killed.
+    #[track_caller]
+    pub fn node(&mut self, id: usize) -> &mut NodeProcess {
+        self.nodes.get_mut(&id).expect("the node was started")
+    }
+
+    /// Kills a node, as `kill -9` does, and waits until it has ended. Does nothing if the node is down.
+    pub fn kill(&mut self, id: usize) {
+        self.nodes.remove(&id);
+    }
+
+    /// Kills a node and deletes its data directory, as if its disk were lost.
+    #[track_caller]
+    pub fn lose(&mut self, id: usize) {
+        self.kill(id);
+        fs::remove_dir_all(self.data(id)).expect("there is a directory");
+    }
+}
+
+impl Drop for ProcessCluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for (id, node) in &self.nodes {
+                eprintln!("the log of node {id}:\n{}", node.logged());
+            }
+        }
+    }
+}
+
+/// A node in its own process, whose stderr goes to a file. Dropping this kills the process.
+pub struct NodeProcess {
+    process: Process,
+    log: PathBuf,
+}
+
+impl NodeProcess {
+    /// Starts a node, and does not wait for it.
+    pub fn spawn(command: &mut Command, log: &Path) -> NodeProcess {
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(log).unwrap());
+        NodeProcess { process: Process::spawn(command), log: log.to_owned() }
+    }
+
+    /// Starts a node, and waits until it has printed `ready: ...` as its first line. If the node does not
+    /// become ready, returns its output on stderr.
+    pub fn start(command: &mut Command, log: &Path) -> Result<NodeProcess, String> {
+        let node = NodeProcess::spawn(command, log);
+        if !node.becomes_ready() {
+            return Err(node.logged());
+        }
+        Ok(node)
+    }
+
+    /// Returns the node's output on stderr so far.
+    pub fn logged(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}
+
+impl Deref for NodeProcess {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
+    }
+}
+
+impl DerefMut for NodeProcess {
+    fn deref_mut(&mut self) -> &mut Process {
+        &mut self.process
+    }
+}
