@@ -9,6 +9,8 @@ mod changing_members;
 mod cluster;
 mod counter;
 mod database;
+#[cfg(test)]
+pub(crate) mod fakes;
 mod rules;
 pub mod runtime;
 pub mod storage;

@@ -2,6 +2,7 @@ mod subscriptions;
 mod versions;
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -10,32 +11,21 @@ use super::*;
 use crate::codec::protocol::{self, Failure};
 use crate::runtime::ThreadRuntime;
 use crate::sync::lock;
+use crate::testing::fakes::{FnConnector, Hooked, Inline};
 use crate::transport::CallError;
-
-/// Loses the first answer. Answers every later request with "too large".
-#[derive(Default)]
-struct LosesFirst(Mutex<bool>);
-
-#[async_trait::async_trait]
-impl Connector for LosesFirst {
-    async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        if !std::mem::replace(&mut *lock(&self.0), true) {
-            return Err(CallError::MaybeSent { to, reason: "lost".to_owned() });
-        }
-        Ok(protocol::encode_response::<()>(Err(Failure::TooLarge { len: 2, max: 1 })))
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        NODES.to_vec()
-    }
-}
 
 /// The first transmission of the command may have taken effect, although the second one is refused.
 /// TiDB 2.1.7 reported such a command as failed.
 #[test]
 fn refusal_after_lost_answer_returns_maybe() {
     let runtime = Arc::new(ThreadRuntime::new());
-    let connector = Arc::new(LosesFirst::default());
+    let is_first = AtomicBool::new(true);
+    let connector = Arc::new(FnConnector::answering(&NODES, move |to, _| {
+        if is_first.swap(false, Ordering::SeqCst) {
+            return Err(CallError::MaybeSent { to, reason: "lost".to_owned() });
+        }
+        Ok(protocol::encode_response::<()>(Err(Failure::TooLarge { len: 2, max: 1 })))
+    }));
     let client = Client::<()>::new(connector, runtime, ClientOptions::default());
     let first = crate::block_on(client.propose_until_answered(&())).unwrap_err();
     assert!(matches!(first, ClientError::Maybe { .. }), "{first}");
@@ -194,31 +184,10 @@ fn running_operation_uses_nodes_learned_by_another() {
     crate::block_on(client.propose(&())).unwrap();
 }
 
-/// A clock that advances only when a task sleeps. Spawned tasks run to their end at once.
-#[derive(Default)]
-struct Clock(Arc<Mutex<Duration>>);
-
-impl Runtime for Clock {
-    fn spawn(&self, _: &str, task: futures::future::BoxFuture<'static, ()>) {
-        task.now_or_never().expect("a spawned task never waits");
-    }
-
-    fn spawn_blocking(&self, name: &str, _: Box<dyn FnOnce() + Send>) {
-        unreachable!("a client spawns {name}");
-    }
-
-    fn sleep(&self, duration: Duration) -> futures::future::BoxFuture<'static, ()> {
-        let now = Arc::clone(&self.0);
-        Box::pin(futures::future::lazy(move |_| *lock(&now) += duration))
-    }
-
-    fn now(&self) -> Duration {
-        *lock(&self.0)
-    }
-
-    fn random(&self) -> u64 {
-        0
-    }
+/// Returns a runtime whose clock advances only when a task sleeps. Spawned tasks run to their end at once.
+fn clock() -> Arc<dyn Runtime> {
+    let runtime = Hooked::new(Arc::new(Inline::default()));
+    Arc::new(runtime.on_work(|name, _| unreachable!("a client spawns {name}")))
 }
 
 /// A cluster whose members change. At first, the client knows only node 1. Every member answers
@@ -248,10 +217,10 @@ impl ComesAndGoes {
         *lock(&self.asked_for_members)
     }
 
-    fn client(self: &Arc<Self>) -> (Client<()>, Arc<Clock>) {
-        let clock = Arc::new(Clock::default());
+    fn client(self: &Arc<Self>) -> (Client<()>, Arc<dyn Runtime>) {
+        let clock = clock();
         let connector = Arc::clone(self) as _;
-        (Client::new(connector, Arc::clone(&clock) as _, ClientOptions::default()), clock)
+        (Client::new(connector, Arc::clone(&clock), ClientOptions::default()), clock)
     }
 }
 
@@ -356,80 +325,31 @@ fn removed_node_is_called_only_if_no_member_answers() {
     crate::block_on(client.propose(&())).unwrap();
 }
 
-/// All nodes answer until `is_gone` is set. `told` records the arguments of `stay_with`.
-#[derive(Default)]
-struct Stays {
-    is_gone: Mutex<bool>,
-    told: Mutex<Vec<Option<NodeId>>>,
-}
-
-#[async_trait::async_trait]
-impl Connector for Stays {
-    async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        match *lock(&self.is_gone) {
-            true => Err(CallError::NotSent { to, reason: "the node is down".to_owned() }),
-            false => Ok(protocol::encode_response(Ok(&()))),
-        }
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        NODES.to_vec()
-    }
-
-    fn wants_to_learn(&self) -> bool {
-        false
-    }
-
-    fn stay_with(&self, node: Option<NodeId>) {
-        lock(&self.told).push(node);
-    }
-}
-
 /// The cluster may have been recovered from one surviving node. It then has another cluster id,
 /// which the client must accept.
 #[test]
 fn client_leaves_cluster_after_a_deadline_without_answer() {
-    let stays = Arc::new(Stays::default());
-    let connector: Arc<dyn Connector> = Arc::clone(&stays) as _;
-    let client = Client::<()>::new(connector, Arc::new(Clock::default()), ClientOptions::default());
-    let told = || std::mem::take(&mut *lock(&stays.told));
+    let is_gone = Arc::new(AtomicBool::new(false));
+    let is_down = Arc::clone(&is_gone);
+    let nodes = FnConnector::answering(&NODES, move |to, _| match is_down.load(Ordering::SeqCst) {
+        true => Err(CallError::NotSent { to, reason: "the node is down".to_owned() }),
+        false => Ok(protocol::encode_response(Ok(&()))),
+    });
+    let connector = Arc::new(nodes.without_learning());
+    let client = Client::<()>::new(Arc::clone(&connector) as _, clock(), ClientOptions::default());
+    let told = || connector.take_stays();
     crate::block_on(client.query_with(&(), Consistency::Stale)).unwrap();
     assert_eq!(told(), [], "a stale answer may come from any cluster");
     for _ in 0..2 {
         crate::block_on(client.propose(&())).unwrap();
     }
     assert_eq!(told(), [Some(NodeId(1))]);
-    *lock(&stays.is_gone) = true;
+    is_gone.store(true, Ordering::SeqCst);
     crate::block_on(client.propose(&())).unwrap_err();
     assert_eq!(told(), [None]);
-    *lock(&stays.is_gone) = false;
+    is_gone.store(false, Ordering::SeqCst);
     crate::block_on(client.propose(&())).unwrap();
     assert_eq!(told().len(), 1);
-}
-
-/// One node never answers. The others do.
-struct Silent {
-    node: NodeId,
-    called: Mutex<Vec<NodeId>>,
-}
-
-#[async_trait::async_trait]
-impl Connector for Silent {
-    async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        lock(&self.called).push(to);
-        if to == self.node {
-            return Err(CallError::MaybeSent { to, reason: "no answer".to_owned() });
-        }
-        Ok(protocol::encode_response(Ok(&())))
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        NODES.to_vec()
-    }
-
-    fn wants_to_learn(&self) -> bool {
-        false
-    }
 }
 
 /// After a node has not answered, the next operation must start at another node. Otherwise, if the
@@ -437,16 +357,16 @@ impl Connector for Silent {
 /// the silent node.
 #[test]
 fn next_operation_avoids_node_that_did_not_answer() {
-    let connector = Arc::new(Silent { node: NodeId(1), called: Mutex::default() });
-    let client = Client::<()>::new(
-        Arc::clone(&connector) as _,
-        Arc::new(Clock::default()),
-        ClientOptions::default(),
-    );
+    let nodes = FnConnector::answering(&NODES, |to, _| match to {
+        NodeId(1) => Err(CallError::MaybeSent { to, reason: "no answer".to_owned() }),
+        _ => Ok(protocol::encode_response(Ok(&()))),
+    });
+    let connector = Arc::new(nodes.without_learning());
+    let client = Client::<()>::new(Arc::clone(&connector) as _, clock(), ClientOptions::default());
     for _ in 0..2 {
         crate::block_on(client.query(&())).unwrap();
     }
-    assert_eq!(*lock(&connector.called), [NodeId(1), NodeId(2), NodeId(2)]);
+    assert_eq!(connector.called(), [NodeId(1), NodeId(2), NodeId(2)]);
 }
 
 /// A client calls only nodes of the cluster that first handled an operation for it. If only a
@@ -454,45 +374,19 @@ fn next_operation_avoids_node_that_did_not_answer() {
 /// deadline without a leader, the client must also accept nodes of another cluster.
 #[test]
 fn client_leaves_cluster_after_a_deadline_without_leader() {
-    let stays = Arc::new(LeftBehind::default());
-    let client = Client::<()>::new(
-        Arc::clone(&stays) as _,
-        Arc::new(Clock::default()),
-        ClientOptions::default(),
-    );
-    crate::block_on(client.propose(&())).unwrap();
-    *lock(&stays.is_alone) = true;
-    crate::block_on(client.propose(&())).unwrap_err();
-    assert_eq!(*lock(&stays.told), [Some(NodeId(1)), None]);
-}
-
-/// The only node answers as the leader until `is_alone` is set. After that, it answers that it
-/// knows no leader.
-#[derive(Default)]
-struct LeftBehind {
-    is_alone: Mutex<bool>,
-    told: Mutex<Vec<Option<NodeId>>>,
-}
-
-#[async_trait::async_trait]
-impl Connector for LeftBehind {
-    async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        let alone = Failure::NotLeader { leader: None };
-        let answer = if *lock(&self.is_alone) { Err(alone) } else { Ok(&()) };
+    let is_alone = Arc::new(AtomicBool::new(false));
+    let knows_no_leader = Arc::clone(&is_alone);
+    let node = FnConnector::answering(&[NodeId(1)], move |_, _| {
+        let refusal = Failure::NotLeader { leader: None };
+        let answer = if knows_no_leader.load(Ordering::SeqCst) { Err(refusal) } else { Ok(&()) };
         Ok(protocol::encode_response(answer))
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        vec![NodeId(1)]
-    }
-
-    fn wants_to_learn(&self) -> bool {
-        false
-    }
-
-    fn stay_with(&self, node: Option<NodeId>) {
-        lock(&self.told).push(node);
-    }
+    });
+    let connector = Arc::new(node.without_learning());
+    let client = Client::<()>::new(Arc::clone(&connector) as _, clock(), ClientOptions::default());
+    crate::block_on(client.propose(&())).unwrap();
+    is_alone.store(true, Ordering::SeqCst);
+    crate::block_on(client.propose(&())).unwrap_err();
+    assert_eq!(connector.take_stays(), [Some(NodeId(1)), None]);
 }
 
 /// Node 1 accepts requests but never answers. With `limit_passes`, the call times out at once;
@@ -534,7 +428,7 @@ impl Connector for FirstHangs {
 #[test]
 fn next_operation_avoids_hung_node_after_a_drop() {
     let connector = FirstHangs::new(false);
-    let clock = Arc::new(Clock::default());
+    let clock = clock();
     let nodes = Arc::clone(&connector);
     let runtime = Arc::clone(&clock);
     let client = Client::<()>::new(nodes, runtime, ClientOptions::default());
@@ -553,7 +447,7 @@ fn next_operation_avoids_hung_node_after_a_drop() {
 #[test]
 fn new_client_avoids_hung_node_after_first_timeout() {
     let connector = FirstHangs::new(true);
-    let clock = Arc::new(Clock::default());
+    let clock = clock();
     let nodes = Arc::clone(&connector);
     let client = Client::<()>::new(nodes, clock, ClientOptions::default());
     let error = crate::block_on(client.propose(&())).unwrap_err();

@@ -44,45 +44,30 @@ pub(super) async fn refuse_copy(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use bytes::Bytes;
-
     use super::*;
-    use crate::runtime::ThreadRuntime;
-    use crate::transport::{CallError, IdentifyError};
+    use crate::testing::fakes::{Identifying, Inline};
     use crate::{ClusterId, Incarnation, NodeId};
 
     const OWN: Identity =
         Identity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
 
-    /// Reaches an original that answers only the second question.
-    struct Starting(AtomicBool);
-
-    #[async_trait::async_trait]
-    impl Connector for Starting {
-        async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-            panic!("a call")
-        }
-
-        fn nodes(&self) -> Vec<NodeId> {
-            Vec::new()
-        }
-
-        async fn identify(&self, address: &str, wait: Duration) -> Result<Identity, IdentifyError> {
-            if self.0.swap(true, Ordering::Relaxed) {
-                return Ok(OWN);
-            }
-            std::thread::sleep(wait);
-            Err(IdentifyError { address: address.to_owned(), reason: "no answer".to_owned() })
-        }
-    }
-
     #[test]
     fn copy_of_a_host_waits_for_an_original_that_is_starting() {
-        let original = Starting(false.into());
-        let runtime = ThreadRuntime::new();
-        let check = refuse_copy(OWN, [String::new()], Duration::MAX, &original, &runtime);
+        let runtime = Arc::new(Inline::default());
+        let clock = Arc::clone(&runtime);
+        let was_asked = AtomicBool::new(false);
+        // The original answers only the second question.
+        let original = Identifying::new(move |wait| {
+            if was_asked.swap(true, Ordering::Relaxed) {
+                return Ok(OWN);
+            }
+            clock.advance(wait);
+            Err("no answer")
+        });
+        let check = refuse_copy(OWN, [String::new()], Duration::MAX, &original, &*runtime);
         assert!(matches!(crate::block_on(check), Err(ServeError::Copied { .. })));
     }
 }

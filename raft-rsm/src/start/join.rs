@@ -157,16 +157,16 @@ pub(crate) async fn known_already(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use std::sync::Arc;
 
     use async_trait::async_trait;
     use bytes::Bytes;
-    use futures::future::BoxFuture;
     use raft_core::{Configuration, Member, Node, Options, Restored};
 
     use super::*;
     use crate::Identity;
     use crate::codec::protocol;
+    use crate::testing::fakes::{Identifying, Inline};
     use crate::transport::{CallError, IdentifyError};
 
     /// The cluster ids of the nodes at `host:1`, `host:2` and so on. `None` is a node that does not
@@ -256,55 +256,21 @@ mod tests {
         );
     }
 
-    /// Nodes that need three seconds to refuse, and the clock on which this time passes.
-    #[derive(Default)]
-    struct SlowRefusal(Mutex<Duration>);
-
-    #[async_trait]
-    impl Connector for SlowRefusal {
-        async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-            panic!("a call")
-        }
-
-        fn nodes(&self) -> Vec<NodeId> {
-            Vec::new()
-        }
-
-        async fn identify(&self, address: &str, wait: Duration) -> Result<Identity, IdentifyError> {
-            let needed = Duration::from_secs(3);
-            self.sleep(wait.min(needed)).await;
-            let reason = if wait < needed { "no answer" } else { "wrong certificate" };
-            Err(IdentifyError { address: address.to_owned(), reason: reason.to_owned() })
-        }
-    }
-
-    impl Runtime for SlowRefusal {
-        fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
-
-        fn spawn_blocking(&self, _: &str, _: Box<dyn FnOnce() + Send>) {}
-
-        fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-            *self.0.lock().unwrap() += duration;
-            Box::pin(async {})
-        }
-
-        fn now(&self) -> Duration {
-            *self.0.lock().unwrap()
-        }
-
-        fn random(&self) -> u64 {
-            0
-        }
-    }
-
     #[test]
     fn short_last_attempt_does_not_hide_a_refusal() {
-        let slow = SlowRefusal::default();
+        let runtime = Arc::new(Inline::default());
+        let clock = Arc::clone(&runtime);
+        // The nodes need three seconds to refuse.
+        let slow = Identifying::new(move |wait| {
+            let needed = Duration::from_secs(3);
+            clock.advance(wait.min(needed));
+            Err(if wait < needed { "no answer" } else { "wrong certificate" })
+        });
         let cluster = "1=host:1,3=host:3".parse().unwrap();
-        let joined = crate::block_on(wait_for_cluster(&slow, &cluster, NodeId(3), &slow));
+        let joined = crate::block_on(wait_for_cluster(&slow, &cluster, NodeId(3), &*runtime));
         let error = joined.unwrap_err().to_string();
         assert!(error.contains("wrong certificate"), "{error}");
-        assert_eq!(slow.now(), CLUSTER_ID_WAIT);
+        assert_eq!(runtime.now(), CLUSTER_ID_WAIT);
     }
 
     #[test]

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery};
-use raft_rsm::transport::{CallError, Connector, TcpConnector, TcpLimits};
+use raft_rsm::transport::{CallError, TcpConnector, TcpLimits};
 use raft_rsm::{
     BackupError, Begin, Client, ClientOptions, Cluster, NodeId, Raft, ServeOptions, StateMachine,
     block_on, with_causes,
 };
 
 use crate::cluster::{Command, Counter};
+use crate::fakes::FnConnector;
 
 const ONE: NodeId = NodeId(1);
 
@@ -38,21 +38,7 @@ fn serve<M: StateMachine>(dir: PathBuf, begin: Begin, machine: M) -> Raft<M> {
     block_on(options.serve(machine)).unwrap()
 }
 
-/// Changes each request, or lets it fail with `None`.
-struct Changing<F>(Arc<TcpConnector>, F);
-
-#[async_trait]
-impl<F: Fn(Bytes) -> Option<Bytes> + Send + Sync + 'static> Connector for Changing<F> {
-    async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
-        let lost = CallError::MaybeSent { to, reason: "the connection was closed".to_owned() };
-        self.0.call(to, (self.1)(request).ok_or(lost)?, wait).await
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.0.nodes()
-    }
-}
-
+/// Returns a client whose requests pass through `change`. With `None`, it lets a request fail.
 fn client_of<M: StateMachine>(
     raft: &Raft<M>,
     change: impl Fn(Bytes) -> Option<Bytes> + Send + Sync + 'static,
@@ -62,7 +48,11 @@ fn client_of<M: StateMachine>(
     let mut options = ClientOptions::default();
     options.backoff_max = Duration::from_millis(1);
     let tcp = TcpConnector::new(nodes, None, TcpLimits::default(), runtime.clone());
-    Client::new(Arc::new(Changing(tcp, change)), runtime, options)
+    let connector = FnConnector::forwarding(tcp, move |to, request| {
+        let lost = CallError::MaybeSent { to, reason: "the connection was closed".to_owned() };
+        change(request).ok_or(lost)
+    });
+    Client::new(Arc::new(connector), runtime, options)
 }
 
 /// A sole voter with the count 2, a snapshot and several files of the log.

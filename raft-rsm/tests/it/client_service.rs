@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::MemoryStorage;
-use raft_rsm::transport::memory::{MemoryConnector, MemoryNetwork, MemoryOptions};
-use raft_rsm::transport::{CallError, Connector};
+use raft_rsm::transport::Connector;
+use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{
     Client, ClientError, ClientOptions, Configuration, Context, NodeId, Options, Raft,
     SnapshotView, StateMachine, block_on,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use crate::fakes::FnConnector;
 
 const ONE: NodeId = NodeId(1);
 const NAMES: [Option<&str>; 3] = [None, Some("apples"), Some("pears")];
@@ -125,28 +125,19 @@ fn undecodable_values_name_another_service_as_a_cause() {
     assert_eq!(own_fault.to_string(), "the request is invalid: the name of a command is empty");
 }
 
-/// Makes a node look like a released one, which knows no request that names a service. Counts
-/// such requests.
-struct Released(Arc<MemoryConnector>, AtomicU64);
-
-#[async_trait]
-impl Connector for Released {
-    async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
-        let names_service = request[1] & 32 != 0;
-        self.1.fetch_add(names_service.into(), Relaxed);
-        self.0.call(to, if names_service { vec![1, 77].into() } else { request }, wait).await
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.0.nodes()
-    }
-}
-
 #[test]
 fn released_node_gets_the_name_of_the_service_only_once() {
     let node = Node::<0>::start();
-    let connector = Arc::new(Released(node.1.connector(), AtomicU64::new(0)));
-    let client = client::<Count<1>>(connector.clone());
+    let named = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&named);
+    // A released node knows no request that names a service. So such a request is replaced by one of an unknown
+    // kind.
+    let connector = FnConnector::forwarding(node.1.connector(), move |_, request| {
+        let names_service = request[1] & 32 != 0;
+        counter.fetch_add(names_service.into(), Relaxed);
+        Ok(if names_service { vec![1_u8, 77].into() } else { request })
+    });
+    let client = client::<Count<1>>(Arc::new(connector));
     assert_eq!([block_on(client.propose(&0)), block_on(client.propose(&0))], [Ok(1), Ok(2)]);
-    assert_eq!(connector.1.load(Relaxed), 1);
+    assert_eq!(named.load(Relaxed), 1);
 }

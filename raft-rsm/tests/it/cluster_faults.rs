@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use raft_rsm::raft_core::Role;
 use raft_rsm::{Options, ProposeError, Raft, Runtime, SnapshotError, StopReason, Uncertain};
 
 use crate::cluster::{Cluster, Command, Counter, on_both_runtimes};
+use crate::fakes::Hooked;
 
 on_both_runtimes! {
     rsm_leader_failure_replicas_agree_after_healing
@@ -264,35 +265,10 @@ fn missing_committed_entry_stops_the_replica(runtime: On) {
     assert!(matches!(reason, StopReason::Storage { .. }), "{reason:?}");
 }
 
-/// A runtime that drops the tasks that write snapshots.
-struct WithoutSnapshots(On);
-
-impl Runtime for WithoutSnapshots {
-    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
-        if name != "snapshot" {
-            self.0.spawn(name, task);
-        }
-    }
-
-    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
-        self.0.spawn_blocking(name, work);
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.0.sleep(duration)
-    }
-
-    fn now(&self) -> Duration {
-        self.0.now()
-    }
-
-    fn random(&self) -> u64 {
-        self.0.random()
-    }
-}
-
 fn dropped_task_stops_the_replica_and_answers_callers(runtime: On) {
-    let cluster = Cluster::new(1, Arc::new(WithoutSnapshots(runtime)));
+    let without_snapshots =
+        Hooked::new(runtime).on_task(|name, task| (name != "snapshot").then_some(task));
+    let cluster = Cluster::new(1, Arc::new(without_snapshots));
     let raft = cluster.raft(cluster.leader());
     assert_eq!(cluster.block_on(raft.propose(Command::Inc)), Ok(1));
     assert_eq!(cluster.block_on(raft.snapshot()), Err(SnapshotError::Stopped));

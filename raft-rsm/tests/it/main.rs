@@ -23,6 +23,8 @@ mod database_released;
 mod database_saves;
 mod embedding;
 mod error_texts;
+#[path = "../../src/testing/fakes.rs"]
+mod fakes;
 mod hosts;
 mod layers;
 mod leadership;
@@ -64,3 +66,5 @@ mod traps;
 mod traps_table;
 
 use raft_rsm::storage::fs;
+// `fakes.rs` is also a module of the library, and names these items by their paths there.
+use raft_rsm::{Identity, Runtime, transport};

@@ -6,18 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::FileStorageOptions;
 use raft_rsm::storage::fs::StdFileSystem;
-use raft_rsm::transport::{CallError, Connector, IdentifyError};
 use raft_rsm::{
     Admission, Begin, Cluster, ClusterId, ConnectOptions, Context, Identity, Incarnation, NodeId,
     ProposeError, Raft, ServeError, ServeOptions, SnapshotView, StartError, StateMachine, block_on,
 };
 
 use crate::cluster::{Command, Counter};
+use crate::fakes::Identifying;
 
 /// Returns a cluster of one node with a free port.
 fn alone() -> Cluster {
@@ -131,34 +129,19 @@ fn blocked_admission_stops_neither_node_nor_other_clients() {
     block_on(raft.shutdown());
 }
 
-/// A connector whose first attempt to reach a node fails, because the node is still starting.
-struct Starting(AtomicBool);
-
-#[async_trait]
-impl Connector for Starting {
-    async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        Err(CallError::NotSent { to, reason: "the test expects no calls".to_owned() })
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        Vec::new()
-    }
-
-    async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
-        if self.0.swap(false, Ordering::Relaxed) {
-            let reason = "connection refused".to_owned();
-            return Err(IdentifyError { address: address.to_owned(), reason });
-        }
-        Ok(Identity { cluster: ClusterId(7), node: NodeId(1), incarnation: Incarnation(1) })
-    }
-}
-
 #[test]
 fn node_can_join_while_the_others_start() {
     let cluster = alone();
     let dir = tempfile::tempdir().expect("a directory");
     let options = FileStorageOptions::new(dir.path(), None, NodeId(3));
-    let others = Starting(AtomicBool::new(true));
+    // The first attempt to reach the other node fails, because that node is still starting.
+    let is_starting = AtomicBool::new(true);
+    let others = Identifying::new(move |_| {
+        if is_starting.swap(false, Ordering::Relaxed) {
+            return Err("connection refused");
+        }
+        Ok(Identity { cluster: ClusterId(7), node: NodeId(1), incarnation: Incarnation(1) })
+    });
     let fs = Arc::new(StdFileSystem);
     let runtime = Arc::new(ThreadRuntime::new());
     let storage = block_on(Begin::Join.storage(&cluster, options, &others, fs, runtime));

@@ -4,16 +4,16 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::executor::block_on;
-use futures::future::BoxFuture;
 use raft_rsm::raft_core::{Configuration, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Inspection, Recovery, StorageError};
-use raft_rsm::{Begin, Cluster, ClusterId, Context, Raft, Runtime, SnapshotView, StateMachine};
+use raft_rsm::{Begin, Cluster, ClusterId, Context, Raft, SnapshotView, StateMachine};
 
+use crate::fakes::Hooked;
 use crate::storage_stand::InlineRuntime;
 
 /// Answers each command with its index, and a query with the index of the last recovery.
@@ -70,35 +70,6 @@ impl StateMachine for Tokens {
     }
 }
 
-/// A runtime whose wall clock stands at this many seconds since 1970.
-struct At(u64, ThreadRuntime);
-
-impl Runtime for At {
-    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
-        self.1.spawn(name, task);
-    }
-
-    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
-        self.1.spawn_blocking(name, work);
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.1.sleep(duration)
-    }
-
-    fn now(&self) -> Duration {
-        self.1.now()
-    }
-
-    fn wall_time(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(self.0)
-    }
-
-    fn random(&self) -> u64 {
-        self.1.random()
-    }
-}
-
 const TODAY: u64 = 1_800_000_000;
 
 fn alone(id: u64) -> Cluster {
@@ -135,7 +106,8 @@ fn run(dir: &Path, id: u64, begin: Begin, snapshots: bool) -> u64 {
 }
 
 fn recover(dir: &Path, id: u64, seconds: u64) -> Result<(), StorageError> {
-    let runtime = Arc::new(At(seconds, ThreadRuntime::new()));
+    let date = UNIX_EPOCH + Duration::from_secs(seconds);
+    let runtime = Arc::new(Hooked::new(Arc::new(ThreadRuntime::new())).with_wall_time(date));
     let recovery = block_on(Recovery::open(dir, Arc::new(StdFileSystem), runtime))?;
     block_on(recovery.begin_cluster_as(NodeId(id), &alone(id))).map(drop)
 }

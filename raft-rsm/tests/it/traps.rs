@@ -2,10 +2,9 @@
 //! show. Each test names the source of the mistake. `docs/traps.md` lists all of them.
 
 use std::sync::{Arc, Condvar, Mutex};
-use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use raft_rsm::raft_core::{Configuration, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::{MemoryStorage, Storage};
@@ -15,6 +14,7 @@ use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, Options, QueryError, Raft, Runtime};
 
 use crate::cluster::{Cluster, Command, Counter, on_both_runtimes};
+use crate::fakes::{Hooked, Work};
 use crate::storage_disk::TestDisk;
 use crate::storage_stand::{create, open, options};
 
@@ -52,12 +52,6 @@ fn pending_queries_end_when_their_leader_stops_leading(runtime: On) {
     }
 }
 
-/// A runtime that delays the writing of snapshots until the gate opens.
-struct Held {
-    inner: On,
-    gate: Arc<Gate>,
-}
-
 #[derive(Default)]
 struct Gate {
     state: Mutex<GateState>,
@@ -87,40 +81,21 @@ impl Gate {
     }
 }
 
-impl Runtime for Held {
-    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
-        self.inner.spawn(name, task);
-    }
-
-    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
-        if name != "snapshot" {
-            return self.inner.spawn_blocking(name, work);
-        }
-        let gate = Arc::clone(&self.gate);
-        let work = move || {
-            gate.pass();
-            work();
-        };
-        self.inner.spawn_blocking(name, Box::new(work));
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.inner.sleep(duration)
-    }
-
-    fn now(&self) -> Duration {
-        self.inner.now()
-    }
-
-    fn random(&self) -> u64 {
-        self.inner.random()
-    }
-}
-
 /// Returns a cluster of one node. Its snapshots are written only after the gate was opened.
 fn held(runtime: On, change: fn(&mut Options)) -> (Cluster, Arc<Gate>) {
     let gate = Arc::new(Gate::default());
-    let held = Held { inner: runtime, gate: Arc::clone(&gate) };
+    let shared = Arc::clone(&gate);
+    let held = Hooked::new(runtime).on_work(move |name, work| {
+        if name != "snapshot" {
+            return Some(work);
+        }
+        let gate = Arc::clone(&shared);
+        let delayed: Work = Box::new(move || {
+            gate.pass();
+            work();
+        });
+        Some(delayed)
+    });
     (Cluster::with(1, Arc::new(held), change), gate)
 }
 

@@ -2,29 +2,18 @@
 
 use super::*;
 
-/// A cluster of nodes with an old program. Node 3 has the new program, or is down.
-struct Old {
-    third: fn(NodeId) -> Result<Failure, CallError>,
-}
-
-#[async_trait::async_trait]
-impl Connector for Old {
-    async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+/// Sends a new command to nodes with an old program. Node 3 has the new program or is down, and `third` returns
+/// its reaction.
+fn result_of_new_command(third: fn(NodeId) -> Result<Failure, CallError>) -> ClientError {
+    let connector = FnConnector::answering(&NODES, move |to, _| {
         let failure = match to {
-            NodeId(3) => (self.third)(to)?,
+            NodeId(3) => third(to)?,
             _ => Failure::Unreadable { problem: "old".to_owned() },
         };
         Ok(protocol::encode_response::<()>(Err(failure)))
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        NODES.to_vec()
-    }
-}
-
-fn result_of_new_command(third: fn(NodeId) -> Result<Failure, CallError>) -> ClientError {
+    });
     let runtime = Arc::new(ThreadRuntime::new());
-    let client = Client::<()>::new(Arc::new(Old { third }), runtime, ClientOptions::default());
+    let client = Client::<()>::new(Arc::new(connector), runtime, ClientOptions::default());
     let request = protocol::encode_machine_request(Kind::Propose, 2, &()).unwrap();
     let plan = client.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp);
     let result = client.router.execute(request, plan);

@@ -12,36 +12,22 @@ use futures::executor::block_on;
 
 use super::*;
 use crate::runtime::{ThreadRuntime, yield_now};
+use crate::testing::fakes::Hooked;
 
 const HANG: Duration = Duration::from_secs(30);
 
 type Socket = Registered<mio::net::TcpStream>;
 
-/// Drops blocking work with this name so many times, as if no thread could start.
-struct Without(&'static str, ThreadRuntime, AtomicI64);
-
-impl Runtime for Without {
-    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
-        self.1.spawn(name, task);
-    }
-
-    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
-        if name != self.0 || self.2.fetch_sub(1, Ordering::Relaxed) <= 0 {
-            self.1.spawn_blocking(name, work);
+/// Returns a runtime that drops the blocking work named `thread` so many times, as if no thread could start.
+fn failing_to_start(thread: &'static str, times: i64) -> Hooked {
+    let failures_left = AtomicI64::new(times);
+    Hooked::new(Arc::new(ThreadRuntime::new())).on_work(move |name, work| {
+        if name != thread {
+            return Some(work);
         }
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.1.sleep(duration)
-    }
-
-    fn now(&self) -> Duration {
-        self.1.now()
-    }
-
-    fn random(&self) -> u64 {
-        self.1.random()
-    }
+        let failures = failures_left.fetch_sub(1, Ordering::Relaxed);
+        (failures <= 0).then_some(work)
+    })
 }
 
 fn event_loop() -> EventLoop {
@@ -49,7 +35,7 @@ fn event_loop() -> EventLoop {
 }
 
 pub(crate) fn threads_without(thread: &'static str) -> Arc<dyn Runtime> {
-    Arc::new(Without(thread, ThreadRuntime::new(), i64::MAX.into()))
+    Arc::new(failing_to_start(thread, i64::MAX))
 }
 
 fn without(thread: &'static str) -> EventLoop {
@@ -136,7 +122,7 @@ fn tasks_run_on_the_loop_if_they_get_no_thread() {
 
 #[test]
 fn standby_thread_starts_after_a_failed_attempt() {
-    let threads = Without("standby", ThreadRuntime::new(), 1.into());
+    let threads = failing_to_start("standby", 1);
     let event_loop = EventLoop::new(Arc::new(threads)).unwrap();
     let (sender, receiver) = channel();
     let other = event_loop.clone();

@@ -348,46 +348,27 @@ mod tests {
 
     use futures::FutureExt;
     use futures::executor::block_on;
-    use futures::future::BoxFuture;
     use futures::io::Cursor;
 
     use super::*;
     use crate::Runtime;
+    use crate::testing::fakes::{Hooked, Inline};
     use crate::transport::net::socket::Network;
     use crate::transport::{Streams, TcpLimits};
 
-    /// Runs each task at once, before the call waits for its outcome.
-    struct AtOnce;
-
-    impl Runtime for AtOnce {
-        fn spawn(&self, _name: &str, task: BoxFuture<'static, ()>) {
-            assert!(task.now_or_never().is_some(), "the task does not wait");
-        }
-
-        fn spawn_blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) {
-            work();
-        }
-
-        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-            std::future::pending().boxed()
-        }
-
-        fn now(&self) -> Duration {
-            Duration::ZERO
-        }
-
-        fn random(&self) -> u64 {
-            0
-        }
+    /// Returns a runtime that runs each task at once, before the call waits for its outcome. No sleep ends.
+    fn at_once() -> Arc<dyn Runtime> {
+        let runtime = Hooked::new(Arc::new(Inline::default()));
+        Arc::new(runtime.with_sleep(|_| std::future::pending::<()>().boxed()))
     }
 
     #[test]
     fn call_reports_reason_of_immediate_dial_failure() {
         let refuse =
             |_| async { Err::<Cursor<Vec<u8>>, _>(io::ErrorKind::ConnectionRefused.into()) };
-        let network = Network::Streams(Streams::new(refuse), Arc::new(AtOnce));
+        let network = Network::Streams(Streams::new(refuse), at_once());
         let span = tracing::Span::none();
-        let context = Context::new(network, Arc::new(AtOnce), TcpLimits::default(), None, span);
+        let context = Context::new(network, at_once(), TcpLimits::default(), None, span);
         let caller = Caller::new("1=10.0.0.1:1".parse().unwrap(), None, context);
         caller.learn(&[(NodeId(1), "10.0.0.2:2".to_owned())]);
         let call = caller.call(NodeId(1), Bytes::new(), Duration::from_secs(30));

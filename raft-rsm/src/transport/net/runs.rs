@@ -207,9 +207,9 @@ impl Drop for Connected {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use futures::future::BoxFuture;
 
     use super::*;
+    use crate::testing::fakes::Manual;
 
     fn process(run: Option<u64>) -> Process {
         let node = NodeId(2);
@@ -258,11 +258,12 @@ mod tests {
     #[test]
     fn new_run_waits_for_end_of_old_connection() {
         let runs = Runs::new(&TcpLimits::default());
-        let runtime = StoppedClock;
+        let runtime = Manual::default();
         let killed = connect(&runs, Some(1), 0);
         let mut restarted = Box::pin(runs.connect(process(Some(2)), &runtime));
         assert!((&mut restarted).now_or_never().is_none());
         drop(killed);
+        runtime.advance(LOOK_AGAIN);
         assert!(restarted.now_or_never().is_some_and(|connected| connected.is_ok()));
     }
 
@@ -272,27 +273,6 @@ mod tests {
         let _first = connect(&runs, Some(1), 0);
         let replaced = Process { incarnation: Incarnation(8), ..process(Some(2)) };
         assert!(runs.connect_at(replaced, Duration::ZERO).is_ok());
-    }
-
-    /// Each sleep ends at its second poll, and takes no time.
-    struct StoppedClock;
-
-    impl Runtime for StoppedClock {
-        fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
-
-        fn spawn_blocking(&self, _: &str, _: Box<dyn FnOnce() + Send>) {}
-
-        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-            crate::runtime::yield_now().boxed()
-        }
-
-        fn now(&self) -> Duration {
-            Duration::ZERO
-        }
-
-        fn random(&self) -> u64 {
-            0
-        }
     }
 
     #[test]

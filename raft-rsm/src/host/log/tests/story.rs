@@ -5,11 +5,10 @@ use std::io::{Read, Write as _};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::executor::block_on;
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::try_join_all;
 use raft_core::{
     Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, NodeId, Payload, Restored,
     SnapshotMeta, Term, Vote, Write, WriteId,
@@ -20,35 +19,21 @@ use super::disk::{TestDisk, mix};
 use crate::identity::{ClusterId, GroupId, Identity};
 use crate::storage::{Env, FileStorageOptions, MemoryStorage, StorageError, file};
 use crate::sync::lock;
+use crate::testing::fakes::{Hooked, Inline};
 use crate::{Runtime, Storage};
 
 pub(super) const SEGMENT_BYTES: u64 = 700;
 pub(super) const LABEL: &[u8] = b"replica";
 const GROUPS: u64 = 3;
 
-/// Runs blocking work at once, and no tasks.
-struct Inline(AtomicU64);
-
-impl Runtime for Inline {
-    fn spawn(&self, name: &str, _: BoxFuture<'static, ()>) {
-        panic!("the task {name}");
-    }
-
-    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
-        work();
-    }
-
-    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-        panic!("a sleep");
-    }
-
-    fn now(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn random(&self) -> u64 {
-        mix(self.0.fetch_add(1, Ordering::Relaxed))
-    }
+/// Returns a runtime that runs blocking work at once. A task or a sleep fails the test.
+fn inline_runtime() -> Arc<dyn Runtime> {
+    let drawn = AtomicU64::new(0);
+    let runtime = Hooked::new(Arc::new(Inline::default()))
+        .forbid_tasks()
+        .with_sleep(|_| panic!("a sleep"))
+        .with_random(move || mix(drawn.fetch_add(1, Ordering::Relaxed)));
+    Arc::new(runtime)
 }
 
 pub(super) fn env(disk: &TestDisk, runtime: Arc<dyn Runtime>) -> Env {
@@ -120,7 +105,7 @@ impl Host {
     }
 
     pub(super) fn with_segments_of(disk: &TestDisk, bytes: u64) -> Result<Host, StorageError> {
-        let mut env = env(disk, Arc::new(Inline(0.into())));
+        let mut env = env(disk, inline_runtime());
         env.options.segment_bytes = bytes;
         Ok(Host { log: SharedLog::open(&env)? })
     }

@@ -5,9 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::FutureExt;
 use futures::executor::block_on;
-use futures::future::BoxFuture;
 use raft_core::{Configuration, EntryId, LogIndex, Member, Term};
 
 use super::super::receiving::CHUNKS_MAX;
@@ -15,43 +13,11 @@ use super::window::{SILENCE_MAX, STALL_MAX};
 use super::*;
 use crate::storage::MemoryStorage;
 use crate::sync::lock;
+use crate::testing::fakes::{Hooked, Inline};
 use crate::transport::{Inbox, Service};
 
 const IMAGE_BYTES: u64 = 100_000;
 const CHUNK_BYTES: u64 = 1000;
-
-/// A runtime whose time advances only while a task sleeps.
-#[derive(Debug, Default)]
-struct Clock {
-    nanos: Arc<AtomicU64>,
-}
-
-impl Runtime for Clock {
-    fn spawn(&self, name: &str, _task: BoxFuture<'static, ()>) {
-        unreachable!("a transfer spawns {name}");
-    }
-
-    fn spawn_blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) {
-        work();
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let nanos = Arc::clone(&self.nanos);
-        let passes = duration.as_nanos();
-        futures::future::lazy(move |_| {
-            nanos.fetch_add(u64::try_from(passes).unwrap(), Ordering::SeqCst);
-        })
-        .boxed()
-    }
-
-    fn now(&self) -> Duration {
-        Duration::from_nanos(self.nanos.load(Ordering::SeqCst))
-    }
-
-    fn random(&self) -> u64 {
-        0
-    }
-}
 
 /// Returns the immediate answer of the receiver to a chunk.
 type Answer = Box<dyn FnMut(&SnapshotChunk) -> Option<SnapshotStatus> + Send>;
@@ -91,7 +57,7 @@ fn transfer(
     let mut image = storage.create_snapshot(SnapshotMeta { last, configuration }).unwrap();
     image.write_all(&vec![7; usize::try_from(IMAGE_BYTES).unwrap()]).unwrap();
     image.finish().unwrap();
-    let clock = Arc::new(Clock::default());
+    let clock = Arc::new(Hooked::new(Arc::new(Inline::default())).forbid_tasks());
     let answers = Arc::new(Answers::default());
     let receiver = Arc::new(Receiver {
         answers: Arc::clone(&answers),

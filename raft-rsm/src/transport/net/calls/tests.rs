@@ -1,55 +1,17 @@
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures::channel::oneshot;
-
 use super::*;
+use crate::testing::fakes::Manual;
 
 const SECOND: Duration = Duration::from_secs(1);
-
-/// A runtime whose clock only the test advances.
-#[derive(Default)]
-struct Clock {
-    now: Mutex<Duration>,
-    sleeps: Mutex<Vec<(Duration, oneshot::Sender<()>)>>,
-    sleeps_begun: AtomicUsize,
-}
-
-impl Clock {
-    fn advance_to(&self, now: Duration) {
-        *lock(&self.now) = now;
-        lock(&self.sleeps).retain(|(until, _)| *until > now);
-    }
-}
-
-impl Runtime for Clock {
-    fn spawn(&self, _name: &str, _task: BoxFuture<'static, ()>) {}
-
-    fn spawn_blocking(&self, _name: &str, _work: Box<dyn FnOnce() + Send>) {}
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let (sender, dropped) = oneshot::channel();
-        self.sleeps_begun.fetch_add(1, Ordering::Relaxed);
-        lock(&self.sleeps).push((self.now() + duration, sender));
-        self.advance_to(self.now());
-        dropped.map(drop).boxed()
-    }
-
-    fn now(&self) -> Duration {
-        *lock(&self.now)
-    }
-
-    fn random(&self) -> u64 {
-        0
-    }
-}
 
 fn calls() -> Arc<Calls> {
     Arc::new(Calls::new(&TcpLimits { requests_inflight_max: 3, ..TcpLimits::default() }))
 }
 
 fn outcome(mut call: Call) -> Outcome {
-    call.outcome(&Clock::default(), SECOND).now_or_never().expect("the call has ended")
+    call.outcome(&Manual::default(), SECOND).now_or_never().expect("the call has ended")
 }
 
 fn empty_queue(calls: &Calls) {
@@ -131,7 +93,7 @@ fn too_long_request_is_refused() {
 #[test]
 fn quick_calls_share_one_timer() {
     let calls = calls();
-    let clock = Clock::default();
+    let clock = Manual::default();
     for _ in 0..100 {
         let mut call = calls.begin(Bytes::new()).unwrap();
         let id = call.id;
@@ -141,7 +103,7 @@ fn quick_calls_share_one_timer() {
         calls.complete(id, Outcome::Answer(Bytes::new()));
         assert_eq!(outcome.now_or_never(), Some(Outcome::Answer(Bytes::new())));
     }
-    assert_eq!(clock.sleeps_begun.load(Ordering::Relaxed), 1);
+    assert_eq!(clock.sleeps_begun(), 1);
 }
 
 #[test]
@@ -149,7 +111,7 @@ fn each_call_ends_exactly_at_its_own_deadline() {
     use futures::task::LocalSpawnExt;
 
     let calls = Arc::new(Calls::new(&TcpLimits::default()));
-    let clock = Arc::new(Clock::default());
+    let clock = Arc::new(Manual::default());
     let mut tasks = futures::executor::LocalPool::new();
     let ended = Arc::new(AtomicUsize::new(0));
     let timeouts = [1000, 10, 190, 200, 210, 400, 3000].map(Duration::from_millis);
