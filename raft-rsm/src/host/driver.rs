@@ -626,3 +626,41 @@ fn send(link: &HostLink, priority: u32) -> impl Fn(Event) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+    use crate::host::link::HostParts;
+    use crate::host::link::contacts::Contacts;
+    use crate::identity::GroupId;
+    use crate::replica::driver::fixtures::leader;
+    use crate::testing::fakes::{Manual, NoPeers};
+
+    /// A leader that cannot do without its timers is neither asleep nor throttled while it waits for a turn.
+    /// If it dropped the granted permit, it would join the queue again in the same round. Two such leaders would
+    /// then pass the permit back and forth for ever.
+    #[test]
+    fn running_leader_begins_the_turn_that_the_queue_grants() {
+        let contacts =
+            Contacts::new(NodeId(1), true, Arc::new(NoPeers), Arc::new(Manual::default()));
+        let turns_max = 1;
+        let host = HostParts::new(contacts, 1024, turns_max);
+        let state = leader();
+        let only_permit = host.awake.acquire().try_recv().unwrap().unwrap();
+        let [mut first, mut second] = [GroupId(1), GroupId(2)].map(|group| {
+            let mut replica = OnHost::new(HostLink::new(group, Arc::clone(&host)));
+            replica.published.peers = [NodeId(2), NodeId(3)].into_iter().collect();
+            assert!(!replica.turn.acquire(&host.awake, &state), "the replica joins the queue");
+            replica
+        });
+
+        drop(only_permit);
+        let cx = &mut Context::from_waker(Waker::noop());
+        assert!(first.poll(cx).is_ready());
+        first.accept_permits(&state);
+        assert!(first.turn.may_run_timers(state.now), "the first leader has no turn");
+        assert!(second.poll(cx).is_pending(), "the permit has passed to the second leader");
+    }
+}

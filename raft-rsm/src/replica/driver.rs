@@ -42,7 +42,7 @@ pub(crate) mod duties;
 mod effects;
 mod fetches;
 #[cfg(test)]
-mod fixtures;
+pub(crate) mod fixtures;
 mod hosting;
 mod inputs;
 mod io;

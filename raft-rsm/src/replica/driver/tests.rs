@@ -1,14 +1,11 @@
 //! A whole driver of a sole voter, in its worker. The test moves the clock, and decides when the applier runs.
 
-use std::future::poll_fn;
-use std::sync::Mutex;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::task::Wake;
 
-use async_trait::async_trait;
-use futures::future::BoxFuture;
-use raft_core::{Configuration, Member, NodeId, Restored};
+use raft_core::{Configuration, NodeId, Restored};
 
 use super::fixtures::{MS, Receipt, SECOND, caller, command};
 use super::*;
@@ -21,83 +18,50 @@ use crate::replica::request::Request;
 use crate::replica::responder::Proposer;
 use crate::replica::worker::Worker;
 use crate::storage::MemoryStorage;
-use crate::sync::lock;
-use crate::transport::{Inbox, Service};
-use crate::{Runtime, Transport};
+use crate::testing::fakes::{Manual, NoPeers};
+use crate::{SnapshotView, StateMachine};
 
-/// A runtime that runs nothing by itself, and a transport without peers.
+/// The waker of the worker.
 #[derive(Default)]
-struct World {
-    now: Arc<Mutex<Duration>>,
-    blocking: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+struct Alarm {
     is_woken: AtomicBool,
 }
 
-impl Wake for World {
+impl Wake for Alarm {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, SeqCst);
     }
 }
 
-impl Runtime for World {
-    fn spawn(&self, name: &str, _: BoxFuture<'static, ()>) {
-        panic!("the driver has started the task {name}");
-    }
-
-    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
-        lock(&self.blocking).push(work);
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let at = self.now() + duration;
-        let now = Arc::clone(&self.now);
-        Box::pin(poll_fn(move |_| if *lock(&now) >= at { Poll::Ready(()) } else { Poll::Pending }))
-    }
-
-    fn now(&self) -> Duration {
-        *lock(&self.now)
-    }
-
-    fn random(&self) -> u64 {
-        0
-    }
-}
-
-#[async_trait]
-impl Transport for World {
-    fn start(&self, _: Arc<dyn Inbox>, _: Arc<dyn Service>) {}
-
-    fn set_peers(&self, _: &[Member]) {}
-
-    fn send(&self, _: Packet) {}
-
-    async fn shutdown(&self) {}
-}
-
 struct Harness {
-    world: Arc<World>,
+    runtime: Arc<Manual>,
+    alarm: Arc<Alarm>,
     worker: Worker,
 }
 
 impl Harness {
     /// Returns a leader that has applied its log, and accepts two proposals at a time.
     fn new() -> Harness {
+        Harness::with_machine(Box::new(()))
+    }
+
+    fn with_machine(machine: Box<dyn Machine>) -> Harness {
         let options = Options { requests_pending_max: 2, ..Options::new(NodeId(1)) };
-        let world = Arc::<World>::default();
+        let runtime = Arc::<Manual>::default();
         let voters = Configuration::new([NodeId(1)], []);
         let node = Node::new(options.core.clone(), Restored::first_start(voters.clone())).unwrap();
         let parts = Parts {
             storage: Arc::new(MemoryStorage::new(voters)),
-            transport: Arc::clone(&world) as _,
+            transport: Arc::new(NoPeers),
             connector: None,
-            runtime: Arc::clone(&world) as _,
+            runtime: Arc::clone(&runtime) as _,
         };
-        let (worker, adding) = Worker::new(Arc::clone(&world) as _);
+        let (worker, adding) = Worker::new(Arc::clone(&runtime) as _);
         let status = first_status(&node, None, 0, &options);
         let handle = Handle::new(&options, status, adding.new_intake(&options), false);
         let io = Io::new(parts, StopGuard { handle, reason: StopReason::Dropped }, &options, None);
-        adding.add(Driver::new(node, options, Box::new(()), 1, Stored::default(), io, None));
-        let mut harness = Harness { world, worker };
+        adding.add(Driver::new(node, options, machine, 1, Stored::default(), io, None));
+        let mut harness = Harness { runtime, alarm: Arc::default(), worker };
         for _ in 0..3 {
             harness.pass(SECOND);
             harness.run_applier();
@@ -111,25 +75,24 @@ impl Harness {
     }
 
     fn poll(&mut self) {
-        let waker = Waker::from(Arc::clone(&self.world));
+        let waker = Waker::from(Arc::clone(&self.alarm));
         assert!(self.worker.poll(&mut Context::from_waker(&waker)).is_pending());
     }
 
     /// Moves the clock, and polls the worker until it waits.
     fn pass(&mut self, time: Duration) {
-        *lock(&self.world.now) += time;
+        self.runtime.advance(time);
         loop {
-            self.world.is_woken.store(false, SeqCst);
+            self.alarm.is_woken.store(false, SeqCst);
             self.poll();
-            if !self.world.is_woken.load(SeqCst) {
+            if !self.alarm.is_woken.load(SeqCst) {
                 return;
             }
         }
     }
 
     fn run_blocking_work(&self) {
-        let work = mem::take(&mut *lock(&self.world.blocking));
-        work.into_iter().for_each(|work| work());
+        self.runtime.run_blocking_work();
     }
 
     fn run_applier(&mut self) {
@@ -199,14 +162,14 @@ fn applier_wakes_the_driver_for_answers_and_reports() {
     let mut harness = Harness::new();
     let _query = harness.query();
     harness.run_blocking_work();
-    assert!(harness.world.is_woken.load(SeqCst), "an answer");
+    assert!(harness.alarm.is_woken.load(SeqCst), "an answer");
     harness.pass(Duration::ZERO);
     harness.driver().state.propose(command(0)).unwrap();
     harness.driver().duties.request_review();
     harness.driver().intake().wake_by_ref();
     harness.pass(Duration::ZERO);
     harness.run_blocking_work();
-    assert!(harness.world.is_woken.load(SeqCst), "a report without an answer");
+    assert!(harness.alarm.is_woken.load(SeqCst), "a report without an answer");
 }
 
 #[test]
@@ -242,4 +205,45 @@ fn dropped_driver_answers_its_callers_and_reports_the_stop() {
     assert_eq!(proposal.error(), Some(ProposeError::Maybe(Uncertain::Stopped)));
     assert_eq!(query.error(), Some(QueryError::Stopped));
     assert_eq!(stopped.read(Clone::clone), Some(StopReason::Dropped));
+}
+
+/// A state machine that panics in each command.
+struct Panicking;
+
+impl StateMachine for Panicking {
+    type Command = ();
+    type Response = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: &crate::Context, (): ()) {
+        panic!("a planted fault");
+    }
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        Box::new(|_: &mut dyn std::io::Write| Ok(()))
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// After a panic, the applier reports the cause, and its task is reported as lost. The second report may reach
+/// the driver before the wake-up for the first one.
+#[test]
+fn panic_is_the_stop_reason_even_if_its_wake_up_is_late() {
+    let mut harness = Harness::with_machine(Box::new(Panicking));
+    let stopped = Arc::clone(&harness.driver().io.handle().stopped);
+    let _receipt = harness.propose();
+    // The applier's queue gets a waker that does nothing, so its wake-up does not reach the driver.
+    let cx = &mut Context::from_waker(Waker::noop());
+    harness.driver().applying.take_answers(cx);
+    assert!(catch_unwind(AssertUnwindSafe(|| harness.run_blocking_work())).is_err());
+    assert!(harness.worker.poll(cx).is_ready(), "the only replica of the worker has stopped");
+    let reason = stopped.read(Clone::clone);
+    let Some(StopReason::Machine { problem }) = &reason else { panic!("{reason:?}") };
+    assert!(problem.contains("a planted fault"), "{problem}");
 }

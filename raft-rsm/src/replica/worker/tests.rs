@@ -1,4 +1,4 @@
-//! Tests the timer of a worker, and the hand-overs between callers, a worker and appliers.
+//! Tests the timer and the memory of a worker, and the hand-overs between callers, a worker and appliers.
 //!
 //! `shuttle` runs the tests of the hand-overs with many orders of their threads. Their clock stands still, so
 //! no timer makes up for a lost wake-up. Such a test would wait for ever, which `shuttle` reports as a deadlock.
@@ -8,26 +8,26 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use raft_core::{Configuration, Member, NodeId};
+use raft_core::{Configuration, NodeId};
 use shuttle::future::block_on;
 use shuttle::thread::{self, ThreadId};
 
-use super::{Worker, WorkerHandle};
+use super::{SHRINK_EACH, Worker, WorkerHandle};
+use crate::replica::intake::Completion;
 use crate::replica::raft::Starting;
 use crate::storage::MemoryStorage;
 use crate::sync::interleavings::explore;
 use crate::sync::lock;
 use crate::testing::Counter;
-use crate::transport::{Inbox, Packet, Service};
-use crate::{Options, Raft, Runtime, StopReason, Transport};
+use crate::testing::fakes::NoPeers;
+use crate::{Options, Raft, Runtime, StopReason};
 
 const ORDERS: usize = 300;
 const ID: NodeId = NodeId(1);
 
-/// A runtime with a thread for each task, and a transport without peers.
+/// A runtime with a thread for each task.
 struct World;
 
 impl Runtime for World {
@@ -52,17 +52,6 @@ impl Runtime for World {
     }
 }
 
-#[async_trait]
-impl Transport for World {
-    fn start(&self, _: Arc<dyn Inbox>, _: Arc<dyn Service>) {}
-
-    fn set_peers(&self, _: &[Member]) {}
-
-    fn send(&self, _: Packet) {}
-
-    async fn shutdown(&self) {}
-}
-
 /// Starts a sole voter, and waits until it leads.
 async fn start(worker: WorkerHandle) -> Raft<Counter> {
     let options = Options { batch_delay_max: Duration::ZERO, ..Options::new(ID) };
@@ -70,7 +59,7 @@ async fn start(worker: WorkerHandle) -> Raft<Counter> {
     let storage = Arc::new(MemoryStorage::new(Configuration::new([ID], [])));
     let machine = Counter::default();
     let mut starting = Starting::on_worker(options, &machine, &runtime, worker, None).unwrap();
-    starting.launch(machine, storage, Arc::new(World), runtime, None).await.unwrap();
+    starting.launch(machine, storage, Arc::new(NoPeers), runtime, None).await.unwrap();
     let mut changes = starting.raft.status_changes();
     while changes.next().await.unwrap().leader.is_none() {}
     starting.raft
@@ -173,21 +162,52 @@ impl Runtime for Suspended {
     }
 }
 
-#[test]
-fn worker_replaces_a_timer_that_is_behind_the_clock() {
-    const HOUR: Duration = Duration::from_secs(3600);
-    let clock = Arc::new(Suspended::default());
-    let runtime: Arc<dyn Runtime> = Arc::clone(&clock) as _;
-    let (mut worker, handle) = Worker::new(Arc::clone(&runtime));
+/// Returns a worker with one replica, which never hears from the other voter. Also returns the replica's handle.
+fn lone_follower(clock: &Arc<Suspended>) -> (Worker, Raft<Counter>) {
+    let runtime: Arc<dyn Runtime> = Arc::clone(clock) as _;
+    let (worker, handle) = Worker::new(Arc::clone(&runtime));
     let storage = Arc::new(MemoryStorage::new(Configuration::new([ID, NodeId(2)], [])));
     let machine = Counter::default();
     let mut starting =
         Starting::on_worker(Options::new(ID), &machine, &runtime, handle, None).unwrap();
-    crate::block_on(starting.launch(machine, storage, Arc::new(World), runtime, None)).unwrap();
+    crate::block_on(starting.launch(machine, storage, Arc::new(NoPeers), runtime, None)).unwrap();
+    (worker, starting.raft)
+}
+
+#[test]
+fn worker_replaces_a_timer_that_is_behind_the_clock() {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let clock = Arc::new(Suspended::default());
+    let (mut worker, _raft) = lone_follower(&clock);
     let cx = &mut Context::from_waker(Waker::noop());
     assert!(worker.poll(cx).is_pending());
     assert!(*lock(&clock.fires_at) < HOUR);
     *lock(&clock.now) = HOUR;
     assert!(worker.poll(cx).is_pending());
     assert!(*lock(&clock.fires_at) > HOUR);
+}
+
+/// Sends `count` inputs to the only replica, and polls the worker. Returns how many such inputs the worker's list
+/// has space for afterwards.
+fn capacity_after_inputs(worker: &mut Worker, count: usize) -> usize {
+    for _ in 0..count {
+        worker.sole_driver().intake().complete(Completion::Awaited);
+    }
+    assert!(worker.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    worker.lists.batch.completions.capacity()
+}
+
+#[test]
+fn worker_frees_its_lists_after_a_burst() {
+    const BURST: usize = 500;
+    let clock = Arc::new(Suspended::default());
+    let (mut worker, _raft) = lone_follower(&clock);
+    assert!(capacity_after_inputs(&mut worker, 0) < BURST);
+    // The worker and the mailbox swap their lists, so two bursts leave a large list in each of them.
+    for _ in 0..2 {
+        assert!(capacity_after_inputs(&mut worker, BURST) >= BURST);
+    }
+    *lock(&clock.now) = SHRINK_EACH;
+    assert!(capacity_after_inputs(&mut worker, 0) < BURST, "the worker has kept its list");
+    assert!(capacity_after_inputs(&mut worker, 1) < BURST, "the mailbox has kept its list");
 }
