@@ -79,11 +79,10 @@ impl Node {
         }
     }
 
-    /// Whether this node may respond to heartbeats. With leases, the response promises the leader
-    /// that this node votes for no other node for an election timeout (diss. §6.4.1). After a
-    /// restart, a node keeps this promise only if its disk contains a term, which shows that the
-    /// node ran before ([`Node::honour_former_leases`]). So with leases, the node does not respond
-    /// until a term is durable.
+    /// Whether this node may respond to heartbeats. With leases, the response promises the leader that this
+    /// node votes for no other node for an election timeout (diss. §6.4.1). A restarted node keeps this
+    /// promise ([`Node::honour_former_leases`]) only if it finds a term on its disk, because it otherwise
+    /// assumes that it never ran. So with leases, the node does not respond until a term is durable.
     fn may_answer_rounds(&self) -> bool {
         self.options.lease.is_none() || self.disk.has_held_a_term()
     }

@@ -11,8 +11,9 @@ use crate::{
 };
 
 /// A leader applies early only while its entries that are not durable fill at most a quarter of
-/// [`crate::Limits::tail_bytes_max`]. Beyond that, its callers wait for its disk. Otherwise they
-/// would outrun a slow disk until the tail is full, and the leader would refuse their proposals.
+/// [`crate::Limits::tail_bytes_max`]. Beyond that, responses wait for the leader's disk. Otherwise callers
+/// would propose faster than a slow disk writes, the tail would fill up, and the leader would refuse
+/// proposals.
 const EARLY_TAIL_PART: usize = 4;
 
 /// The progress of the state machine: the committed entries that it was given, and those that it
@@ -123,8 +124,9 @@ impl Node {
     fn may_apply_early(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let durable = self.disk.durable();
-        // Before the leader's first entry is durable, a received snapshot may still wait for the write
-        // that replaces the log. The state machine must get that snapshot before any later entry.
+        // `durable >= leader.first`: until the first entry of this term is durable, the write that replaces
+        // the log by a received snapshot may be outstanding. The state machine gets the snapshot only after
+        // that write, and must not get a later entry first.
         self.early_apply
             && durable >= leader.first
             && self.log.bytes_from(durable.next())
@@ -223,9 +225,9 @@ impl Node {
                 entries => self.fetched_for_peer(id, Some(entries)),
             },
             Fetched::Compacted if !for_applies => self.fetched_for_peer(id, None),
-            // These results stop the node, as wrong entries do, because another fetch would give
-            // the same result. `Compacted` is an error here: the fetch was for the state machine,
-            // and the log compacts only entries that the state machine has already received.
+            // Both results stop the node, because another fetch would give the same result. `Compacted` is an
+            // error here: the fetch was for entries that the state machine has not received yet, and the log
+            // never compacts such entries.
             Fetched::Compacted | Fetched::Failed => self.stop(),
         }
     }

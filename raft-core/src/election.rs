@@ -458,10 +458,10 @@ impl Node {
         } else {
             let is_rival = self.vote == Some(self.own_vote()) && self.leader.is_none();
             if is_rival && last > self.log.last() && !self.configuration().is_voter(from.id) {
-                // The candidate knows a newer configuration. This node sends it no requests, so the
-                // candidate may reach each new term only after this node has already voted for
-                // itself. This node therefore waits longer than any election timeout, so that the
-                // candidate starts the next election first.
+                // The candidate has a more up-to-date log, and is no voter in this node's configuration. So
+                // it gets no vote requests from this node, and may enter each new term only after this node
+                // has voted for itself there. To let the candidate start the next election first, this node
+                // waits longer than any election timeout.
                 let wait = self.election_timeout.saturating_add(self.options.election_timeout);
                 self.election_deadline = self.now().saturating_add(wait);
             }
@@ -484,8 +484,9 @@ impl Node {
     /// voter.
     fn has_joined(&self) -> bool {
         if self.lost().is_some() || self.vote_limits.replace_log(self.log.last()) {
-            // The configuration that admitted this node may be among the missing entries. The vote
-            // counts only if the candidate's configuration accepts this incarnation.
+            // This node lacks entries, perhaps including the configuration that admitted it. It may vote
+            // anyway, because the candidate counts the vote only if its own configuration accepts this
+            // incarnation.
             return true;
         }
         let configuration = self.configuration();

@@ -224,8 +224,8 @@ impl Node {
                     ProgressState::Replicate => previous > peer.matched,
                     ProgressState::Snapshot => false,
                 };
-                // A late rejection looks the same as a peer that has forgotten entries. So the
-                // leader concludes that entries are forgotten only after a heartbeat round has
+                // A hint below `matched` can mean that the peer has forgotten entries, or only that the
+                // rejection was delayed. So the leader excludes the peer only if a heartbeat round has also
                 // shown that the peer has restarted.
                 let lacks_acknowledged = hint.index < peer.matched;
                 if lacks_acknowledged && peer.trust == Trust::Restarted {
@@ -233,9 +233,9 @@ impl Node {
                 } else if current && !lacks_acknowledged {
                     peer.probe(next_after_rejection(&self.log, hint));
                 } else if current {
-                    // The peer cannot accept any entries that the leader sends. To limit these
-                    // useless messages, the leader sends only one for each heartbeat round that the
-                    // peer answers.
+                    // The peer lacks entries that it has acknowledged, so it will reject each further
+                    // AppendEntries. To limit these useless messages, the leader sends only one for each
+                    // heartbeat round that the peer answers.
                     peer.probe_later(peer.matched.next(), round);
                 }
             }
@@ -435,8 +435,8 @@ impl Replicator<'_> {
     }
 
     /// Sends a heartbeat ahead of bulk data, unless the current connection has already carried one. On a slow
-    /// link, the data delays later heartbeats. The peer's transport then delivers this one again, so that the
-    /// peer does not start an election.
+    /// link, later heartbeats wait behind the data. Meanwhile the peer's transport delivers the last
+    /// heartbeat to its node repeatedly, which prevents an election. So the transport must have received one.
     fn heartbeat_before_bulk_data(&mut self, peer: &mut Progress) {
         if !peer.has_heartbeat {
             self.heartbeat_of_round(peer);
@@ -467,8 +467,9 @@ impl Replicator<'_> {
             }
             let Some((mut entries, mut bytes)) = self.next_entries(peer) else { break };
             if bytes > peer.window.message_bytes() {
-                // This entry may occupy a slow link for a long time. A probe leaves it out, because a
-                // rejection would waste that time.
+                // This large entry may occupy a slow link for a long time, which is wasted if the peer
+                // rejects it. So while a rejection is possible, the leader sends an empty AppendEntries
+                // instead.
                 if peer.may_reject() {
                     entries = Entries::new();
                     bytes = 0;

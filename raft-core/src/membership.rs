@@ -235,10 +235,10 @@ impl Node {
         }
     }
 
-    /// Returns a learner whose time to catch up has run out before the configuration that added it
-    /// is committed. The change must then end without waiting for this commit, which might never
-    /// come. The commit may need the voter that the learner is to replace, and the leader ignores
-    /// that voter's responses as long as the learner is a member.
+    /// Returns a learner whose time to catch up has run out before the configuration that added it is
+    /// committed. The change must then end without waiting for this commit, which might never come. Suppose
+    /// that the learner is to replace a voter with the same id. While the learner is a member, the leader
+    /// ignores that voter's responses, and the other voters may be too few for a commit.
     fn catches_up_too_late(&self) -> Option<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         match &leader.change.as_ref()?.phase {
@@ -302,8 +302,9 @@ impl Node {
                     return if now < deadline { Step::Stay } else { Step::NotHeard(id) };
                 }
                 let joining = joining(configuration, &change.target);
-                // The leader ignores a replaced voter as soon as its successor is a learner. So the
-                // leader must check for a majority before it adds the learners, too.
+                // Adding a learner can already cost the majority: if the learner is to replace a voter with
+                // the same id, the leader ignores that voter from then on. So the leader checks for a
+                // majority before it adds the learners, and not only before it changes the voters.
                 if let Some(step) =
                     self.check_majority(&mut change.check, &change.target, &joining, deadline)
                 {

@@ -52,8 +52,8 @@ pub(crate) struct Progress {
     pub(crate) answered: Option<u64>,
     /// The greatest commit index that the leader has sent to the peer.
     pub(crate) commit_sent: LogIndex,
-    /// One unanswered heartbeat. To detect lost messages, the leader compares its values with the
-    /// peer's answer to this heartbeat or a later one.
+    /// One unanswered heartbeat. To detect lost messages, the leader compares the values recorded here with
+    /// the peer's answer to this heartbeat or a later one.
     ///
     /// A later heartbeat does not replace this value until the comparison is made. Otherwise there
     /// would never be a comparison if responses always take longer than the heartbeat interval.
@@ -244,8 +244,8 @@ impl Progress {
     /// Whether the leader's view of the peer is still valid for this member of a new configuration.
     pub(crate) fn is_valid_for(&self, member: &Member) -> bool {
         match (self.incarnation, member.incarnation) {
-            // The leader has not accepted any response of this peer yet, so its view cannot come
-            // from another incarnation.
+            // The leader has not accepted any response of this peer yet, so nothing in this `Progress` can
+            // come from another incarnation.
             (None, Some(_)) => true,
             (Some(known), Some(named)) => known == named,
             // The old configuration named the reserved incarnation, so the leader ignored all
@@ -269,7 +269,9 @@ impl Progress {
             ProgressState::Replicate => {
                 self.inflight.len() < limits.inflight_messages_max
                     && self.inflight_bytes < limits.inflight_bytes_max
-                    // If single entries exceed the window, a second one keeps the link busy.
+                    // Two messages may always be in flight, even if the window is full. Otherwise an entry
+                    // that is larger than the window would leave the link idle until its acknowledgement
+                    // arrives.
                     && (self.window.has_room(self.inflight_bytes) || self.inflight.len() < 2)
             }
             ProgressState::Snapshot => false,
@@ -290,8 +292,9 @@ impl Progress {
         }
     }
 
-    /// Starts to time the latest AppendEntries, if its answer could raise the window or shows the
-    /// round trip of a new connection.
+    /// Starts to measure the time until the latest AppendEntries is acknowledged. Does so only if the result
+    /// could raise the send window, or if the message is a probe, which shows the round trip of a new
+    /// connection.
     pub(crate) fn time_latest(&mut self, now: Duration) {
         let (last, inflight_bytes) = match self.state {
             ProgressState::Probe { sent: Some((_, last, bytes)) } => (last, bytes),
@@ -305,8 +308,9 @@ impl Progress {
         self.timed.get_or_insert((last, Departure { at: now, inflight_bytes }));
     }
 
-    /// Raises the window if the timed AppendEntries is acknowledged. A late acknowledgement does not
-    /// lower it, because the cause may be the peer's disk. Only heartbeats measure the link alone.
+    /// Raises the send window if the timed AppendEntries is acknowledged. A late acknowledgement does not
+    /// lower the window, because the delay may come from the peer's disk and not from the link. Only
+    /// heartbeats measure the link alone, since their responses wait for no disk.
     pub(crate) fn end_timing(&mut self, matched: LogIndex, now: Duration) {
         if let Some((_, departure)) = self.timed.take_if(|(last, _)| *last <= matched) {
             self.window.grow(departure.inflight_bytes, now.saturating_sub(departure.at));
@@ -485,9 +489,9 @@ impl Progress {
             self.trust = Trust::Restarted;
         }
         if forgot && self.state != ProgressState::Snapshot {
-            // The peer has restarted and does not know that its entries match the leader's, so it
-            // cannot commit them. An empty AppendEntries shows the peer that they match. If the
-            // peer rejects it, it has lost the end of its log.
+            // The peer has restarted, and no longer knows that its entries match the leader's, so it cannot
+            // commit them. The leader sends an empty AppendEntries, whose consistency check shows the match.
+            // A rejection of that message means that the peer has lost the end of its log.
             if self.state == ProgressState::Replicate && self.inflight.is_empty() {
                 self.probe(self.next);
             }
@@ -505,9 +509,10 @@ impl Progress {
                 let Some(AtHeartbeat { round: timed_round, next, departure, .. }) = left else {
                     return;
                 };
-                // The link is measured only in this state, because `inflight_bytes` counts no probe and no
-                // snapshot. Only the answer to the timed round counts. If that heartbeat was lost, the answer
-                // to a later one would make the link look slower than it is.
+                // The link is measured only in the state `Replicate`, because `inflight_bytes` does not
+                // include probes and snapshots. Only the answer to `timed_round` counts. If the heartbeat of
+                // that round was lost, the answer to a later round would make the link look slower than it
+                // is.
                 if timed_round == round {
                     self.window.measure(departure.inflight_bytes, now.saturating_sub(departure.at));
                 }

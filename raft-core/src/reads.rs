@@ -364,8 +364,8 @@ impl Node {
         }
     }
 
-    /// Decides whether and when a round may overlap the one that has just started. Entries come
-    /// first, so the links to a quorum must have room for more.
+    /// Decides whether and when a round may overlap the one that has just started. Further heartbeats must
+    /// not delay entries, so rounds overlap only if the links to a quorum have room for more entries.
     #[inline(never)]
     pub(crate) fn plan_overlap(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };

@@ -96,24 +96,26 @@ impl SendWindow {
             self.grow(inflight_bytes, latency);
             return false;
         }
-        // TCP's repetition of one packet can double the latency, although the link is as fast as
-        // before. So the window shrinks only for a much later answer, or for a second late one.
+        // TCP's retransmission of one packet can double the latency, although the link is as fast as before.
+        // So the window shrinks only if the latency is well above the target, or if the previous answer was
+        // late too.
         let was_least = self.bytes == BYTES_MIN;
         let used = self.bytes.min(inflight_bytes);
         let kept = if was_late { used - used / 4 } else { self.bytes };
         self.bytes = self.within_target(inflight_bytes, latency / 2).min(kept).max(BYTES_MIN);
         if was_least && inflight_bytes < BYTES_MIN + MESSAGE_BYTES_MIN {
             // The answer is late although the window is at its minimum. So the delay may come from other
-            // traffic or a longer route, and the target must grow. Otherwise the peer would never get more
-            // than the minimum.
+            // traffic or a longer route, and the target latency is raised. With the old target, every answer
+            // would count as late, and the window could never grow again.
             let longer = self.target.saturating_add(self.target / 4).min(self.election_timeout);
             self.target = self.target.max(longer);
         }
         true
     }
 
-    /// Records that an answer has been missing for `waited`. Without this, a link that becomes slow
-    /// would be filled again until the first late answer arrives.
+    /// Records that an answer has been missing for `waited`, and halves the window if that is more than twice
+    /// the target latency. Otherwise, when a link becomes slow, the sender would keep its large window until
+    /// the first late answer arrives, and would overfill the link.
     pub(crate) fn unanswered(&mut self, waited: Duration) {
         if waited / 2 > self.target {
             self.bytes = (self.bytes / 2).max(BYTES_MIN);

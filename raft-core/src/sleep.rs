@@ -249,8 +249,9 @@ impl Sleeper {
                 peer.answered_at = now;
             }
             let is_same = session.number == before.number;
-            // The peer's host has a new host session, but has not restarted. Its replica has probably not
-            // changed, so the timers move once more, which gives the replica time to promise again.
+            // The peer's host has begun a new host session, which ends the peer's promise. But the host has
+            // not restarted, so the peer has probably not changed. It therefore counts as heard one last
+            // time. That postpones this node's timeouts, and gives the peer time to promise again.
             let is_back = !is_same && session.is_open && session.run == before.run;
             if peer.has_promised && (is_same || is_back) {
                 peer.hear(node, session.heard_at.min(now), &mut emit);
@@ -259,7 +260,8 @@ impl Sleeper {
                 has_changed = true;
                 has_returned |= session.is_open;
                 peer.withdraw(&mut emit);
-                // A follower that is told of a lost leader campaigns at once.
+                // `Disconnected` for the leader makes a follower campaign at once. So the event is left out
+                // if the leader's host is already back in a new host session.
                 let is_leader_back = is_back && node.leader == Some(peer.id);
                 if before.is_open && !is_leader_back {
                     emit(Event::Disconnected(peer.id));
@@ -277,8 +279,8 @@ impl Sleeper {
     }
 
     /// Returns whether this node leads, and can serve its callers without the peers that were out of contact
-    /// in its last round. If so, the driver may delay the catch-up of these peers when their hosts return, by
-    /// passing on the old, closed host sessions for some time.
+    /// in its last round. If so, the driver may delay the catch-up of these peers when their hosts return. To
+    /// do so, it keeps reporting their host sessions as closed for some time.
     pub fn can_do_without_absent(
         &self,
         node: &Node,
@@ -408,8 +410,9 @@ impl Sleeper {
         let may_wait = wait > node.options.heartbeat_interval
             && !node.changes_members()
             && self.is_quorum(node, |peer| peer.has_promised);
-        // The leader notices a stalled write of its own only at a heartbeat, so new responses must not keep
-        // delaying the heartbeat while a write is in progress.
+        // The leader checks for a stalled write of its own only when a heartbeat is due. If each new response
+        // postponed the heartbeat, that check might never run. So during a write, the heartbeat is due at
+        // `check_at` at the latest.
         let check_at = node.disk.busy_since().map_or(Duration::MAX, |it| it.saturating_add(wait));
         let Some(leader) = node.leader_state() else { return };
         let due_for = |it: &Progress| {
@@ -426,9 +429,10 @@ impl Sleeper {
         }
     }
 
-    /// Lets a leader with a quorum of promises wait for the responses to its last heartbeat before it sends the
-    /// next one, for at most half an election timeout. Otherwise a slow host would get more heartbeats the
-    /// longer its queues are. Call this after [`Sleeper::delay_heartbeat`].
+    /// Lets a leader with a quorum of promises wait for the responses to its last heartbeat before it sends
+    /// the next one, for at most half an election timeout. Otherwise the leader would keep adding heartbeats
+    /// to the queues of a slow host, and delay the responses even more. Call this after
+    /// [`Sleeper::delay_heartbeat`].
     pub fn await_responses(&mut self, node: &mut Node) {
         let RoleState::Leader(leader) = &node.role else { return };
         self.latest_round.take_if(|(round, _)| *round != leader.round);
@@ -461,8 +465,9 @@ impl Sleeper {
         needs_only_heartbeat
     }
 
-    /// A removed follower always counts as in contact. It is no peer, so its host session is unknown, and
-    /// the leader must stay awake to tell it of its removal.
+    /// Whether the host of `follower` is in contact. A removed follower always counts as in contact: it is
+    /// not in `self.peers`, so its host session is unknown, and the leader must stay awake to tell it of its
+    /// removal.
     fn is_in_contact(&self, follower: &Progress) -> bool {
         follower.leaving.is_some() || self.reaches(follower.id)
     }
@@ -531,9 +536,10 @@ impl Sleeper {
             || leader.transfer.is_some()
             || !leader.reads.is_empty();
         let is_in_contact = |it: &&Progress| self.is_in_contact(it);
-        // A peer may stay `Restarted` until the next entry, which an idle group may never get. It is safe to
-        // trust such a peer here: the loop below requires its response to a heartbeat after its promise, and
-        // this response counts only if the peer still has the whole log.
+        // A peer may stay `Trust::Restarted` until the next entry, which an idle group may never get. So that
+        // state must not keep the leader awake. This is safe: the loop below requires a heartbeat response
+        // that follows the peer's promise, and such a response counts only if the peer still has the whole
+        // log.
         let has_all = |it: &Progress| {
             let is_trusted = matches!(it.trust, Trust::Intact | Trust::Restarted);
             self.has_promise_of(it.id) && it.matched == last && is_trusted
@@ -542,8 +548,9 @@ impl Sleeper {
             && leader.peers.iter().filter(is_in_contact).all(has_all)
             && self.is_quorum(node, |peer| peer.has_promised);
         if !has_nothing_to_replicate {
-            // Work alone keeps `settled`. A read changes nothing that the followers must learn, and after a
-            // write the index in `settled` no longer matches.
+            // `settled` is cleared only if a follower or a promise is missing, and not if the leader has
+            // work. A read changes nothing that the followers must learn. After a write, `settled.last` is no
+            // longer the last index, so the code below ignores the old value anyway.
             if !has_work {
                 self.settled = None;
             }
@@ -556,7 +563,8 @@ impl Sleeper {
             let Some(progress) = leader.progress(peer.id) else { continue };
             let has_answered = progress.answered > Some(round);
             peer.was_up_to_date |= has_answered;
-            // If this follower misses the commit index, it will ask for it.
+            // The leader need not wait for this follower's answer: if the follower misses the commit index,
+            // it sends a reminder.
             let will_remind = peer.was_up_to_date && peer.session.reminds;
             is_known &= has_answered || will_remind;
         }
@@ -584,7 +592,7 @@ impl Sleeper {
 
     /// Lets a node that has seen no election yet begin its first election at the time `at`.
     pub fn begin_first_election(node: &mut Node, at: Duration) {
-        // A founder stores its configuration as an entry of term 1.
+        // Term 1 does not show an election, because a founder stores its configuration as an entry of term 1.
         if node.term <= Term(1) && node.leader.is_none() && matches!(node.role, RoleState::Follower)
         {
             node.election_deadline = at.max(node.leader_heard_until);

@@ -422,8 +422,8 @@ impl Network {
         let Some(entry) = state.nodes.get_mut(&node) else { return };
         let is_meant = |current: &mut Life| life.is_none_or(|life| life == current.id);
         let ended = entry.life.take_if(is_meant);
-        // If a process is killed before it accepts connections, it still shows that its machine has
-        // power again.
+        // Even without a life to end, the state changes if the machine had lost power. A process that is
+        // killed before it accepts connections shows that its machine has power again.
         let has_power_again = life.is_none() && matches!(entry.absence, Absence::Silent);
         if ended.is_none() && !has_power_again {
             return;

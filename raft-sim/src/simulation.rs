@@ -252,8 +252,8 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         checkers.retain(|checker| is_watching(checker.name()));
         let trace = self.trace.clone();
         let run = Run::new(plan, checkers, Arc::clone(&self.machine), self.trace, self.timeline);
-        // Restores need all checkers. Otherwise the run could continue after a violation, and a
-        // restore could not be checked against its data.
+        // A run has restores only if all checkers are on. Otherwise the run could continue after an unnoticed
+        // violation, and its data would be no valid reference for a restored cluster.
         let restores = (checkers::NAMES.iter().all(|name| is_watching(name)))
             .then(|| Restores::begin(&run, plan, &self.machine, &self.bounds.faults, trace))
             .flatten();
@@ -345,7 +345,8 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             {
                 run.violate(WORKLOAD, problem);
             }
-            // This check relies on the log, so it comes after all checks of the log and needs them.
+            // The check of the subscribers assumes that the log is correct. So it runs only if all checkers
+            // are on, and none has found a violation.
             if checkers::NAMES.iter().all(|name| is_watching(name))
                 && !run.recorder.is_violated()
                 && let Err(problem) = subscribers.check(create(&*self.machine))

@@ -27,9 +27,9 @@ const TOO_LONG_PAGES: i32 = 16_384;
 /// How long a new query waits for a WAL that is too long.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The length of the WAL. A checkpoint cannot move pages that are newer than a running query, so it never
-/// completes while queries overlap. If the WAL is too long, this type holds new queries back, so that the
-/// running ones can end.
+/// The length of the WAL. A checkpoint cannot move pages that were written after a running query began. So as
+/// long as some query is always running, no checkpoint completes, and the WAL grows. If the WAL is too long,
+/// this type holds new queries back, so that the running ones can end.
 #[derive(Default)]
 pub(crate) struct WalLength {
     /// The length of the WAL after the latest commit, in pages.
@@ -46,7 +46,7 @@ impl WalLength {
 
     /// Waits while the WAL is too long. Call this before each query.
     pub(crate) fn wait_if_long(&self) {
-        // The other new queries wait for this lock.
+        // The lock is held during the whole wait, so all other new queries wait too.
         let mut waited_at = lock(&self.waited_at_pages);
         let pages = || self.pages.load(Ordering::Relaxed);
         let began = Instant::now();
@@ -131,8 +131,9 @@ impl Checkpoints {
 
 impl Shared {
     fn run(&self) {
-        // Syncs the WAL first. A long query can keep the checkpoint from doing any work, and unsynced pages
-        // would then pile up in the cache of the operating system.
+        // Syncs the WAL explicitly, instead of leaving that to the checkpoint. A long query can keep the
+        // checkpoint from doing any work, and unsynced pages would then pile up in the cache of the operating
+        // system.
         let moved = self.file.pages.wal.file.sync_data().and_then(|()| {
             match &mut *lock(&self.connection) {
                 Some(connection) => checkpoint(connection, &self.file),

@@ -89,8 +89,8 @@ impl ChecksumFile {
         Ok(found.filter(|_| commit.is_none()).map(|checksums| (checksums, content.len())))
     }
 
-    /// Truncates the file to its first `bytes`, so that the next record follows them. The records that are
-    /// cut off belong to commits that a crash has undone.
+    /// Truncates the file to the length `bytes`, so that the next record is appended there. The records that
+    /// are cut off belong to commits that a crash has undone.
     pub(crate) fn continue_at(&mut self, bytes: usize) {
         let cut = || match fs::metadata(&self.path)?.len() == bytes as u64 {
             true => Ok(()),

@@ -127,7 +127,8 @@ impl Folder {
         writer.set_up()?;
         let commit = match CommitId::read(&writer.connection)? {
             Some(commit) => commit,
-            // The checksums are written only after the first row of the bookmark, so that row has been lost.
+            // The bookmark has no row. The file `checksums` is only created after the first row, so its
+            // existence shows that the bookmark has been lost.
             None if self.path.join(CHECKSUMS).exists() && writer.version()? > 0 => {
                 return Err(SqlError::new("the bookmark of the database is gone"));
             }
@@ -142,8 +143,8 @@ impl Folder {
     }
 
     /// Returns the error for a database that does not open. The checksums decide whether it is damaged,
-    /// because SQLite's code is unreliable in both directions. SQLite also reports a schema that it cannot
-    /// accept as damage, and it reports some damage as other errors.
+    /// because SQLite's error code is unreliable: SQLite reports damage for an intact file whose schema it
+    /// cannot accept, and other errors for some real damage.
     fn diagnose(&self, error: SqlError) -> io::Error {
         let may_hide_damage = !error.is_local()
             || error.is_damage()
@@ -163,7 +164,8 @@ impl Folder {
         match differences.as_deref() {
             Some([]) => io::Error::other(format!("{error}; all pages match their checksums")),
             Some([page]) => Damage::at(*page),
-            // Several different pages prove no damage, because the checksums may belong to another file.
+            // If several pages differ from their checksums, that proves no damage: the checksums may belong
+            // to another database file.
             Some(_) | None => error.into_io(),
         }
     }
@@ -209,8 +211,9 @@ impl Folder {
         self.rename(RESTORING, RESTORED)
     }
 
-    /// Writes the file `damaged`, because the next start might not read the damaged page by itself. Returns
-    /// `problem` with advice for the operator.
+    /// Writes the file `damaged`, which makes the next start rebuild the database. Without the file, that
+    /// start might not read the damaged page, and so not notice the damage. Returns `problem` with advice for
+    /// the operator.
     pub(crate) fn mark_damaged(&self, problem: &str) -> String {
         let marker = self.path.join(DAMAGED);
         let problem = format!(

@@ -249,13 +249,14 @@ impl<'a> Call<'a> {
         let present = Vec::from_iter(times.filter(is_now));
         for &at in &present {
             let given = std::mem::replace(&mut self.arguments[at], Argument::Date(date));
-            // For SQLite, `'utc'` after `'now'` changes nothing. After the inserted date it would convert
-            // from the node's time zone, so it is removed.
+            // SQLite ignores the modifier `'utc'` after `'now'`. After an explicit date, the modifier would
+            // convert from the node's time zone, which can differ between nodes. So the modifier is removed.
             if takes_modifiers && self.arguments.get(at + 1).is_some_and(|it| it.is_among(&["utc"]))
             {
                 self.arguments.remove(at + 1);
             }
-            // The time value `'subsec'` also asks for more digits, so it stays as a modifier.
+            // The time value `'subsec'` means the present with fractions of a second. To keep the fractions,
+            // `'subsec'` is passed as a modifier after the date.
             if takes_modifiers && !given.is_among(&["now"]) {
                 self.arguments.insert(at + 1, given);
             }

@@ -45,8 +45,9 @@ const PRAGMAS: [&str; 10] = [
 /// The pragmas that change nothing if they have no argument.
 const READABLE_PRAGMAS: [&str; 3] = ["data_version", "page_size", "user_version"];
 
-/// Runs a statement of this crate. Its text gets a random comment, so that a user's statement never has the
-/// same text. Otherwise the user's code could get it from the statement cache, which skips the authorizer.
+/// Runs a statement of this crate. A random comment is added to the SQL, so that no statement of a user has
+/// the same text. Otherwise the user's code could get this crate's statement from the statement cache, and a
+/// cached statement is not checked by the authorizer.
 pub(crate) fn run_own(connection: &Connection, sql: &str) -> rusqlite::Result<()> {
     prepare_own(connection, sql)?.execute([]).map(drop)
 }
@@ -116,8 +117,8 @@ pub(crate) struct Seen {
     pub(crate) has_prepared_local_read: bool,
     /// Whether a statement has run that changes the schema in any way.
     pub(crate) has_changed_schema: bool,
-    /// Whether a change of the schema has declared a deferred foreign key. Its violations would fail the
-    /// commit even if the command has dropped the key again.
+    /// Whether a change of the schema has declared a deferred foreign key. A violation of such a key would
+    /// fail the commit, even if the command has dropped the key again.
     pub(crate) has_deferred_key: bool,
     /// The shadow tables that the statements of this call have created.
     new_shadow_tables: Vec<String>,
@@ -237,19 +238,20 @@ impl Guard {
         (result.map_err(explain), seen)
     }
 
-    /// Runs `work` so that, once it has rolled the transaction back, each further statement fails before it
-    /// reads the database. Such a statement would see this node's latest commit, which differs between nodes.
+    /// Runs `work`. If `work` rolls the transaction back, each further statement fails before it reads the
+    /// database. Such a statement would otherwise see this node's latest commit, which differs between nodes.
     /// Call this within [`Guard::run`].
     pub(crate) fn until_rollback<T>(
         &self,
         connection: &Connection,
         work: impl FnOnce() -> Result<T, SqlError>,
     ) -> Result<T, SqlError> {
-        // Turns the cache off. A cached statement would fail when it runs, and any other one already when it
-        // is prepared. The command could notice the difference, and the caches of the nodes differ.
+        // Turns the statement cache off. After the rollback, a cached statement would fail when it runs,
+        // whereas an uncached one fails earlier, when it is prepared. The command could notice this
+        // difference. The caches of the nodes differ, so their responses could differ too.
         connection.set_prepared_statement_cache_capacity(0);
-        // SQLite forgets an interrupt once no statement runs. So this statement stays open until `work`
-        // returns.
+        // The rollback interrupts the connection, which makes the further statements fail. But SQLite forgets
+        // an interrupt once no statement runs. So this dummy statement stays open until `work` returns.
         let mut statement = connection.prepare("SELECT 1")?;
         let mut running = statement.raw_query();
         running.next()?;
@@ -275,8 +277,9 @@ impl Guard {
     pub(crate) fn allows_now_in(&self, function: DateFunctions) -> bool {
         let allows = self.in_call(|call| {
             call.seen.now_in = call.seen.now_in.with(function);
-            // An index or a generated column must not depend on the clock. A command that changes the schema
-            // is allowed here, because the writer checks its rows afterwards.
+            // An index or a generated column must not depend on the clock, so a command may not pass `'now'`
+            // to a function that one of these uses. A command that changes the schema is exempt, because
+            // `Writer::check_stored_dates` checks the result afterwards.
             !matches!(&call.role, Role::Command(schema) if schema.stored_dates.overlaps(function))
         });
         allows == Some(true)
@@ -291,8 +294,8 @@ impl Guard {
     }
 
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
-        // Outside of the user's code, everything but `ATTACH` is allowed. A restore runs the statements of an
-        // image, and these must not reach other files either.
+        // Outside of the user's code, everything but `ATTACH` is allowed. `ATTACH` stays forbidden because a
+        // restore runs the statements of an image, which must not open other files.
         let outside_call = match matches!(context.action, AuthAction::Attach { .. }) {
             true => Authorization::Deny,
             false => Authorization::Allow,
@@ -302,9 +305,9 @@ impl Guard {
 }
 
 impl Call {
-    /// Returns whether a command may have read the database after it has rolled the transaction back. It then
-    /// saw this node's latest commit, so even a panic may have happened only here. The writer runs such a
-    /// command again.
+    /// Returns whether a command may have read the database after it has rolled the transaction back. Such a
+    /// read sees this node's latest commit, which differs between nodes. So the command's outcome, even a
+    /// panic, may be unique to this node, and the writer runs the command again.
     fn has_seen_old_state(&self) -> bool {
         let is_command = matches!(self.role, Role::Command(_) | Role::SchemaCommand(_));
         is_command
@@ -319,8 +322,9 @@ impl Call {
 
     /// Records that a statement begins to run. Unlike the authorizer, this also sees cached statements.
     fn begins(&mut self, sql: &str, is_nested: bool) {
-        // SQLite reports the statements within triggers and virtual tables as SQL comments. Such a comment
-        // can have several lines, so its later lines would look like a statement.
+        // Nested statements, which run within triggers and virtual tables, are ignored. SQLite reports them
+        // as SQL comments, but the later lines of a comment with several lines would be mistaken for a
+        // statement.
         if is_nested {
             return;
         }
@@ -341,7 +345,9 @@ impl Call {
         self.seen.has_changed_schema |= changes_schema;
         self.seen.has_deferred_key |= changes_schema && has_deferred_key(&tokens);
         self.seen.new_shadow_tables.extend(shadows::created_by(&tokens));
-        // SQLite checks the old rows for a new constraint of a table with its own functions, and not with ours.
+        // When `ALTER TABLE` adds a constraint, SQLite checks the existing rows with its built-in functions,
+        // and not with the replacements in `functions.rs`. So the constraint must not call a function whose
+        // result differs between nodes.
         let adds_constraint = first.is_keyword("ALTER")
             && tokens.windows(2).any(|it| {
                 it[0].is_keyword("ADD")

@@ -280,7 +280,8 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
 
 impl<M> Sqlite<M> {
     fn close(&mut self) {
-        // Readers and snapshots may still have the store.
+        // Ends the store explicitly. Dropping this reference would not close it, because readers and
+        // snapshots may still hold other references.
         self.store.take().inspect(|store| store.end());
     }
 }

@@ -92,7 +92,8 @@ pub(crate) fn try_all<M: SqlMachine>(
 }
 
 pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
-    // A host opens thousands of databases with the same migrations.
+    // The result is cached for each type, because a host opens thousands of databases with the same
+    // migrations.
     static TRIED: Mutex<BTreeMap<TypeId, Findings>> = Mutex::new(BTreeMap::new());
     let known = lock(&TRIED).get(&TypeId::of::<M>()).cloned();
     let findings = known.map_or_else(|| try_all::<M>(|_, _| Ok(())), Ok)?;
@@ -101,7 +102,8 @@ pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
 }
 
 /// Fails if a migration fails on an empty database, or if a migration after `version` would call a refused
-/// function. Such a mistake must show when one node starts. Later it would stop all nodes at once.
+/// function. Found here, such a mistake only keeps one node from starting. If it were found when the
+/// migration runs, it would stop all nodes at once.
 pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
     // The first migration is exempt. It always runs on an empty database, so the trial has shown that it
     // works.
@@ -130,8 +132,9 @@ fn examine(
     let has_text =
         |text| steps.iter().any(|(code, it)| code == "String8" && it.eq_ignore_ascii_case(text));
     let words = Vec::from_iter(tokens(statement));
-    // The program shows the string constants, but not which call gets them. That is good enough for
-    // `localtime`. But `UTC` is also a common value in rows, so it is searched in the statement's text.
+    // Looks for a conversion between time zones. The program shows the string constants, but not which call
+    // gets them. For `localtime`, any such constant counts. But `UTC` is also a common value in rows, so
+    // `converts_to_utc` examines the statement's text instead.
     let is_with_zone = has_text("localtime") || functions::converts_to_utc(&words);
     let calls = steps.iter().filter(|(code, _)| ["Function", "PureFunc"].contains(&code.as_str()));
     let mut names = Vec::from_iter(calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)));
@@ -170,7 +173,8 @@ fn has_call_without_time(connection: &Connection) -> bool {
         .unwrap_or(true)
 }
 
-/// Returns the versions up to `version` whose migration has changed since it ran in `folder`. Records the others.
+/// Returns the versions up to `version` whose migration has changed since it ran in `folder`. Records the
+/// checksums of the other migrations in `folder`.
 pub(crate) fn find_edited<M: SqlMachine>(folder: &Path, version: u32) -> Vec<u32> {
     let path = folder.join(RECORD);
     let before = fs::read_to_string(&path).unwrap_or_default();
@@ -187,7 +191,8 @@ pub(crate) fn find_edited<M: SqlMachine>(folder: &Path, version: u32) -> Vec<u32
         record.extend([ran, "\n"]);
     }
     if record != before {
-        // Without the record, the node only misses a warning.
+        // A failed write is ignored. Without the file, the node only misses a warning about an edited
+        // migration.
         let _ = fs::write(path, record);
     }
     edited

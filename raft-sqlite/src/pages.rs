@@ -205,9 +205,9 @@ impl Pages {
         Ok(())
     }
 
-    /// Rewrites the file of the checksums as one record if it is long. Call this only when the latest commit
-    /// is durable. Otherwise a crash could undo that commit, and the file would have no checksums for an
-    /// earlier one.
+    /// Rewrites the file `checksums` as one record if the file is long. That record describes only the latest
+    /// commit, so call this only when that commit is durable. Otherwise a crash could undo the commit, and no
+    /// record would match the database.
     pub(crate) fn saved(&self) {
         let Latest { commit, layout, file } = &mut *lock(&self.latest);
         if file.is_long(&layout.checksums) {
@@ -264,9 +264,9 @@ impl Pages {
         Ok(changes)
     }
 
-    /// Checks a page in the database file. `versions` has its old and its new checksum. Both are valid,
-    /// because a checkpoint may be replacing the page right now. A read during that write can match neither,
-    /// so a mismatch counts only after several attempts.
+    /// Checks a page in the database file. `versions` has its old and its new checksum. Either one is
+    /// accepted, because a checkpoint may be replacing the page right now. A read that overlaps the
+    /// checkpoint's write may match neither checksum, so a mismatch counts only after several attempts.
     fn check_old(&self, page: usize, versions: [u32; 2], content: &mut [u8]) -> io::Result<()> {
         for pause_millis in [1, 10, 100, 1000] {
             self.read_database(page, content)?;

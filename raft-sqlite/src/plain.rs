@@ -83,7 +83,7 @@ fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size),
     drop_tables(&copy, r"name LIKE 'sqlite\_stat%' ESCAPE '\'")?;
     let version = version_of::<M>(&copy)?;
     copy.pragma_update(None, "user_version", version)?;
-    // The checksums rely on a file that never shrinks.
+    // Turns `auto_vacuum` off, because the page checksums rely on a database file that never shrinks.
     copy.execute_batch("PRAGMA auto_vacuum = NONE")?;
     write_compacted(&copy, to)?;
     Ok((version, Size::of(&Connection::open(Path::new(".").join(to))?)?))
@@ -168,7 +168,8 @@ pub fn export<M: SqlMachine>(backup: &Path, file: &Path) -> io::Result<()> {
 async fn start_alone<M: SqlMachine>(dir: &Path) -> io::Result<Raft<Sqlite<M>>> {
     let id = NodeId(1);
     let runtime = Arc::new(ThreadRuntime::new());
-    // The second node never answers, so no later version comes into force.
+    // Node 2 does not exist. A version comes into force only when all members offer it, so this member keeps
+    // the temporary node from running later migrations.
     let members =
         Cluster::new([(id, "localhost:1"), (NodeId(2), "localhost:2")]).map_err(failure)?;
     let recovery =

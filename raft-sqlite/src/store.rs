@@ -175,9 +175,9 @@ impl Store {
         redone.inspect_err(|_| self.close(state))
     }
 
-    /// Like [`Store::wake`], but waits for room on a full disk, because a failure would stop the node. SQLite
-    /// creates its shared-memory file anew at each opening, and another program may take the room of the old
-    /// one.
+    /// Like [`Store::wake`], but waits for room on a full disk, because a failure would stop the node. Even
+    /// reopening a database needs room: SQLite creates its shared-memory file anew each time, and another
+    /// program may have used the room that the old file has freed.
     fn wake_patiently(self: &Arc<Store>, state: &mut State) -> io::Result<()> {
         wait_while(|error| error.kind() == io::ErrorKind::StorageFull, || self.wake(state))
     }
@@ -333,8 +333,8 @@ impl Store {
         io::Error::new(io::ErrorKind::InvalidData, self.damage.get_or_init(mark).clone())
     }
 
-    /// Looks for damage after SQLite has reported some to a query. A wrong full-text index can cause such a report at
-    /// each query, so the search is not repeated for a minute.
+    /// Looks for damage after a query has failed with SQLite's error for a damaged database. A wrong
+    /// full-text index can cause that error at each query, so the search is not repeated for a minute.
     pub(crate) fn suspect_damage(&self) {
         let mut searched_at = lock(&self.searched_at);
         if searched_at.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
@@ -389,7 +389,8 @@ impl Store {
         let (commit, wal_pages) = file.pages.position();
         file.close();
         drop(checkpoints);
-        // The files of the WAL stay, so that the database can also be opened on a full disk.
+        // Keeps SQLite from deleting the files of the WAL when the connection closes. On a full disk, they
+        // could not be created again, and the database could not be reopened.
         let _ = writer.connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
         if wal_pages > KEPT_WAL_PAGES {
             let _ = writer.connection.busy_timeout(Duration::ZERO);

@@ -42,8 +42,8 @@ struct Database {
 
 /// Adds a database that has been opened. `is_checked` tells whether all its pages were just read.
 pub(crate) fn watch(store: &Arc<Store>, file: &Arc<OpenFile>, is_checked: bool) {
-    // On a host, a database may never stay open for a whole pass. So the first pass begins at a random page,
-    // or else the last pages would never be checked.
+    // The first pass over the pages begins at a random page. On a host, a database may never stay open for a
+    // whole pass. If each pass began at page 0, the last pages would then never be checked.
     let pages = file.pages.bytes() / file.pages.wal.page_bytes as u64;
     let anywhere = usize::try_from(RandomState::new().hash_one(()) % pages.max(1)).unwrap_or(0);
     let next =

@@ -16,7 +16,7 @@ use crate::{SqlError, lock};
 
 pub(crate) struct OpenFile {
     /// The connections that wait for the next query. `None` once the writer has closed the file. No
-    /// connection may be opened then, because the file's name may belong to another file.
+    /// connection may be opened then, because a restore may have put another file at the same path.
     idle: Mutex<Option<Vec<Reader>>>,
     idle_max: usize,
     folder: Folder,
@@ -66,7 +66,8 @@ impl OpenFile {
         let is_new_schema = read.reset_status(StatementStatus::RePrepare) > 0;
         drop(read);
         if is_new_schema {
-            // A cached statement would report its old columns.
+            // The schema has changed, so the cache is emptied. A cached statement would report the columns of
+            // the old schema.
             reader.connection.flush_prepared_statement_cache();
         }
         Ok(View { reader, file: Arc::clone(self) })

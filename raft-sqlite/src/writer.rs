@@ -75,9 +75,9 @@ pub(crate) struct Writer {
     /// these, so the cache is emptied when this changes.
     has_date: bool,
     uncommitted: Vec<Change>,
-    /// Whether the connection has reloaded the schema since the latest commit. SQLite then no longer reloads
-    /// it by itself after a rollback, so `repeat` must do that. Otherwise a full-text table would remember
-    /// segments that the rollback has removed.
+    /// Whether `reload_schema` has run since the latest commit. If so, SQLite no longer reloads the schema by
+    /// itself after a rollback, so `repeat` must do that. Otherwise a full-text table would remember segments
+    /// that the rollback has removed.
     has_reloaded: bool,
     /// For how many more commands the writer asks for short transactions: see [`WARY_COMMANDS`].
     wary_commands: u32,
@@ -206,8 +206,9 @@ impl Writer {
         if has_new_schema {
             self.forget_schema();
         }
-        // A fault that the guard has found replaces the result. After a forbidden change of a shadow table,
-        // SQLite may have reported damage, which would otherwise stop the node.
+        // A fault that the guard has found replaces the command's result, even an error. For example, a
+        // forbidden change of a shadow table can make SQLite report damage. If that error were kept, it would
+        // stop the node.
         let result = unless_local(seen.fault.map_or(result, |fault| Err(SqlError::new(fault))))?;
         if seen.has_rolled_back {
             self.wary_commands = WARY_COMMANDS;
@@ -215,7 +216,7 @@ impl Writer {
             return Ok((Err(result.err().unwrap_or_else(|| SqlError::new(ROLLED_BACK))), seen));
         }
         let result = match result {
-            // The caller discards this result.
+            // This error only undoes the command. The caller discards it, and runs the command again.
             Ok(_) if must_run_again(clock, kind, &seen) => Err(SqlError::new(ROLLED_BACK)),
             Ok(value) => unless_local(self.complete(clock, kind, &seen))?.map(|()| value),
             Err(error) => Err(error),
@@ -326,19 +327,21 @@ impl Writer {
         clock: Clock,
         work: impl FnOnce(&Connection) -> Result<T, SqlError>,
     ) -> Result<Result<T, SqlError>, SqlError> {
-        // The savepoint also ends those that the query leaves open.
+        // Releasing this savepoint also releases any savepoints that the query leaves open.
         self.run("SAVEPOINT _raft_query")?;
         self.connection.pragma_update(None, "query_only", true)?;
         let mut write = self.connection.prepare("DELETE FROM temp._raft_reset")?;
-        // The node runs on after a panic in a query, so the connection must accept commands again.
+        // A panic is caught, and resumed after the cleanup below. The node runs on after a panic in a query,
+        // so the connection must accept commands again.
         let run = || self.guard.run(role, clock, || work(&self.connection));
         let ran = catch_unwind(AssertUnwindSafe(run));
         let allow_writes = || self.connection.pragma_update(None, "query_only", false);
         if allow_writes().is_err() {
-            // The query has interrupted the connection. An interrupt lasts while any statement runs, and an
-            // R*Tree keeps a statement open until the transaction ends. So no statement can be prepared now.
-            // But SQLite ends the transaction when a write is interrupted, and `write` was prepared for this
-            // purpose.
+            // The query has interrupted the connection, so no statement can be prepared. The interrupt lasts
+            // while any statement is open, and an R*Tree table keeps one open until the transaction ends. So
+            // the transaction must be ended with a statement that is already prepared. `write` does that: it
+            // fails because of the interrupt, and SQLite rolls the transaction back after an interrupted
+            // write.
             let _ = write.execute([]);
             allow_writes()?;
         }
@@ -347,7 +350,8 @@ impl Writer {
         if self.connection.is_autocommit() || self.run("RELEASE _raft_query").is_err() {
             self.repeat()?;
         }
-        // A command must not find a statement in the cache that it could not have prepared itself.
+        // Commands use the same statement cache, and a cached statement skips the authorizer. So the cache is
+        // emptied if the query may have prepared a statement that a command could not have prepared itself.
         let may_be_shared = |seen: &Seen| !seen.has_prepared_local_read && !seen.has_prepared_table;
         if !ran.as_ref().is_ok_and(|(_, seen)| may_be_shared(seen)) {
             self.connection.flush_prepared_statement_cache();
@@ -398,7 +402,8 @@ impl Writer {
             self.reload_schema()?;
         }
         let changes = std::mem::take(&mut self.uncommitted);
-        // Without a date, a command has the kind `Rows` even if it has changed the schema.
+        // The cached schema is dropped if a repeated change may alter it. That includes each command without
+        // a date, because such a command has the kind `Rows` even if it changes the schema.
         if changes.iter().any(|change| change.kind != Kind::Rows || change.clock.date.is_none()) {
             self.forget_schema();
         }

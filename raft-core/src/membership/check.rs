@@ -118,16 +118,18 @@ impl Node {
         self.leader_state()?.change.as_deref_mut()
     }
 
-    /// Removes the learners that a refused change has added, and restores those that it has replaced.
-    /// The voters stay the same, so the configuration in force need not be committed.
+    /// Removes the learners that a refused change has added, and restores those that it has replaced. The
+    /// voters stay the same, so the leader may append this configuration before the previous one is
+    /// committed.
     pub(super) fn take_back(&mut self, change: &Change) {
         let current = self.configuration();
         let next = current.without_learning_voters().unwrap_or_else(|| current.clone());
         let next = change.added.iter().fold(next, |next, id| next.without_member(*id));
         let next = change.replaced.iter().cloned().fold(next, |next, old| next.with_learner(old));
         if next != *current {
-            // A learner that had no incarnation must not keep the refused one. The new configuration
-            // gives it a new `Progress`.
+            // If a restored learner had no incarnation, its `Progress` must not keep the incarnation from the
+            // refused change. So that `Progress` is removed here, and `append_configuration` creates a new
+            // one.
             let was_unnamed =
                 |id| change.replaced.iter().any(|old| old.id == id && old.incarnation.is_none());
             if let Some(leader) = self.leader_state() {
@@ -164,7 +166,8 @@ impl Node {
             let lags = |voter: &Member| match self.configurations.is_own(voter) {
                 true => self.disk.durable() < commit,
                 false if presumed.contains(&voter) => false,
-                // A voter may need another snapshot, because the leader has compacted its log meanwhile.
+                // A voter that awaits a snapshot lags too, whatever its match index is. It may need the
+                // snapshot because the leader has compacted its log meanwhile.
                 false => answering_peer(voter)
                     .is_some_and(|it| it.matched < commit || it.awaits_snapshot()),
             };

@@ -1,8 +1,8 @@
 //! Decides how soon a heartbeat round for reads may follow an unanswered one.
 //!
-//! A read needs a round that starts after its arrival. If it waits for the round in progress first,
-//! it takes 1.5 round trips on average. So rounds overlap on a long link. They do not overlap if
-//! the time of a round comes from a queue, because more heartbeats would lengthen this queue.
+//! A read needs a round that starts after its arrival. If it waits for the round in progress first, it takes
+//! 1.5 round trips on average. So rounds overlap on a long link. But if rounds are slow because messages
+//! queue up on a link, they do not overlap: more heartbeats would only lengthen the queue.
 
 use core::time::Duration;
 
@@ -18,8 +18,9 @@ pub(super) const GAP_MIN: Duration = Duration::from_millis(1);
 /// example when a near follower fails.
 const SHORTEST_KEPT: Duration = Duration::from_secs(10);
 
-/// With each round, the estimate of the queueing delay falls by at most this fraction. A faster
-/// fall would fill a slow link again before the leader can measure the new queue.
+/// With each round, the estimate of the queueing delay falls by at most this fraction. A lower estimate lets
+/// rounds follow each other more closely. If it fell faster, their heartbeats would fill a slow link again
+/// before the leader has measured the new delay.
 const QUEUEING_DECAY: u32 = 32;
 
 /// The measured times of a leader's rounds, from their start to the answers of a quorum.
@@ -44,8 +45,9 @@ impl Pace {
         self.queueing = decayed.max(round_trip - self.shortest);
     }
 
-    /// Returns the time from the start of a round to that of the next one, or `None` if rounds must
-    /// not overlap. The gap is at least the queueing delay, so the queue has about one heartbeat.
+    /// Returns the time from the start of a round to that of the next one, or `None` if rounds must not
+    /// overlap. The gap is at least the queueing delay, so that only about one heartbeat at a time waits in a
+    /// link's queue.
     pub(super) fn gap(&self) -> Option<Duration> {
         let is_long = self.shortest >= 2 * GAP_MIN;
         is_long.then(|| (self.shortest / ROUNDS_PER_TRIP).max(GAP_MIN).max(self.queueing))

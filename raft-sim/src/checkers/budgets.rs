@@ -215,12 +215,12 @@ impl Causes {
             {
                 self.reached.entry(*at).or_default().push_back(now);
             }
-            // The leader asks a member for its incarnation with a heartbeat.
+            // A new configuration can cause a heartbeat, by which the leader learns a member's incarnation.
             Event::Configured { node, leads: Some(_), .. } => {
                 self.reached.entry(*node).or_default().push_back(now);
             }
-            // Before a membership change, the leader checks up to twice with a heartbeat round that
-            // a majority answers.
+            // A membership change can cause two heartbeat rounds, by which the leader checks that a majority
+            // answers.
             Event::Operated { operation: Operation::Membership, .. } => {
                 self.reached.values_mut().for_each(|reached| reached.extend([now; 2]));
             }

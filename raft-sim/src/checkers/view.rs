@@ -199,7 +199,8 @@ impl View {
         let unknown = self.learned.next()..=node.applied;
         let own_last = log.last();
         // A leader can apply entries of its term before it has written them itself (early apply). These
-        // entries are committed, so the logs of other nodes supply them.
+        // entries are committed, so other nodes have stored them, and they are looked up in those nodes'
+        // logs.
         let others = self.nodes.values().filter(|_| node.applied > own_last.index);
         let early = others.flat_map(|other| other.stored.log.entries.range(unknown.clone()));
         let early = early.filter(|(_, entry)| entry.id.term == own_last.term);

@@ -106,8 +106,8 @@ impl Start {
     /// starts.
     pub(super) fn automatic<M: StateMachine>(&self, cluster: &Cluster<M>) -> Option<Automatic> {
         let moved = cluster.foundings().as_ref()?.addresses.get(&self.id).cloned();
-        // All initial members may have left the cluster. So a node that starts later gets a list of
-        // all nodes.
+        // A spare node, or one that has lost its disk, gets the addresses of all nodes. The list of the
+        // initial members would not be enough, because all of these may have left the cluster by then.
         let is_later = moved.is_some() || self.setup.is_spare;
         let listed = if is_later { cluster.ids() } else { cluster.listed() };
         let list: Vec<_> = listed.iter().map(|id| format!("{id}={HOST}{id}")).collect();

@@ -28,7 +28,8 @@ struct Comparing<M: StateMachine> {
     cluster: Cluster<M>,
     number: u64,
     calls: Arc<dyn Connector>,
-    /// Identifies a node by its status, because the simulated network has no handshake.
+    /// The client that asks a node for its status, to learn the node's identity. The simulated network has no
+    /// handshake that would tell it.
     asker: Client<M>,
     choice: Mutex<Choice>,
 }

@@ -53,7 +53,8 @@ impl<M: StateMachine> Cluster<M> {
         let mut drawn = random
             .chance(0.5)
             .then(|| Databases { only_newest: random.chance(0.5), commit: random.index(3) > 0 });
-        // A restored backup may have its state only in a database.
+        // If a disk already has a database file, it comes from a restored backup, whose state may be only in
+        // that file. The run must then use databases, whatever was drawn.
         if self.ids().into_iter().any(|id| self.disk(id).read_file(FOLDER_FILE.as_ref()).is_some())
         {
             drawn = Some(Databases { only_newest: false, commit: true });

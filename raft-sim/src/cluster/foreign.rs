@@ -120,8 +120,9 @@ impl<M: StateMachine> Cluster<M> {
             } else {
                 Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await.map(drop)
             };
-            // The copy learns the original's address from its configuration, so the node must be a
-            // member there.
+            // The copy can detect the original only if it knows the original's address, which it takes from
+            // the configuration on its disk. So its start is a violation only if that configuration contains
+            // the node.
             let has_address =
                 status.configuration.contains(id) && status.durable == status.last.index;
             if opened.is_ok() && has_address && cluster.life(id) == life {
@@ -153,7 +154,7 @@ impl<M: StateMachine> Cluster<M> {
                 Raft::start_with_connector(options, Stateless, storage, transport, runtime, port);
             let node = node.await?;
             while node.status().running {
-                // Only the leader takes the command.
+                // Errors are ignored, because the proposal fails at each node but the leader.
                 let _ = node.propose(()).await;
                 clock.sleep(COMMAND_INTERVAL).await;
             }
@@ -183,8 +184,8 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Returns the node `second` of a second founding, if the node `id` of the real cluster can reach it. The
     /// manual says that a node cannot always tell the two clusters apart. The simulator therefore connects
-    /// them only if `id` knows a committed command, and its configuration has the incarnations that reveal
-    /// the difference.
+    /// them only if node `id` can: it knows a committed command, its configuration names its own incarnation,
+    /// and `second` either is no member there or has a known incarnation.
     pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Endpoint> {
         let endpoint = {
             let ports = self.ports();

@@ -35,8 +35,8 @@ impl<M: StateMachine> Cluster<M> {
         tasks.iter().for_each(|task| self.spawn_on(id, task));
     }
 
-    /// Each step of a task may begin a query or a confirmation, so the checkers must allow a round of
-    /// heartbeats for it.
+    /// Reports a linearizable query at node `at`, after a step of a task of that node. The step may have
+    /// begun a query or a confirmation, so the checkers must allow one more round of heartbeats.
     pub(super) fn node_task_ran(&self, at: NodeId) {
         let call = self.network().local_call();
         let kind = RequestKind::Query(Consistency::Linearizable);
@@ -44,7 +44,8 @@ impl<M: StateMachine> Cluster<M> {
         self.emit(Event::RequestArrived { call, at });
     }
 
-    /// A task can hold a clone of the cluster, which would otherwise never be freed.
+    /// Drops the registered tasks. A task can hold a clone of the cluster, which would otherwise never be
+    /// freed.
     pub(crate) fn forget_node_tasks(&self) {
         self.node_tasks().clear();
     }

@@ -69,7 +69,8 @@ impl<M: StateMachine> Cluster<M> {
         if self.has_own_storage(id) {
             return true;
         }
-        // The library refuses to move a log that is under repair.
+        // A node under repair keeps the built-in storage, because the library refuses to import such a log
+        // into a storage of the user.
         if !self.shared.has_own_storages.load(Ordering::Relaxed) || is_under_repair(&self.disk(id))
         {
             return false;

@@ -27,8 +27,9 @@ pub(super) struct Rot {
     /// node would then mistake damage in this record for a torn write. So no bit flips until the
     /// node has written a new marker.
     mark_is_lost: bool,
-    /// Whether the node runs on a deleted or replaced directory. It still offers its entries for a
-    /// repair, but is about to lose them. A flipped bit could then destroy the last copy of an entry.
+    /// Whether the node runs on a deleted or replaced directory. Such a node can still send its entries to a
+    /// node under repair, but is about to lose them. A flipped bit on another disk could then destroy the
+    /// last copy of an entry.
     has_lost_directory: bool,
 }
 
@@ -96,7 +97,8 @@ impl<M: StateMachine> Cluster<M> {
             && self.shared.random.fork(&format!("rot {id} {}", node.lives)).chance(CHANCE)
         {
             node.rot.flip = node.disk.flip();
-            // The library does not repair a database that a state machine has opened by itself.
+            // A flip in the file `database` is undone, because the library does not repair a database that a
+            // state machine has opened by itself.
             let own = Path::new(DATA).join("database");
             if let Some(flip) = node.rot.flip.take_if(|flip| flip.path() == own) {
                 node.disk.undo(&flip);
@@ -118,8 +120,8 @@ impl<M: StateMachine> Cluster<M> {
             "bit rot (repaired)"
         } else {
             // A node with a database does not read a snapshot that it does not need, so the flipped bit can
-            // stay unnoticed. Undo it, because the disk could otherwise be damaged at the same time as
-            // another one.
+            // stay unnoticed. The flip is undone. Otherwise this disk could still be damaged when a later
+            // flip damages a second one.
             if flip.path().starts_with(storage_folder(&node.disk).join("snapshots")) {
                 node.disk.undo(&flip);
             }

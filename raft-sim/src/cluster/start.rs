@@ -125,11 +125,13 @@ impl Start {
         } else if !self.has_data {
             created = self.create(options.clone(), Arc::clone(&fs)).await?;
         }
-        // A restart needs no addresses, because it reaches the other nodes through the connector.
+        // `addresses` is only a placeholder. A restart needs no real addresses, because the node reaches the
+        // other nodes through the connector `others`.
         let addresses = "1=unused:1".parse::<raft_rsm::Cluster>()?;
         let runtime = Arc::clone(&self.runtime);
         if is_own {
-            // The start below imports these files.
+            // If a `FileStorage` was created above, closes it to release its lock on the data directory. The
+            // start below opens that directory again, and imports its data into the storage of the user.
             drop(created);
             let start = own_start(options, fs, runtime, &addresses, others);
             let storage = match automatic {

@@ -94,9 +94,10 @@ impl<M: StateMachine> Cluster<M> {
         self.ports().old_copies.remove(&id);
     }
 
-    /// Whether this watched node has not got its answers in time, and must be restarted with
-    /// `verify_start`. A node that `votes_alone` sends no vote that could be dropped. So it must be
-    /// restarted before its vote limit ends.
+    /// Whether this watched node has not got its answers in time, and must be restarted with `verify_start`.
+    /// The simulator usually keeps such a node harmless by dropping its packets. But the only voter of a
+    /// cluster (`votes_alone`) elects itself without a packet, so it must be restarted before its vote limit
+    /// ends.
     pub(crate) fn lacks_witnesses(&self, id: NodeId, votes_alone: bool) -> bool {
         self.ports().old_copies.get(&id).is_some_and(|all| {
             let is_late = all.is_one_silent() && !all.is_waited_for(self.now());

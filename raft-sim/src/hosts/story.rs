@@ -388,8 +388,9 @@ impl Story<'_> {
                 "backup of {id} from host {from}: {:?}",
                 backup.as_ref().map(|it| it.as_ref().err())
             ));
-            // If a replica has started meanwhile, the backup may have a shorter log than `source` shows. The
-            // checks would then expect too many commands in it.
+            // `source` is a status from before the backup. If a replica has started since then, the backup
+            // may have a shorter log than `source` shows, and the checks would expect too many commands. So
+            // such a backup is not used.
             if !matches!(backup, Some(Ok(_))) || world.watch.totals(id).starts > starts {
                 continue;
             }

@@ -273,10 +273,11 @@ impl<M: StateMachine> Model for MachineModel<M> {
         if verdict.is_linearizable() && !replay.has_extra_commands {
             return Some(verdict);
         }
-        // If the commands ignore their context, return `None`, so that a search decides. Another order may
-        // explain the answers, and a command that took effect twice may contradict them. If the commands
-        // depend on their context, the verdict of the replay stands. A search would pass them the wrong
-        // context, which can even make a command panic.
+        // The replay has not proved the history linearizable. If the commands ignore their context, this
+        // returns `None`, so that a search decides. The search may find another order that explains the
+        // answers, or may show that a command has taken effect twice. If the commands depend on their
+        // context, the verdict of the replay stands, because a search would pass them the wrong context,
+        // which can even make a command panic.
         let depends = catch_unwind(AssertUnwindSafe(|| self.depends_on_context(log)));
         depends.unwrap_or(Ok(true)).ok()?.then_some(verdict)
     }

@@ -108,7 +108,8 @@ impl<M: StateMachine> Nemesis<M> {
         until: Duration,
     ) -> Option<()> {
         let (leader, replica) = self.leading()?;
-        // Every program can run version 1.
+        // The old program gets the version before the one in force. Every program can run version 1, so no
+        // program is too old while that version is in force.
         let version = replica.status().version.checked_sub(1).filter(|version| *version > 0)?;
         let mut others = self.cluster.running();
         others.retain(|id| !configuration.is_voter(*id));
@@ -138,7 +139,8 @@ impl<M: StateMachine> Nemesis<M> {
         let life = cluster.life(leader);
         while cluster.now() < until && !self.is_idle() {
             cluster.sleep(POLL_INTERVAL.min(until.saturating_sub(cluster.now()))).await;
-            // After a restart with a damaged log, the node may show an earlier configuration.
+            // The status is ignored if the leader has restarted. After a restart with a damaged log, a node
+            // may show an earlier configuration, which could be mistaken for the invalid one.
             let status = cluster.status(leader).filter(|_| cluster.life(leader) == life);
             if let Some(status) = status.filter(|status| is_harmful(&status.configuration)) {
                 let members = crate::trace::members(&status.configuration);

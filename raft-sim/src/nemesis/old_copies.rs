@@ -64,17 +64,21 @@ impl<M: StateMachine> Nemesis<M> {
         let copy = cluster.disk(node).copy();
         self.emit(Event::OldCopy { node, is_restored: false });
         cluster.sleep(age).await;
-        // In a cluster of three, the loss of data on a second disk would be a loss of the majority.
+        // The rollback waits until no other disk is wiped or damaged. In a cluster of three, the loss of data
+        // on a second disk would be a loss of the majority.
         let others_are_intact = || self.operator().wiped.is_empty() && !cluster.has_damaged_disk();
         let now = self.when(until, || status().filter(|_| others_are_intact())).await?;
-        // If the node is the only voter, a rollback of its disk is a loss of the majority's data.
+        // The only voter of a cluster is not rolled back, because that would be a loss of the majority's
+        // data.
         if now.incarnation != before.incarnation
             || votes_alone(&now.configuration, node)
             || self.verifies_start(node)
         {
             return Some(());
         }
-        // If a write was in progress during the copy, the copy may hold an earlier configuration.
+        // On the copy, the node may believe that it is the only voter. That is also possible if a write was
+        // in progress during the copy, because the copy may then hold an earlier configuration than `before`
+        // shows.
         let may_lead_alone =
             votes_alone(&before.configuration, node) || before.durable < before.last.index;
         let is_named = |member: &Member| member.incarnation == Some(before.incarnation);

@@ -230,7 +230,8 @@ impl<M: StateMachine> Nemesis<M> {
     /// - Any other node has the same configuration too, or its log is too old to win an election.
     fn settled(&self) -> Option<Configuration> {
         let cluster = &self.cluster;
-        // A node that starts automatically has no data until it is added as a member.
+        // A node that starts automatically has no data until it is added as a member. So such a node is left
+        // out while it waits and is no member.
         let members = self.committed()?;
         let is_outside = |id: &NodeId| cluster.is_waiting(*id) && !members.contains(*id);
         let statuses: Option<Vec<Status>> =
@@ -347,9 +348,9 @@ impl<M: StateMachine> Nemesis<M> {
         is_wrong.then(|| Member { incarnation: Some(own), ..learner.clone() })
     }
 
-    /// Whether this learner's own configuration is so old that it shows the node as a voter and
-    /// contains none of the present members. The node cannot tell these members from a second
-    /// cluster with the same id, so the manual says to empty its directory.
+    /// Whether this learner's own configuration is so old that it shows the node as a voter and contains none
+    /// of the present members. To that node, the present members look like a second cluster with the same id.
+    /// The manual tells the operator to empty the node's directory in this case.
     fn is_outdated(&self, id: NodeId, present: &Configuration) -> bool {
         let Some(own) = self.cluster.status(id) else { return false };
         let is_present = |known: &&Member| {

@@ -130,14 +130,17 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
     }
 
     fn reader(&self) -> Option<Reader<M::Query, M::Answer>> {
-        // The node calls this method once, when it has accepted the bookmark or moved it after a recovery.
+        // The restart is reported here because the node calls this method exactly once: after it has accepted
+        // the database's bookmark, or has moved the bookmark after a recovery.
         self.report_restart(self.folder.as_ref()?.last());
         let reader = self.folder.as_ref()?.reader(&mut self.machine())?;
         let ledger = Arc::clone(&self.observer.ledger);
-        // The reader does not get the time, because a model cannot know a node's estimate of it.
+        // The reader gets zero instead of the node's estimate of the log time, because the model that checks
+        // the answers cannot know that estimate.
         Some(Arc::new(move |query, _| {
             ledger.count("queries from read views");
-            // No commit can run beside this call, so the view is that of the pinned index.
+            // `begin` has nothing to do: no database commit can run during this call, so the reader sees the
+            // state at the index that `pin` records.
             let begin = || Ok::<(), Infallible>(());
             let Ok(()) = ReadScope::current().map_or(Ok(()), |scope| {
                 ledger.count("queries in read scopes");
@@ -257,7 +260,8 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         self.machine().query(query)
     }
 
-    // The inner machine does not get the time, because a model cannot know a node's estimate of it.
+    // The inner machine does not get the node's estimate of the log time, because the model that checks the
+    // answers cannot know that estimate.
     fn query_with_time(&self, query: M::Query, _: Duration) -> M::Answer {
         self.query(query)
     }

@@ -26,7 +26,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Draws whether `write` is forwarded, and carries it out if so.
 pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Write) -> bool {
     let mut random = session.random().fork("forwarding");
-    // Over a slow link, a node may time out even though all faults have ended.
+    // Over a slow link, a node may time out even though all faults have ended. So a write that must be
+    // answered is not forwarded if there are slow links.
     let may_fail = !session.must_be_answered();
     if !random.chance(FORWARDED_CHANCE) || (!may_fail && session.has_slow_links()) {
         return false;
@@ -36,8 +37,8 @@ pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Wri
     if nodes.is_empty() {
         return false;
     }
-    // The tables of names and sessions can be full even after all faults have ended. So a write uses them
-    // only while it is allowed to fail.
+    // The nodes' tables of command names and of sessions can be full even after all faults have ended, and a
+    // write that needs room there then fails. So a write gets a name or a session only if `may_fail` is set.
     let remembers_names = cluster.all_allow(|options| options.name_age_max >= NAMES_REMEMBERED_MIN);
     let known = match random.index(3) {
         0 if may_fail && remembers_names => {
@@ -59,7 +60,7 @@ pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Wri
     if let Deduplication::Session(SessionRequest { session, .. }) = attempts.known
         && let Some(replica) = attempts.cluster.replica(*attempts.random.choose(&attempts.nodes))
     {
-        // After an error, the session expires.
+        // An error is ignored, because a session that is not closed expires by itself.
         let _ = replica.forwarding().close_session(session).await;
     }
     true
@@ -118,7 +119,8 @@ impl Attempts {
                 return Err(uncertain.unwrap_or(error));
             }
             self.cluster.sleep(RETRY_PAUSE).await;
-            // During a membership change, `self.nodes` may hold only the node that departs, so it is renewed.
+            // During a membership change, `self.nodes` may hold only the node that departs. So the list is
+            // replaced by the current members.
             let members = current_members(&self.cluster);
             if departs && !self.may_fail && !members.is_empty() {
                 self.nodes = members;

@@ -124,7 +124,8 @@ impl<M: StateMachine> Restores<M> {
                     }
                     ("backup (over the network)", made)
                 } else {
-                    // A node with a database outside of its folder must write a snapshot first.
+                    // Sometimes requests a snapshot before the backup. A node whose database is outside of
+                    // its folder can be backed up only after such a snapshot.
                     if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
                         cluster.snapshot_is_requested(node);
                         select(replica.snapshot().boxed(), cluster.sleep(OPERATOR_WAIT)).await;

@@ -294,8 +294,9 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
             }
             Fact::Applied { id, command, .. } => {
                 origin = *entries.entry((id, command)).or_insert_with(|| {
-                    // If several clients have sent equal commands, the sender is guessed only if
-                    // exactly one of them still waits.
+                    // Finds the request that has caused this entry. If several clients have sent equal
+                    // commands, a sender is named only if exactly one of these clients still waits for its
+                    // answer.
                     let senders = commands.get(&command)?;
                     let mut likely = senders.iter().filter(|(site, at)| {
                         senders.len() == 1 || rows[**at].origin == open.get(*site).copied()

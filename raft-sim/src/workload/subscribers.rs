@@ -132,7 +132,8 @@ impl<M: StateMachine> Subscribers<M> {
     ) {
         let mut previous = None;
         loop {
-            // Each time that the stream is polled, it may begin one read.
+            // Each poll of the stream may begin one read at the node, so each poll is reported to the
+            // checkers as a read.
             let next = poll_fn(|cx| {
                 node.inspect(|node| self.cluster.report_own_read(*node));
                 stream.poll_next_unpin(cx)

@@ -55,8 +55,8 @@ impl<'c> Insert<'c> {
     }
 
     /// Replaces the last remaining expression by `NULL`. Returns `false` if none is left. Only columns that
-    /// were added later can fail, and they come last in the table. So the insert succeeds before a column is
-    /// replaced that an index or a stored column needs.
+    /// were added later can fail, and they come last in the table. So, going backwards, the insert succeeds
+    /// before this method reaches a column that an index or a stored column needs.
     fn replace_last_expression(&mut self) -> rusqlite::Result<bool> {
         if self.table.is_none() {
             self.table = self.find_table()?;

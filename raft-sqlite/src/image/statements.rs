@@ -72,14 +72,17 @@ pub(crate) fn write(connection: &Connection, image: &mut dyn Write) -> io::Resul
     for table in tables.iter().filter(|table| !is_implied(table)) {
         write_bytes(image, RUN, table.sql.as_bytes())?;
     }
-    // SQLite recognizes shadow tables only by their names. So the virtual table may not have created this one
-    // above: the user may have created it, or the virtual table creates it only when it needs it.
+    // A table of the kind `shadow` may or may not exist after the statements above, so it is created with
+    // `IF NOT EXISTS`. It can be missing for two reasons. Some virtual tables create a shadow table only on
+    // first use. And SQLite recognizes shadow tables only by their names, so the table may really be the
+    // user's.
     for table in tables.iter().filter(|table| table.kind == "shadow") {
         let sql = table.sql.replacen("CREATE TABLE", "CREATE TABLE IF NOT EXISTS", 1);
         write_bytes(image, RUN, sql.as_bytes())?;
     }
     // `sqlite_sequence` stays after the last table with `AUTOINCREMENT` is dropped, so the statements above
-    // may not create it. No statement can create it directly, but a short-lived table does.
+    // may not create it. SQLite forbids creating `sqlite_sequence` directly, so the image creates a table
+    // with `AUTOINCREMENT`, and drops that table again.
     let has_sequence = tables.iter().any(|table| table.name == "sqlite_sequence");
     if has_sequence {
         write_bytes(

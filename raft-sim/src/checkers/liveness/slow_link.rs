@@ -1,5 +1,5 @@
-//! Watches a follower that catches up over a slow link, after all other faults have ended. A slow
-//! link loses nothing, so it must cause no repetitions and no election.
+//! Watches a follower that catches up over a slow link, after all other faults have ended. A slow link loses
+//! nothing, so it must cause no retransmissions and no election.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -36,7 +36,8 @@ impl Story<'_> {
         random.shuffle(&mut groups);
         let id = groups.into_iter().find(|id| self.hosts_of(*id, "last").len() > 2);
         let Some(id) = id else { return };
-        // The leader may be giving way to a voter with a higher priority.
+        // Waits for a leader. The group can be without one for a moment, while the leadership passes to a
+        // voter with a higher priority.
         let has_leader = || world.leader(id).map(drop).ok_or(format!("group {id} has no leader"));
         world.until(Duration::from_secs(10), has_leader).await;
         let leader = world.leader(id).unwrap().id;
@@ -70,7 +71,8 @@ impl Story<'_> {
         match kind {
             Kind::Transfer => {
                 match client.group::<Machine>(id).transfer_leadership(None).await {
-                    // The leader is giving way to a voter with a higher priority.
+                    // This error is harmless: the leader is already transferring its leadership to a voter
+                    // with a higher priority.
                     Err(ClientError::Transfer(TransferError::InProgress { .. })) => {}
                     transferred => _ = transferred.unwrap(),
                 }
@@ -85,7 +87,7 @@ impl Story<'_> {
             }
             Kind::Removal => client.place(id, others).await.unwrap(),
             Kind::Drain => {
-                // A drain fails for each group that has a voter on every host.
+                // The drain may return an error: it cannot move a group that has a voter on every host.
                 let drained = client.drain(&[leader]).await;
                 world.trace(format_args!("drain of host {leader}: {drained:?}"));
                 if others.len() + 1 == world.ids.len() {

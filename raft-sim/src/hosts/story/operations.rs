@@ -78,13 +78,15 @@ impl Story<'_> {
         use Trouble::{Down, Glitch, HangingDisk, NoLink, Restart};
         let world = self.world;
         let host = *random.choose(&world.ids);
-        // A drain fails for a group that has a voter on every host.
+        // A drain fails for a group that has a voter on every host. So such groups are first moved off
+        // `host`.
         for id in groups.iter().filter(|id| self.voters(**id).len() == world.ids.len()) {
             let others = Vec::from_iter(world.ids.iter().copied().filter(|it| *it != host));
             self.client.place(*id, &others).await.unwrap();
         }
         world.settle(groups, &[]).await;
-        // The manual says that a drain cannot find a group whose hosts are all down.
+        // The manual says that a drain cannot find a group whose hosts are all down. So `Trouble::Down` is
+        // drawn only if no group has its only voter on `host`.
         let is_findable = groups.iter().all(|id| self.voters(*id) != [host]);
         let troubles = [Glitch, Glitch, NoLink, Restart, HangingDisk, Down];
         let trouble = *random.choose(&troubles[..if is_findable { 6 } else { 5 }]);
@@ -131,7 +133,8 @@ impl Story<'_> {
     async fn restart_in_turn(&self, groups: &[GroupId], random: &mut Random) {
         let world = self.world;
         let all = [groups, &self.crowd()].concat();
-        // An interrupted move may have left a learner. The check fails until its group is placed again.
+        // An interrupted move may have left a learner, and `World::check` fails as long as that learner
+        // exists. Placing each group on its current voters removes such learners.
         let place = |id: GroupId| async move { self.client.place(id, &self.voters(id)).await };
         join_all(all.iter().copied().map(place)).await.into_iter().for_each(Result::unwrap);
         world.settle(&all, &[]).await;

@@ -66,8 +66,9 @@ impl Backup {
         let mut files = files_of(&cluster.disk(node));
         let (copy, target) = match back_up(&files) {
             Ok(made) => made,
-            // Refusing an intact database is a violation, unless copies have replaced the node's files. The
-            // node then goes on saving to the original database, so the copy really is outdated.
+            // It is a violation if the library refuses to back up an intact database. The exception is a node
+            // whose files were replaced by copies while it ran. That node goes on saving to the original,
+            // unlinked database, so the file in its directory really is outdated.
             Err(refusal)
                 if refuses_intact_database(&refusal, &files)
                     && !cluster.disk(node).files_are_replaced() =>
@@ -97,7 +98,8 @@ impl Backup {
         let life = cluster.life(node);
         let status = cluster.status(node);
         let download = client.back_up_through_memory(node, target.mount(), Path::new(DATA));
-        // At any time during the call, the client may ask a node with a database for a snapshot.
+        // At any time during the download, the client may ask a node with a database for a snapshot. So a
+        // request is recorded both before and after the download.
         cluster.snapshot_is_requested(node);
         let ended = select(download.boxed(), cluster.sleep(DOWNLOAD_MAX)).await;
         cluster.snapshot_is_requested(node);
@@ -154,7 +156,8 @@ impl Backup {
     pub(super) fn with_damaged_log(&self, random: &mut Random) -> Option<Backup> {
         let log = Path::new(DATA).join("log");
         let segments: Vec<_> = self.files.iter().filter(|(it, _)| it.starts_with(&log)).collect();
-        // Early damage often leaves no log after the snapshot, so late bytes are more likely.
+        // The draw prefers late segments and late bytes, because damage early in the log often leaves no
+        // entry after the snapshot.
         let mut late = |count| random.index(count).max(random.index(count));
         let (path, bytes) = *segments.get(late(segments.len()))?;
         let damaged = Backup { damage: Some((path.clone(), late(bytes.len()))), ..self.clone() };

@@ -90,8 +90,8 @@ impl Lineage {
         let last = backup.last.index;
         let kept = backup.commit.max(backup.snapshot);
         skips.0.retain(|(at, _)| *at <= last.max(kept));
-        // A recovery may have cut off an entry that made the indexes jump. The database still contains that
-        // jump, so it moves to the last remaining entry.
+        // A recovery may have cut off an entry that made the indexes jump (see `Skips`). The indexes in the
+        // backup's database still include that jump. So the jump is assigned to the last remaining entry.
         for (at, to) in skips.0.iter_mut().filter(|(at, _)| *at > last) {
             (*at, *to) = (last, LogIndex(to.0 - (at.0 - last.0)));
         }
@@ -197,13 +197,14 @@ impl Checker for InLog {
             return self.checker.observe(now, before, event);
         };
         let id = EntryId::new(id.term, self.skips.in_log(id.index));
-        // The first node restores these entries from the snapshot and never applies them, but a new
-        // node may get them from its log. `Lineage::end` compares them with those of the earlier
-        // cluster.
+        // Entries that the backup's snapshot covers are hidden from the checker. The first node restores them
+        // from the snapshot and never applies them, but a new node may get them from the first node's log.
+        // `Lineage::end` compares them with the entries of the earlier cluster instead.
         if id.index <= self.snapshot {
             return Ok(());
         }
-        // No client of this cluster has sent the inherited commands.
+        // The inherited commands are hidden from the checker "exactly once". No client of this cluster has
+        // sent them, so the checker would report them as applied too often.
         if id.index < self.skips.begin() && self.name() == "exactly once" {
             return Ok(());
         }
