@@ -242,9 +242,10 @@ impl StorageError {
         StorageError::refused(path, problem)
     }
 
-    /// The error for an unknown format in a log or a snapshot. It reports damage, because the file cannot
-    /// come from a newer program. Such a program would have raised the format of the file `identity` first,
-    /// and the start has already checked that file.
+    /// The error for an unknown format in a log or a snapshot. The error reports damage, and not a newer
+    /// version of the library. A newer version would have raised the format in the file `identity` before it
+    /// wrote any other new format. The start has already accepted `identity`, so no newer version has written
+    /// here.
     fn unknown_format(path: &Path, offset: u64, found: u32, known: u32) -> StorageError {
         StorageError::damaged(path, offset, &format!("its format is {found} instead of {known}"))
     }

@@ -147,8 +147,8 @@ pub(crate) struct Usage {
 /// A replica's exclusive right to change the data of its group.
 ///
 /// The replica's storage and each of its queued changes hold the claim, and the group cannot start again
-/// until all of them are gone. Otherwise a new replica could load the state of the group, and a late write
-/// of the old replica could then change that state without its knowledge.
+/// until all of them are gone. Otherwise a new replica could load the state of the group, and a late write of
+/// the old replica could then change the stored state without the new replica noticing.
 struct GroupClaim {
     group: GroupId,
     /// The result of [`crate::Storage::log_bytes`]. The writer updates it, so that the replica can read it
@@ -186,8 +186,8 @@ impl SharedLog {
             true => create(&env)?,
             false => DataDir::open_or_advise(&*env.fs, &env.options.dir, DISK_IS_LOST)?,
         });
-        // The check gets the options of the host, so that its error names the whole directory of the host,
-        // and not the folder of the log.
+        // `check_belongs` gets the options of the host instead of `env.options`, so that an error names the
+        // directory of the host, and not the log's folder within it.
         check_belongs(dir.owner.identity, host)?;
         let identity = dir.owner.identity;
         let (segments, replay) = read_log(&env, identity, Mending::write)?;
@@ -231,8 +231,9 @@ impl SharedLog {
 
     /// Writes records until the log stops.
     ///
-    /// This loop is a task, and not a thread that wakes at the first change. The runtime therefore runs it
-    /// after the replicas that are ready to run, and one record collects the changes of all of them.
+    /// This loop is a task, which the runtime runs after the replicas that are ready to run. One record
+    /// therefore collects the changes of all these replicas. A dedicated thread would instead wake at the
+    /// first change, and write that change alone.
     async fn write_all(self: &Arc<Self>) {
         let runtime = &*self.env.runtime;
         let mut check_at = runtime.now() + CHECK_EACH;
@@ -372,8 +373,9 @@ impl SharedLog {
         *lock(&self.usage)
     }
 
-    /// Returns how long the current write or check has taken so far, which shows a disk that hangs. A wait
-    /// for free space does not count, because each attempt on a full disk fails at once.
+    /// Returns how long the current write or check has taken so far. A long time indicates that the disk
+    /// hangs. A full disk does not cause a long time, because each attempt to write fails at once, and the
+    /// pauses between the attempts are not counted.
     pub(crate) fn busy_for(&self, now: Duration) -> Duration {
         lock(&self.busy_since).map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
@@ -468,9 +470,9 @@ impl SharedLog {
         async { answer.await.unwrap_or_else(|_| Err(self.stopped())) }
     }
 
-    /// Like [`SharedLog::write`], but blocks, and fails on a full disk. The calling thread writes the
-    /// records itself. It cannot wait for the task of the log, because the simulator runs no task while
-    /// blocking work is in progress.
+    /// Like [`SharedLog::write`], but blocks, and fails on a full disk. The calling thread writes the records
+    /// itself, instead of waiting for the task of the log. Such a wait would never end in the simulator,
+    /// which runs no task while blocking work is in progress.
     fn write_now(&self, sections: Sections, claim: &Arc<GroupClaim>) -> Result<(), StorageError> {
         let mut answer = self.submit(sections, Some(claim), IfFull::Fail);
         let mut slot = lock(&self.writer);
@@ -553,8 +555,8 @@ fn unchanged(path: &Path, is_same: std::io::Result<bool>) -> Result<(), StorageE
     Err(StorageError::refused(path, problem))
 }
 
-/// Returns whether the host directory `dir` is empty, so that a new log must be created. Fails if the
-/// directory has no usable log but holds other files, because its path may be wrong.
+/// Returns whether the host directory `dir` is empty, so that a new log must be created. Fails if `dir` holds
+/// other files but no usable log, because the operator may have given a wrong path.
 fn is_new(dir: &Path, env: &Env) -> Result<bool, StorageError> {
     let names = env.fs.list(dir).map_err(StorageError::io("open the host's directory", dir))?;
     let shared = env.fs.list(&env.options.dir).unwrap_or_default();

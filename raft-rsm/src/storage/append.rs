@@ -24,9 +24,9 @@
 //! the disk. For long records the zeroes are omitted, because writing each byte twice would take longer
 //! than the commit of the journal.
 //!
-//! The logs differ in when they expect a gain. A single node wants room for four more records of the same
-//! length, and also looks at the mean length of its records. A host wants room for eight, and writes no
-//! zeroes when its disk is nearly full.
+//! The two logs write zeroes under different conditions. A single node requires that four more records of the
+//! same length fit into the zeroes, and that its records are short on average. A host requires that eight
+//! fit, and writes no zeroes when its disk is nearly full.
 //!
 //! # A start makes the last record durable, or removes it
 //!
@@ -36,8 +36,8 @@
 //! A last record that looks whole is not always durable. Suppose that its sync failed, and the process was
 //! restarted. The start then reads the record from the page cache, although it is not on the disk, and the
 //! node goes on to acknowledge it. So unless the record is known to have been synced, the start writes it
-//! again ([`write_last_record_again`]), and then syncs the file. Because each attempt writes the record
-//! again, this step is safe to repeat even after a failed sync. `reserve::at_start` does so on a full disk.
+//! again ([`write_last_record_again`]), and then syncs the file. Each attempt writes the record again, so
+//! this step is safe to repeat even after a failed sync. `reserve::at_start` repeats it if the disk is full.
 //!
 //! The logs differ in the details, so each has its own function for this step:
 //!
@@ -157,8 +157,8 @@ pub(crate) fn create_dir(
     }
 }
 
-/// Replaces the whole contents of a temporary file, and syncs it. The write that completes a repair needs
-/// this for the new file `identity`.
+/// Replaces the whole contents of a temporary file, and syncs it. `DataDir::finish_repair` writes the new
+/// file `identity` in this way, as the last step of an append.
 ///
 /// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
 /// all bytes again, so it does not rely on any page of a failed attempt.

@@ -132,14 +132,15 @@ impl Source {
             let found = Inspection::within(fs, dir)?.restorable(&**fs, dir)?;
             let has_stub = found.has_stub(&**fs, dir);
             let is_backup = found.owner.is_unfinished;
-            // With a stub, the state is in the files of a database, which a running node changes in place.
-            // So they are copied under the node's lock. A backup needs no lock, because no node runs on it.
+            // If the snapshot is a stub, the state is in the files of a database. A running node changes
+            // these files in place, so they can be copied only while this process holds the lock of the
+            // directory. If `dir` is itself a backup, no lock is needed, because no node runs on a backup.
             let needs_lock = has_stub && !is_backup;
             if needs_lock && lock.is_none() {
                 match fs.lock(&dir.join(LOCK)) {
                     Ok(None) => return Err(StorageError::refused(dir, IN_DATABASE)),
-                    // The node may have changed the files between the inspection and its stop, so
-                    // inspect them again.
+                    // The node is stopped now, but may still have run during the inspection above. So the
+                    // loop inspects the directory again, this time with the lock.
                     Ok(taken) => {
                         lock = taken;
                         continue;

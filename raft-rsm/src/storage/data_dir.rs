@@ -57,12 +57,13 @@ const HAS_FILE_LIST: &str = "backup with a list of files";
 const LOST: &str = "lost";
 const REPAIR_TERM: &str = "repair in term";
 /// The format version of a directory that never went through a disaster recovery (see
-/// `disaster_recovery.rs`). It is still written, because older programs can read only this version.
+/// `disaster_recovery.rs`). This version is still written, because older releases can read no other.
 const FORMAT_VERSION_PLAIN: u32 = 1;
 /// The format version of a directory that went through at least one disaster recovery.
 const FORMAT_VERSION_RECOVERED: u32 = 2;
-/// The format version of a directory while it lacks entries (see `repair.rs`). Older programs must
-/// refuse such a directory, because they would vote as if the node never had these entries.
+/// The format version of a directory while it lacks entries (see `repair.rs`). The higher version makes older
+/// releases refuse the directory. They know nothing of repairs, and would vote as if the node had never had
+/// the lost entries.
 const FORMAT_VERSION_REPAIR: u32 = 3;
 /// The format version of a backup with a list of files, and of a directory that had another node id
 /// before a recovery.
@@ -156,15 +157,17 @@ impl DataDir {
         owner: &Owner,
         fill: impl FnOnce(&Path) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // The file `identity.tmp` marks the directory as unfinished. A complete directory does not
-        // have this file. So if a complete directory loses its file `identity`, `refuse_foreign`
-        // refuses the directory, and its log is not deleted.
+        // `identity.tmp` is written first, and marks the directory as unfinished, so that a later attempt may
+        // delete its files. The mere absence of `identity` would not be a safe mark, because a complete
+        // directory can lose that file. Such a directory has no `identity.tmp`, so `refuse_foreign` refuses
+        // it, and its log is not deleted.
         write_temporary(fs, path, owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         for name in [LOG, SNAPSHOTS] {
             clear_dir(fs, &path.join(name)).map_err(AppendError::into_cause)?;
         }
-        // The sync marker of an earlier attempt can name a record that the new log does not have.
+        // Removes the sync marker of an earlier attempt. That marker could name a record that the new log
+        // does not have, and the new log would then count as damaged.
         let marker = path.join(SYNC_MARKER);
         empty_if_missing(fs.remove(&marker)).map_err(StorageError::io("remove", &marker))?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
@@ -240,8 +243,8 @@ impl DataDir {
         incomplete::unmark(fs, &self.path)
     }
 
-    /// Records that the log has all its entries again. This is the last step of a write to the log, so
-    /// the error says whether that write may be repeated.
+    /// Records that the log has all its entries again. This function runs as the last step of `Wal::attempt`,
+    /// so it returns an [`AppendError`], which says whether the attempt may be repeated.
     pub(super) fn finish_repair(&self, fs: &dyn FileSystem) -> Result<(), AppendError> {
         clear_dir(fs, &self.path.join(DAMAGED))?;
         let repaired = Owner { lost: None, ..self.owner.clone() };
@@ -354,8 +357,9 @@ pub fn is_unused(path: &Path) -> bool {
     names.is_ok_and(|names| names.iter().all(|name| is_clutter(name)))
 }
 
-/// Lists a directory, but leaves out the folder for a storage of the user if that folder is empty. The
-/// folder may be a mount point, which an operator cannot remove before a restore.
+/// Lists a directory, but leaves out the folder for a storage of the user if that folder is empty. That
+/// folder may be a mount point, which an operator cannot remove. If the empty folder were listed, a restore
+/// would refuse the directory as not empty.
 pub(super) fn names_in(fs: &dyn FileSystem, path: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = fs.list(path).map_err(StorageError::io("list", path))?;
     let is_empty = |name: &str| {

@@ -96,9 +96,11 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        // The checks for a backup must not apply to an interrupted recovery. Its identity looks like that
-        // of a backup without a file list, except that it has a former identity. It may lack the sync
-        // marker, which would count as damage in a backup.
+        // The result of `file_list::damage` is ignored if the directory is that of an interrupted recovery.
+        // Such a directory is marked as unfinished and has no file list, like a backup from an older release.
+        // It may also lack the sync marker, which in a backup would count as damage. A recovery always adds a
+        // former identity, so a directory without a file list counts as a backup only if it has no former
+        // identity.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
         let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {
@@ -291,9 +293,10 @@ impl Recovery {
         Write {
             id: WriteId(0),
             reset: self.received().cloned(),
-            // The database may contain the effects of entries that this recovery, or an interrupted one,
-            // has cut off. A node that applied the log from its start would then get a different state. So
-            // the log is compacted up to the stub, and new nodes receive the state of the database instead.
+            // If the snapshot is a stub, the log is compacted up to the stub, so that new nodes receive the
+            // state of the database instead of the old entries. The database may contain the effects of
+            // entries that this recovery, or an interrupted one, has cut off. A new node that applied the log
+            // from its start would lack these effects, and so get a different state.
             compact: self
                 .stub()
                 .filter(|_| self.received().is_none())

@@ -1,8 +1,9 @@
 //! The directory of a node that starts automatically and has no data yet.
 //!
-//! The first configuration of a cluster names the incarnation that each node has announced. If a
-//! node drew a new one after each crash, two crashes during the founding would leave the cluster
-//! without a majority. So the node stores its incarnation in a hidden file before it announces it.
+//! The first configuration of a cluster names the incarnation that each node has announced. A node with
+//! another incarnation does not count as that voter. Suppose that a node drew a new incarnation after each
+//! crash. Crashes of two nodes during the founding would then leave a cluster of three without a majority. So
+//! the node stores its incarnation in a hidden file before announcing it.
 
 use std::io;
 use std::path::Path;
@@ -91,8 +92,9 @@ fn keep(
     let stored = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(Incarnation);
     let stored = stored.filter(|stored| text.get(..len) == Some(text_of(*stored).as_bytes()));
     let incarnation = stored.unwrap_or(drawn);
-    // The text is written again, because the sync of an earlier process may have failed. It goes into
-    // a new file, because a power failure could tear a write into the old one.
+    // Even a stored incarnation is written again, because the earlier process may have failed to sync it. The
+    // text goes into a new file that replaces the old one, because a power failure could tear an overwrite of
+    // the old file.
     let temporary = path.with_extension("tmp");
     let file = match fs.open(&temporary) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(&temporary)?,

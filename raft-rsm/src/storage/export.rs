@@ -63,9 +63,9 @@ pub(crate) fn export(
         let mut opened = write_copy(original, database, env, &dir)
             .and_then(|is_whole| is_whole.then(|| Source::open(fs, &dir)).transpose());
         match &mut opened {
-            // On Unix the folder is removed at once, because the open files stay readable. Windows may
-            // refuse that, so the source removes the folder when it is dropped. If the process crashes
-            // before, the next start removes the folder.
+            // On Unix the folder is removed at once, because its open files stay readable. Windows may refuse
+            // to remove open files, so there the folder is removed when the `Source` is dropped. If the
+            // process crashes before that, the next start removes the folder.
             Ok(Some(source)) if cfg!(windows) => source.remove_on_drop(Arc::clone(fs)),
             Ok(_) | Err(_) => fs.remove_all(&dir).map_err(StorageError::io("remove", &dir))?,
         }
@@ -88,8 +88,9 @@ pub(crate) fn write_copy(
     // The state of the log is read before the snapshot. In the other order, the replica could compact its
     // log in between, and the copy would lack the entries between the snapshot and the log.
     let (owner, state) = original.log()?;
-    // The first entries are read before any file is created. A busy group on a large host may compact its
-    // short log in less time than the creation takes, and then every attempt would fail.
+    // The first entries are read before any file of the copy is created. On a large host, creating the files
+    // can take longer than the time between two compactions of a busy group. If the entries were read
+    // afterwards, they would be compacted already, and every attempt would fail.
     let first =
         original.entries(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
     let image = original.image()?;
@@ -104,7 +105,8 @@ pub(crate) fn write_copy(
         empty.reset(&state.start);
         Wal::create(&**fs, &**runtime, &dir.join(LOG), &identity, &empty)?;
         let options = FileStorageOptions::new(dir, identity.cluster, identity.node);
-        // The copy has only one segment, because the source of a backup keeps all its files open.
+        // The copy gets only one segment. A `Source` keeps all its files open, so each further segment would
+        // cost a file descriptor.
         let options =
             FileStorageOptions { segment_bytes: u64::MAX, preallocate_bytes: 0, ..options };
         let env = Env::new(options, Arc::clone(fs), Arc::clone(runtime));

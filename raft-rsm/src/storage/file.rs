@@ -164,7 +164,8 @@ impl Inner {
 /// leader can create a different entry with the same id.
 pub(crate) fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));
-    // A sole voter leads at once only if its configuration is committed.
+    // A sole voter stores its configuration as committed. With an uncommitted configuration, it would wait
+    // for an election timeout before it leads.
     let commit = if configuration.voters().len() == 1 { id.index } else { LogIndex::ZERO };
     let entries =
         [Entry { id, payload: Payload::Configuration(configuration) }].into_iter().collect();
@@ -194,9 +195,9 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
     /// `incarnation` that it has announced.
     ///
-    /// Such a node also writes its first configuration as entry 1. A leader would not append this
-    /// configuration by itself, because it names all incarnations already. But without the entry, the
-    /// leader could not send the configuration to a node that has lost it in a repair.
+    /// Such a node also writes its first configuration as entry 1. Otherwise no entry would hold the
+    /// configuration: all incarnations are known already, so a leader has no reason to append one. The leader
+    /// then could not send the configuration to a node that has lost it in a repair.
     pub(crate) async fn create_as(
         env: &Env,
         incarnation: Option<Incarnation>,
@@ -333,8 +334,9 @@ impl Storage for FileStorage {
 
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         self.blocking("load", |inner| {
-            // The background work starts here, because only a node calls this method. A program that uses
-            // the storage without a node may have a runtime without tasks and timers.
+            // The background work starts here, and not when the storage is opened, because only a node calls
+            // `load_partial`. A program that uses the storage without a node may have a runtime without tasks
+            // and timers.
             inner.wal.start_background_work()?;
             inner.load()
         })

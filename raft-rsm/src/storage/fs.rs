@@ -273,8 +273,8 @@ impl FileSystem for StdFileSystem {
         let mut options = fs::OpenOptions::new();
         let dir = options.write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(dir)?;
         dir.sync_all().or_else(|error| match error.raw_os_error() {
-            // Some network shares cannot sync a directory. Earlier releases accept data and backups
-            // on them, so a refusal would break an upgrade.
+            // Some network shares cannot sync a directory, and that error is ignored. Earlier releases accept
+            // data and backups on such shares, so returning the error would break an upgrade.
             Some(ERROR_INVALID_FUNCTION | ERROR_NOT_SUPPORTED) => Ok(()),
             _ => Err(error),
         })
@@ -391,8 +391,9 @@ impl File for StdFile {
 
     #[cfg(target_os = "linux")]
     fn start_write_back(&self, bytes: Range<u64>) {
-        // With this advice, Linux starts to write the dirty pages, and drops only the clean ones.
-        // `sync_file_range` has no safe wrapper in rustix. The next sync reports any error of the disk.
+        // `sync_file_range` would be the direct call, but has no safe wrapper in rustix. The advice
+        // `DontNeed` serves too: Linux starts to write the dirty pages, and drops only clean pages from its
+        // cache. The result is ignored, because the next sync reports any error of the disk.
         let len = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start));
         let _ = rustix::fs::fadvise(&self.0, bytes.start, len, rustix::fs::Advice::DontNeed);
     }

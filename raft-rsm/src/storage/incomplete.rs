@@ -39,8 +39,9 @@ pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, Sto
     Ok(lock)
 }
 
-/// Invalidates an earlier copy in the marked and locked directory `dir`, by removing its file `identity`.
-/// That file says that all other files are complete, so it must be gone before any of them changes.
+/// Invalidates an earlier copy in the marked and locked directory `dir`, by removing its file `identity`. The
+/// presence of `identity` means that all other files are complete, so `identity` must be gone before any
+/// other file changes.
 pub(super) fn discard_earlier_copy(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let identity = dir.join(IDENTITY);
     empty_if_missing(fs.remove(&identity)).map_err(StorageError::io("remove", &identity))?;

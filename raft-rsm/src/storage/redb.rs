@@ -312,8 +312,9 @@ impl Head {
     }
 }
 
-/// Begins a transaction that commits in two phases. With one phase, redb would take damage in the
-/// last commit for a torn write, and silently return to the commit before.
+/// Begins a transaction that commits in two phases. With a one-phase commit, redb would mistake damage to the
+/// last commit for a torn write. redb would then silently return to the previous commit, and lose an
+/// acknowledged write.
 fn begin(database: &Database) -> Result<WriteTransaction, Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_two_phase_commit(true);

@@ -10,7 +10,7 @@
 //!    term and the entry in the file `identity`. From then on, each start continues the repair.
 //! 4. `resume` removes the damaged data, and writes the next term into the log.
 //! 5. The node runs with [`raft_core::Node::set_lost`], and the leader sends it the missing entries
-//!    or a snapshot. When these are durable, `FileStorage` removes the values from `identity`.
+//!    or a snapshot. When these are durable, `FileStorage` removes `lost` from `identity`.
 //!
 //! A stub whose database is lost counts as a damaged snapshot, so the same steps also rebuild a lost
 //! database.

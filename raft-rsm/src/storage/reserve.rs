@@ -5,8 +5,8 @@
 //! free, because another program can take it at any time. So the reserve is a file, which the node shortens
 //! when a write finds the disk full.
 //!
-//! A copy-on-write file system such as btrfs needs new space even to overwrite data. So any write
-//! may need the reserve, also those of a start.
+//! A copy-on-write file system such as btrfs needs new space even to overwrite data. So any write may need
+//! the reserve, even a write during the start of a node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -61,8 +61,8 @@ impl Reserve {
     pub(super) fn room_bytes(&self) -> u64 {
         let mut state = lock(&self.state);
         state.is_watched = true;
-        // The free space minus a margin as large as the reserve. The margin is for the zeroes that
-        // the log writes ahead, and for the file system's own data.
+        // The free space minus a margin as large as the reserve. The margin is for the zeroes with which the
+        // log preallocates its file, and for the file system's own data.
         let room =
             || self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(self.bytes);
         // If less than about one log file fits on the disk, the prepared next log file is freed.
@@ -93,9 +93,9 @@ impl Reserve {
         }
     }
 
-    /// Extends the file from the length `held` to its whole size. btrfs frees the space of an extent only
-    /// when all of the extent is cut off. So the file is synced after each quarter, which gives it four
-    /// extents.
+    /// Extends the file from the length `held` to its whole size. The file is synced after each quarter, so
+    /// that it can later be freed in parts. btrfs frees the space of an extent only when all of the extent is
+    /// cut off. Each sync ends an extent, so the file gets four extents instead of one.
     fn extend(&self, file: &dyn File, mut held: u64) -> io::Result<()> {
         let quarter = (self.bytes / 4).next_multiple_of(BLOCK_BYTES);
         while held < self.bytes {
@@ -110,7 +110,8 @@ impl Reserve {
     }
 
     /// Frees a part of the reserve for a write that has found the disk full. Returns `false` if nothing is
-    /// left. The part is small, because another program may take the freed space first.
+    /// left. The function does not free all of the reserve at once, because another program may take the
+    /// freed space before the log uses it.
     pub(super) fn release(&self) -> bool {
         if self.spare.discard() {
             return true;
@@ -126,8 +127,9 @@ impl Reserve {
     }
 }
 
-/// Opens or creates the file of the reserve. A file of zeroes from an older release is emptied, so that the
-/// caller fills it anew, but only if `has_room` says that the whole reserve fits on the disk again.
+/// Opens or creates the file of the reserve. If an older release has filled the file with zeroes, the file is
+/// emptied, so that the caller refills it with incompressible bytes. This happens only if `has_room` says
+/// that a whole new reserve fits on the disk.
 pub(crate) fn open_or_create(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -151,7 +153,8 @@ pub(crate) fn reserve_bytes(env: &Env) -> u64 {
 fn shorten(file: &dyn File, reserve_bytes: u64) -> bool {
     let held = file.len_bytes().unwrap_or(0);
     let mut kept = held.saturating_sub(reserve_bytes / 16);
-    // A cut within a block rewrites that block, which may need space.
+    // The length is rounded down to whole blocks. A cut within a block would rewrite that block, which may
+    // itself need free space.
     if kept >= BLOCK_BYTES {
         kept -= kept % BLOCK_BYTES;
     }
@@ -185,8 +188,9 @@ pub(crate) fn at_start<T>(
             Err(error) if error.is_full() => error,
             done => return done,
         };
-        // Only the first removal counts as a gain. Later ones remove the files that the failed step has
-        // created itself, and counting them would repeat the step forever.
+        // Removing unfinished files counts as freeing space only after the first attempt. After later
+        // attempts, the only such files are those that `step` itself has just created. If their removal
+        // counted, the loop would create and remove the same files forever.
         let has_removed_files = remove_unfinished(env);
         let has_freed_space = (has_removed_files && is_first_attempt) || release();
         if !has_freed_space {

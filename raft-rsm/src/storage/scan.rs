@@ -110,14 +110,15 @@ impl Scan {
     }
 }
 
-/// Returns whether the snapshot comes from another cluster than the log. A snapshot holds no cluster id,
-/// and entry ids prove nothing, because two young clusters have the same ones. So this function compares
-/// the incarnations of the voters in the snapshot with those in the log. The snapshot is foreign if all
-/// incarnations that both of them know are different.
+/// Returns whether the snapshot comes from another cluster than the log. A snapshot holds no cluster id.
+/// Entry ids do not help either, because two young clusters have the same entry ids. So this function
+/// compares the voters whose incarnations both the snapshot and the log record. The snapshot is foreign if
+/// each of these voters has different incarnations in the two.
 fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
-    // A founder's first configuration lacks its own incarnation, so the directory's identity supplies it.
+    // The first configuration of a founder may not record the founder's own incarnation. That incarnation is
+    // then taken from the identity of the directory.
     let is_first = earlier.is_none() && log.start.last.index == LogIndex::ZERO;
     let founder = Some(owner.identity).filter(|_| is_first && owner.former.is_empty());
     let differs = |own: &Member| {

@@ -58,10 +58,9 @@ impl Snapshots {
             let path = snapshots.dir.join(name);
             snapshots.fs.remove(&path).map_err(StorageError::io("remove", &path))?;
         }
-        // This sync makes the name of the newest snapshot durable, in case a crash interrupted its
-        // creation. It also makes the removal of the temporary files durable. New temporary files
-        // get the same names, and an old file must not reappear under such a name after a power
-        // loss.
+        // This sync makes the name of the newest snapshot durable, in case a crash interrupted its creation.
+        // The sync also makes the removal of the temporary files durable. That matters because new temporary
+        // files reuse the same names, and an old file must not reappear under such a name after a power loss.
         let dir = &snapshots.dir;
         snapshots.fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
         let newest = names.iter().filter_map(|name| id(name)).max_by_key(|id| id.index);
@@ -174,9 +173,10 @@ pub(crate) struct Verified {
 
 /// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
 ///
-/// `database` is the last entry in the node's database, if it has one. If the database contains a
-/// snapshot's last entry, the node does not need that image, so it is not read. A stub counts as damaged if
-/// the database lacks its last entry, because the state is then stored nowhere.
+/// `database` is the last entry in the node's database, if it has one. If the database contains a snapshot's
+/// last entry, the node does not need that snapshot's image, so the image is not read. A stub counts as
+/// damaged if the database lacks the stub's last entry, because neither the stub nor the database then holds
+/// the state.
 pub(crate) fn verify(
     fs: &dyn FileSystem,
     dir: &Path,

@@ -53,16 +53,18 @@ impl StateFolder {
         create_dirs(&*self.fs, &self.path)
     }
 
-    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. A single node may
-    /// check its data before it has a state machine that could tell this. A replica without the file
-    /// `identity` always starts with its state machine, so it needs no record.
+    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. A single node may open
+    /// its data directory before its state machine exists, and then cannot ask the machine whether it uses a
+    /// database. A replica without the file `identity`, such as one on a host, always starts with its state
+    /// machine, and so needs no such record.
     pub(crate) fn mark_used(&self) -> Result<(), StorageError> {
         let path = self.path.with_file_name(USED);
         if self.clusters.is_some() || self.fs.len_bytes(&path).is_ok() {
             return Ok(());
         }
         match self.fs.create(&path) {
-            // The node must start on a full disk too. A later start writes the file.
+            // A full disk is no error here, because the node must still be able to start. A later start
+            // creates the file.
             Err(error) if is_full(&error) || error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             created => created.map(drop).map_err(StorageError::io("create", &path)),
         }
@@ -99,8 +101,8 @@ impl StateFolder {
         Ok(self.list(&self.path).map_err(StorageError::io("list", &self.path))?.is_empty())
     }
 
-    /// Returns whether the folder exists, but has no files. That is the sign of a lost database, because a
-    /// start creates the missing folder in that case.
+    /// Returns whether the folder exists, but has no files. That is the sign of a lost database. If the whole
+    /// folder was lost, [`StateFolder::has_lost_database`] has created it again, empty, at a start.
     pub(super) fn is_emptied(&self) -> Result<bool, StorageError> {
         Ok(self.fs.list(&self.path).is_ok() && self.is_empty()?)
     }
@@ -110,7 +112,8 @@ impl StateFolder {
         let mut unvisited = self.list(&self.path)?;
         let mut files = Vec::new();
         while let Some(path) = unvisited.pop() {
-            // If a folder cannot be listed, the caller fails to read it as a file.
+            // A path that cannot be listed counts as a file. If the path is an unreadable folder instead, the
+            // caller gets an error when it reads the path.
             match self.fs.list(&path) {
                 Ok(names) => unvisited.extend(visible(&path, &names)),
                 Err(_) => files.push(path),

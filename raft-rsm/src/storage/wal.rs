@@ -63,8 +63,8 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-/// The log also writes no zeroes unless this many records of the segment's mean length fit into them. This
-/// condition also decides whether the next segment is filled with zeroes in advance.
+/// A second condition for preallocating with zeroes: this many records of the segment's mean length must fit
+/// into `preallocate_bytes`. The same condition decides whether `spare.rs` prepares the next segment.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
 pub(super) struct Wal {
@@ -92,21 +92,21 @@ struct Writer {
     marker: MarkerFile,
     /// Whether other threads may prepare the next segment and remove old ones.
     has_background_work: bool,
-    /// Set while a write runs. If the write fails or panics, this stays set, and every later write
-    /// is refused. So a poisoned lock does no harm.
+    /// Set while a write runs. The flag stays set if the write fails or panics, and every later write is
+    /// refused. So it is safe to ignore the poisoning of the mutex `Wal::writer` after a panic.
     failed: bool,
     /// Whether a failed attempt may have left a part of a record after the last complete one. The log must
     /// then not begin a new segment, because a start accepts a torn record only in the last segment.
     is_torn: bool,
-    /// Set between the sync of a record and the end of its write. A later step, such as the write of the
-    /// sync marker, may find the disk full. The next attempt then continues with that step, and does not
-    /// append the record again.
+    /// Set when the record of the current [`Write`] is synced, and cleared when [`Wal::attempt`] succeeds. A
+    /// step in between, such as writing the sync marker, may find the disk full. The caller then attempts the
+    /// same `Write` again, and this field keeps that attempt from appending the record a second time.
     synced: Option<Synced>,
     /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
     buffer: Vec<u8>,
     /// The offset of each entry within `buffer`.
     offsets: Vec<u32>,
-    /// As many zeroes as the log writes ahead at a time.
+    /// A buffer of `preallocate_bytes` zeroes, with which the log extends its file.
     zeroes: Vec<u8>,
 }
 
@@ -272,8 +272,8 @@ impl Wal {
         };
         writer.synced = Some(synced);
         let marked = writer.mark(synced);
-        // If the disk is too full for the marker, the compacted segments are removed before the error is
-        // returned. That may free the space for the next attempt.
+        // Even if the disk has no room for the sync marker, the compacted segments are removed before that
+        // error is returned. Their removal may free the space that the next attempt needs for the marker.
         let may_remove = marked.as_ref().err().is_none_or(|error| error.cause().is_full());
         let has_compacted = write.reset.is_some() || write.compact.is_some();
         if may_remove && has_compacted {
@@ -395,14 +395,16 @@ impl Writer {
             return Ok(());
         };
         let all_fit = append::write_zeroes(&*self.file, zeroes, end, || &self.path)?;
-        // On a full disk, the zeroes that did fit count as allocated, so that the log does not write them
-        // again. A copy-on-write file system would need new space for that, and would use up the reserve.
+        // If only some of the zeroes fit on the disk, these still count as allocated. Otherwise the log would
+        // write them again after the next record. A copy-on-write file system needs new space for each such
+        // overwrite, so the repeated zeroes would use up the reserve.
         self.allocated = if all_fit { end + bytes } else { self.file.len_bytes().unwrap_or(end) };
         Ok(())
     }
 
-    /// Writes the number of the last record into the sync marker. After a new term or vote, it also syncs
-    /// the marker, so that damage to this record can never pass for a torn write.
+    /// Writes the number of the last record into the sync marker. If the record has a new term or vote, the
+    /// marker is also synced. Otherwise a start could mistake later damage to the record for a torn write,
+    /// and remove the vote.
     fn mark(&mut self, synced: Synced) -> Result<(), AppendError> {
         let marker = SyncMarker { sequence: self.next_sequence - 1, end: self.state.end() };
         self.marker.write(marker)?;

@@ -78,9 +78,9 @@ impl ReplicaStorage {
     /// entries are copied into the shared log, while its snapshot and its database stay in their files. The
     /// base is written last, so a crash leaves a whole replica or none.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
-        // `Clear` has the purpose of a deletion, so that no later deletion of the group can overtake it on
-        // a full disk. Otherwise `Clear` would be written second, and would erase the label that the
-        // deletion has stored.
+        // On a full disk, the writer writes changes with `Purpose::Deletion` before the others. `Clear` gets
+        // this purpose too, so that it keeps its place in the queue. Otherwise a later deletion of the group
+        // could be written first, and `Clear` would then erase the group label that the deletion has stored.
         let clear = || {
             Sections::default()
                 .with(self.claim.group, Change::Clear)
@@ -89,8 +89,9 @@ impl ReplicaStorage {
         self.log.write_now(clear(), &self.claim)?;
         let imported = self.write_imported(label);
         if imported.is_err() {
-            // The entries that were written so far may be what has filled the disk. Without this `Clear`,
-            // they would count as live data until the next start, and the log could not free their space.
+            // The import may have failed because its own entries have filled the disk, so a second `Clear`
+            // discards them. Otherwise these entries would count as live data until the next start, and the
+            // log could not free their space.
             drop(self.log.submit(clear(), None, IfFull::Wait));
         }
         imported
@@ -122,7 +123,7 @@ impl ReplicaStorage {
         self.log.write_now(sections, &self.claim)?;
         // On Windows, a folder with an open file may be impossible to remove.
         drop(found);
-        // The replica exists now, so a failure only leaves unused files.
+        // The import is complete, so a failure to remove the rest of the backup only causes a warning.
         let remove = |name| empty_if_missing(fs.remove(&dir.join(name)));
         let removed = [IDENTITY, SYNC_MARKER, LOCK].into_iter().try_for_each(remove);
         if let Err(error) = removed.and_then(|()| fs.remove_all(&dir.join(LOG))) {

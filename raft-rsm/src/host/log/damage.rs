@@ -71,15 +71,16 @@ impl ReplicaStorage {
         let of_snapshot = snapshot.iter().map(|it| &it.meta.configuration);
         let members = of_snapshot.chain([log.state.configuration()]).flat_map(|it| it.members());
         let members = members.map(|member| (member.id, member.address.clone())).collect();
-        // Even an empty log has a configuration, which the repair may remove. A replica without a
-        // configuration votes only if it is known to have lost an entry. So at least entry 1 counts as
-        // lost.
+        // `last` is at least entry 1, even if the log was empty. An empty log still has a configuration,
+        // which the repair may remove. A replica without a configuration votes only if `lost` is set, and
+        // `lost` is set below only if `last` lies after the end of the repaired log.
         let LogState { hard_state, terms, .. } = &log.state;
         let last = terms.last().max(log.lost.unwrap_or_default());
         let last = last.max(EntryId::new(Term(1), LogIndex(1)));
         let term = hard_state.term.max(last.term).next();
         let commit = hard_state.commit;
-        // The entries after a lost snapshot are useless without it, so the whole log is dropped then.
+        // If the snapshot is damaged and the log is compacted, the remaining entries cannot rebuild the
+        // state. The whole log is dropped in that case.
         if in_snapshot.is_some() && !has_all_entries {
             log.state = LogState::first_start(Configuration::default());
         } else if let Some(index) = cut {

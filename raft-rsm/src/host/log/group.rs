@@ -33,8 +33,8 @@ pub(crate) struct ReplicaStorage {
 
 #[derive(Default)]
 pub(super) struct Flags {
-    /// Set during a write. It stays set if the write fails or its future is dropped. All later writes are
-    /// then refused, because it is unknown whether that write is stored.
+    /// Set during a call of [`Storage::write`]. The flag stays set if that call fails or is cancelled. All
+    /// later writes are then refused, because it is unknown whether the unfinished write is stored.
     is_writing: AtomicBool,
     /// Whether the group has its own files, which an operator could remove.
     pub(super) has_files: AtomicBool,
@@ -83,8 +83,8 @@ impl ReplicaStorage {
         last: LogIndex,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
-        // If a segment is removed during the read, its pieces have moved. The read then starts over, with
-        // their new places.
+        // A segment may be removed during the read, after its live pieces were moved to a newer segment. The
+        // read then starts over, and looks up the new places of the pieces in the index.
         'moved: loop {
             let mut entries = Vec::new();
             let mut bytes = 0_usize;

@@ -141,13 +141,15 @@ impl SnapshotWriter for Writer {
                 Sections::default().with(claim.group, Change::Snapshot(meta))
             }
         };
-        // A snapshot lets the replica compact its log. If that frees at least as much space as the image
-        // takes in the shared log, the snapshot may use more of the reserve than commands may.
+        // A snapshot lets the replica compact its log. If the compaction can free at least as much space as
+        // the image takes in the shared log, the snapshot helps on a full disk. It then gets
+        // `Purpose::Upkeep`, which may use more of the reserve than `Purpose::Commands`.
         let gains = self.small.len() as u64 <= claim.log_bytes.load(Ordering::Relaxed);
         let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
         let written = log.write_now(sections.with_purpose(purpose), claim);
-        // After a success the log names the new snapshot, and on a full disk it still names the old one.
-        // After any other error, only a restart shows which one it names, so both files must stay.
+        // `remove_old_images` keeps only the file of the snapshot that the log names. That is the new
+        // snapshot after a success, and still the old one if the disk was full. After any other error, it is
+        // unknown until a restart whether the record is stored, so both files must stay.
         let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
         if is_known && claim.flags.has_files.load(Ordering::Relaxed) {
             storage.remove_old_images(false)?;

@@ -3,10 +3,11 @@
 //! A running host and a starting host both build the index with [`Index::apply`], from the same sections in
 //! the same order. So a restart finds the state that the replicas saw before it.
 //!
-//! A group's base, its snapshot and its pieces of entries are moved independently of each other. After the
-//! segment with the old base is removed, a start can therefore meet entries of a group before it meets the
-//! moved base. The index keeps such entries, and the base then says which of them are still in the log. If
-//! the index rejected them, a restart after a move would lose entries.
+//! A group's base, its snapshot and its pieces of entries are moved independently of each other. So a moved
+//! base can lie later in the log than entries of its group. Once the segment with the old base is removed, a
+//! start reads these entries before any base of the group. The index keeps such entries, and the moved base
+//! later says which of them are still valid. If the index rejected entries without a base, a restart after a
+//! move would lose them.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -80,8 +81,9 @@ pub(super) struct Snapshot {
     bytes: u64,
 }
 
-/// The place of a piece in a segment. A truncation of the group's log only lowers `piece.entries`, so the
-/// stored piece may hold further entries, which no longer count.
+/// The place of a piece in a segment. When the group truncates its log within a piece, only `piece.entries`
+/// is lowered, and the bytes on the disk stay as they are. So the stored piece may end with entries that are
+/// no longer in the log.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) segment: u64,
@@ -210,8 +212,9 @@ impl Group {
 
     fn write(&mut self, written: &Written, extents: Extents) -> Result<(), String> {
         if let Some(Base { label, log: Some(log), bytes, .. }) = &mut self.base {
-            // Encoding the base takes time, so its size is computed again only if the write has changed the
-            // start of the log, the last term, or the number of configurations.
+            // Computing the size of the base requires encoding it, which takes time. So the size is updated
+            // only if the `Write` has changed the start of the log, the last term, or the number of
+            // configurations.
             let shape =
                 |it: &LogState| (it.start.last, it.terms.last().term, it.configurations.len());
             let before = shape(&log.state);
@@ -304,8 +307,9 @@ pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
 
 impl Written {
     /// Returns whether the write does no more than append entries of the last term, and set a commit index
-    /// that lies within the log. [`Written::apply_to`] cannot fail for such a write, and changes neither
-    /// the term nor the vote. So the caller need not try the write on a copy of the state.
+    /// that lies within the log. [`Written::apply_to`] cannot fail for such a write, and changes neither the
+    /// term nor the vote. So `Request::check` can skip its usual test, which applies the write to a copy of
+    /// the state.
     pub(super) fn only_extends(&self, state: &LogState) -> bool {
         let last = state.terms.last();
         let added = match self.terms[..] {

@@ -8,7 +8,7 @@ pub(super) struct Lengths {
     bytes: BTreeMap<u64, u64>,
     total: u64,
     longest: u64,
-    /// The segment at which the next check of the files begins.
+    /// The first segment that the next call of `Writer::check_files` looks at.
     unchecked: u64,
 }
 

@@ -5,15 +5,15 @@
 //! and entries in these records. Without the third copy, any group might have lost a vote, so no replica of
 //! the host could trust its data.
 //!
-//! A list is copied only after its record is synced, because a start takes a copy as the proof of that
-//! sync. An earlier copy could describe a record that was torn, or that did not fit on the disk and was
-//! replaced by another one.
+//! A list is copied only after its record is synced, because a start takes the copy as proof that the record
+//! was synced. If the copy were written before the sync, it could describe a record that a crash has torn. It
+//! could also describe a record that did not fit on the disk, and was replaced by another record.
 //!
-//! The copies themselves are synced only twice a second, because a start can write missing copies again
-//! from the segments. So the latest records are unprotected only if a power failure and a lost sector come
-//! together.
+//! The copies are synced twice a second, and not after each record. If a power failure loses the latest
+//! copies, the next start writes them again from the segments. The delay therefore does harm only if a power
+//! failure erases a copy, and the disk also loses the sector with that copy's record.
 //!
-//! Release 0.1.2 ignores these files, and the start after an upgrade writes them.
+//! Release 0.1.2 neither reads nor writes copies. The first start after an upgrade writes the missing ones.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -70,8 +70,8 @@ pub(super) fn renew(segments: &Segments, segment: u64, copies: &[u8]) -> Result<
     written.map_err(StorageError::io("write", &path))
 }
 
-/// Like [`renew`], for a file that the disk cannot read. A write into an unreadable block would fail too,
-/// so this function writes a new file, and renames it.
+/// Like [`renew`], for a file that the disk cannot read. Overwriting the file would fail at the unreadable
+/// block, so this function writes a new file instead, and renames it over the old one.
 pub(super) fn replace(
     segments: &Segments,
     segment: u64,
@@ -156,7 +156,8 @@ impl Lists {
     }
 
     /// Syncs the copies. Some file systems report a full disk only at the sync. That error is ignored,
-    /// because no answer depends on the copies, and the next start writes the missing ones again.
+    /// because no change is acknowledged on the basis of a copy, and the next start writes any missing copies
+    /// again.
     pub(super) fn sync(&mut self, segments: &Segments) -> Result<(), StorageError> {
         self.try_sync(segments).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
     }

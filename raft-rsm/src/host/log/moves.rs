@@ -61,8 +61,9 @@ impl Moves {
     /// removed in the meantime are skipped.
     pub(super) fn plan(&self, index: &Index, bytes_max: u64) -> Step {
         let mut step = Step::default();
-        // If the last section holds entries: their group, and the index after the last of them. A piece
-        // that continues at this index joins the section, which keeps the list short.
+        // If the latest section of `step` holds entries, `next` is their group and the index after the last
+        // entry. A piece of that group which begins at this index is added to the same section instead of a
+        // new one, which keeps the record's list short.
         let mut next = None;
         for (id, item) in &self.items {
             if step.bytes >= bytes_max {
@@ -104,8 +105,9 @@ impl Moves {
 }
 
 impl Step {
-    /// Reads the data of the pieces, without verifying it. Each piece keeps its old checksum, so its
-    /// replica can still detect damage after the move.
+    /// Reads the data of the pieces, without verifying it. Each piece keeps its old checksum instead of
+    /// getting a new one, so a piece that was damaged before the move is still recognized as damaged
+    /// afterwards.
     pub(super) fn read(mut self, segments: &Segments) -> Result<Step, StorageError> {
         for extent in &self.extents {
             if !segments.salvage(extent, &mut self.sections.data)? {

@@ -35,8 +35,8 @@ use crate::storage::{StorageError, salted_checksum};
 pub(super) const HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = *b"grp\x01";
 
-/// The maximum length of a piece with several entries. It is limited because a read of one entry must read
-/// and verify the whole piece.
+/// The maximum length of a piece with several entries. The limit keeps reads short: to return one entry, a
+/// read must load and verify the entry's whole piece.
 const PIECE_BYTES_MAX: usize = 256 * 1024;
 
 /// The maximum length of the entries of one change, and the maximum offset at which a record begins in its

@@ -28,7 +28,8 @@ pub(super) struct Replay {
     /// last valid record.
     pub(super) lengths: BTreeMap<u64, u64>,
     pub(super) next_sequence: u64,
-    /// The oldest segment that the log needs, as the last record names it. It reveals a missing first file.
+    /// The oldest segment that the log needs, according to the last record. If the oldest file on the disk is
+    /// a later segment, a file is missing.
     oldest: u64,
     /// The header and the bytes of the last record, unless it is known to have been synced. Such a record
     /// may exist only in the page cache, so the writer writes it again.
@@ -45,7 +46,7 @@ pub(super) struct Mending {
     copies: Option<Vec<u8>>,
     /// Whether the disk fails to read some part of the file of copies.
     has_unreadable_copies: bool,
-    /// The copies are written only if the disk has at least this much free space.
+    /// The free space that the disk must have before `copies` is written.
     needed_bytes: u64,
 }
 
@@ -58,16 +59,18 @@ impl Mending {
         old_copies: &Contents,
     ) -> Mending {
         let has_unreadable_copies = !old_copies.is_whole();
-        // An unreadable block of the segment cannot be overwritten, so the copies are the only lists of its
-        // records. They are then written and synced again even if they look correct.
+        // An unreadable block of the segment cannot be mended, so the file of copies has the only lists of
+        // the records in that block. That file is then written and synced again even if it looks correct, to
+        // be sure that it is durable.
         let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
-        // A segment from an older release has no copies yet, and the reserve has no room yet to move its
-        // live data. That room is more important, so the first copies are written only if both fit.
+        // After an upgrade from an older release, a segment has no copies yet, and the reserve does not yet
+        // hold the room to move the segment's live data. The room for moves is more important than the
+        // copies. So the first copies of a segment are written only if the disk has space for both.
         let is_first = old_copies.bytes.is_empty();
         let needed_bytes = if is_first { copies.len() + 2 * contents.bytes.len() } else { 0 };
         Mending {
             segment,
-            // A write into a part of an unreadable block would fail.
+            // A segment with an unreadable block is not mended, because a write into that block would fail.
             parts: if contents.is_whole() { parts } else { Vec::new() },
             copies: renews.then_some(copies),
             has_unreadable_copies,
@@ -75,8 +78,9 @@ impl Mending {
         }
     }
 
-    /// Carries out the writes. Without them, damage would accumulate over time until all three lists of
-    /// some record are lost. If the disk is full, the next start tries again.
+    /// Writes the correct headers, lists and copies. If a start did not mend them, damage would accumulate
+    /// over time until all three lists of some record are lost. If the disk is full, the next start tries
+    /// again.
     pub(super) fn write(self, segments: &Segments) -> Result<(), StorageError> {
         let path = segments.path(self.segment);
         let write = || {
@@ -130,7 +134,7 @@ impl Replay {
     }
 
     /// Applies the records of one segment to the index. All records up to the sequence number `synced` are
-    /// known to have been synced. An older segment ends with that record, but the last one may have more.
+    /// known to have been synced. Only the last segment (`is_last`) may have further records after these.
     fn read_segment(
         &mut self,
         segments: &Segments,
@@ -161,7 +165,8 @@ impl Replay {
             let is_next = |it: &Header| it.sequence == sequence && it.offset as usize == at;
             let first = Header::at(bytes, at, salt).filter(is_next);
             let own = |header: Option<Header>| header?.frame(bytes);
-            // The header can come from three places: the start of the record, its copy, and its end.
+            // The header is looked for at the start of the record, then in the file of copies, and then at
+            // the end of the record.
             let frame = own(first)
                 .or_else(|| copied.get(&sequence).copied().filter(|copy| is_next(&copy.header)))
                 .or_else(|| own(find(sequence).filter(is_next)));

@@ -42,9 +42,9 @@ impl Request {
     /// Fails if the change does not follow from the state of its group. Otherwise returns whether the sync
     /// marker must be durable before the change is answered.
     ///
-    /// That is the case for a new term or vote, and for a change that replaces the state of a group, such
-    /// as a creation, a deletion or a repair. Entries and snapshots do not wait for the marker, because a
-    /// second sync would double the time of each write.
+    /// The marker must be durable for a new term or vote, and for a change that replaces the state of a
+    /// group, such as a creation, a deletion or a repair. Entries and snapshots do not wait for the marker,
+    /// because a second sync would double the time of each write.
     pub(super) fn check(&self, index: &Index) -> Result<bool, String> {
         let Some(Section { group, change, .. }) = self.sections.list.first() else {
             return Ok(false);

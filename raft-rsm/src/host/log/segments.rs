@@ -89,14 +89,15 @@ impl Segments {
         self.dir.join(self.name(segment))
     }
 
-    /// Returns the salt for the checksums in a segment. It includes the incarnation of the host, so the
-    /// records in a file from another host fail their checksums.
+    /// Returns the salt for the checksums in a segment. The result combines the salt in the file name with
+    /// the incarnation of the host, so the records in a file from another host fail their checksums.
     pub(super) fn salt(&self, segment: u64) -> u64 {
         lock(&self.state).salts.get(&segment).map_or(0, |salt| salt ^ self.incarnation.0)
     }
 
-    /// Creates an empty segment durably. A repeated call keeps the salt of the first one, so that it does not
-    /// leave two files for one segment.
+    /// Creates an empty segment durably. If the call is repeated for the same segment, it ignores `salt`, and
+    /// uses the salt of the first call. The salt is part of the file name, so a new salt could leave two
+    /// files for one segment.
     pub(super) fn create(&self, segment: u64, salt: u64) -> Result<Arc<dyn File>, AppendError> {
         let salt = *lock(&self.state).salts.entry(segment).or_insert(salt);
         let path = self.dir.join(name(segment, salt));

@@ -45,8 +45,8 @@ pub(super) struct Space {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     file: Option<Arc<dyn File>>,
-    /// The size that the reserve of a single node would have with the same options. The parts of this
-    /// reserve that do not depend on the data are fractions of this size.
+    /// The size that the reserve of a single node would have with the same options. The fixed margins in a
+    /// host's reserve are defined as fractions of this size.
     unit: u64,
     /// The configured size of a segment.
     pub(super) segment: u64,
@@ -62,8 +62,8 @@ pub(super) struct Space {
     /// How much of `for_moves` the moves out of the oldest segment have written so far. The reserve may be
     /// shorter by this amount until that segment is removed.
     moved: u64,
-    /// Whether the disk was full at the latest attempt to extend the file to its whole size. This reveals a
-    /// quota that is used up, which the free space of the file system does not show.
+    /// Whether the disk was full at the latest attempt to extend the file to its whole size. If a disk quota
+    /// is used up, this flag is the only sign, because the file system still reports free space.
     is_incomplete: bool,
 }
 
@@ -111,8 +111,9 @@ impl Space {
     fn floor(&self, purpose: Purpose) -> u64 {
         let below_votes = self.for_deletions + self.for_moves.saturating_sub(self.moved);
         let for_votes = self.for_deletions + self.unit / 2;
-        // On a small disk, the file may never have reached its whole size. Votes and deletions are then
-        // each limited to a quarter of its greatest length, so that room for moves remains.
+        // On a small disk, the file may never have reached its planned size. The parts for votes and for
+        // deletions could then take up the whole file, and leave nothing for moves. So each of these two
+        // parts is limited to a quarter of `peak`.
         let quarter = self.peak / 4;
         match purpose {
             Purpose::Commands => below_votes + for_votes,
@@ -132,8 +133,9 @@ impl Space {
         self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether a write may begin. Commands must wait while the file is shorter than their floor and
-    /// cannot be extended, because they would take the space that the reserve needs back.
+    /// Returns whether a write may begin. Only commands can be refused: they must wait while the file is
+    /// shorter than the floor of `Purpose::Commands`, and the disk is too full to extend it. Otherwise
+    /// commands would take any space that becomes free, and the reserve could not grow back.
     pub(super) fn admits(&mut self, purpose: Purpose) -> bool {
         if purpose > Purpose::Commands || self.held >= self.floor(purpose) {
             return true;
@@ -174,8 +176,9 @@ impl Space {
         while held < self.whole() {
             let end = (held + piece).min(self.whole());
             file.write_at(&incompressible(held, end), held)?;
-            // btrfs frees the space of an extent only when all of the extent is cut off. Each sync ends an
-            // extent, so the syncs allow the file to be freed in parts.
+            // The file is synced after each step, so that `release` can later free it in parts. btrfs frees
+            // the space of an extent only when all of the extent is cut off. Each sync ends an extent,
+            // whereas without syncs the whole file could become a single extent.
             if end < self.whole() {
                 file.sync()?;
             }
@@ -185,11 +188,13 @@ impl Space {
     }
 
     /// Frees a part of the reserve, because a write has found the disk full. Returns `false` if nothing is
-    /// left for this purpose. The part has about `bytes`, and normally at least a sixteenth of `unit`. It
-    /// is kept small, because another program may take the freed space first.
+    /// left for this purpose. The freed part has about `bytes`, and normally at least a sixteenth of `unit`.
+    /// The function does not free more at once, because another program may take the freed space before the
+    /// log uses it.
     pub(super) fn release(&mut self, purpose: Purpose, bytes: u64) -> bool {
         let mut kept = self.held.saturating_sub(bytes.max(self.unit / 16));
-        // A cut within a block rewrites that block, which may need space.
+        // The length is rounded down to whole blocks. A cut within a block would rewrite that block, which
+        // may itself need free space.
         if self.unit >= 16 * BLOCK_BYTES {
             kept -= kept % BLOCK_BYTES;
         }
@@ -210,13 +215,15 @@ impl Space {
         if self.is_incomplete {
             return 0;
         }
-        // The margin is for snapshots, for the zeroes ahead of the log, and for the commands that leaders on other
-        // hosts accept before they learn that this disk is full.
+        // Beyond the reserve, a margin of `segment + unit` is not reported as room. This margin is for
+        // snapshots, for the zeroes with which the log preallocates its file, and for the commands that
+        // leaders on other hosts accept before they learn that this disk is full.
         let kept = self.whole() + self.segment + self.unit;
         let free = self.available().saturating_add(self.held).saturating_sub(kept);
-        // While the live data is less than one segment, new commands also make the reserve grow: by three
-        // bytes for each two bytes of commands (`with_copies`). So three fifths of the free space are set
-        // aside for the reserve, but no more than it can still grow.
+        // The reserve must suffice to move the live data of one segment. So while the log has less live data
+        // than one segment, two bytes of new commands also add three bytes to the reserve (`with_copies`).
+        // Three fifths of the free space are therefore set aside for the reserve, but at most `growth`, the
+        // amount by which the reserve can still grow.
         let growth = with_copies(self.segment).saturating_sub(self.for_moves);
         free - growth.min(free / 5 * 3)
     }

@@ -39,7 +39,8 @@ use crate::sync::lock;
 /// The writer adds no further change to a record once the record has this many bytes of data.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The log writes zeroes after a record only if at least this many records of the same length fit into the
+/// When a record extends the file, the log preallocates space for later records by writing zeroes after it
+/// (`storage/append.rs`). The log does so only if at least this many records of the same length fit into the
 /// zeroes. For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 8;
 
@@ -47,8 +48,8 @@ const PREALLOCATE_RECORDS_MIN: u64 = 8;
 /// write, an idle host would not notice that its disk hangs.
 const IDLE_CHECKS_MAX: u32 = 10;
 
-/// The maximum number of older segments that one check looks at. The number is limited because writes wait
-/// during a check.
+/// The maximum number of older segments that one check looks at. The number is limited because the log writes
+/// no record while [`Writer::check`] runs.
 const CHECKED_SEGMENTS_MAX: usize = 64;
 
 /// On a nearly full disk, each record moves at least this many bytes. With smaller steps, the headers of
@@ -62,7 +63,7 @@ pub(super) struct Writer {
     segment: u64,
     /// The position of the next record.
     next: Place,
-    /// The length of `file`, with the zeroes at its end.
+    /// The length of `file`, including the zeroes that preallocate space after the last record.
     length: u64,
     /// The lengths of the older segments.
     lengths: Lengths,
@@ -182,9 +183,13 @@ impl Writer {
     /// Sets the size of the reserve, so that the log can always move the live data of its largest segment.
     /// `new_bytes` is the size of the data that is about to be written.
     fn plan_reserve(&mut self, index: &Index, new_bytes: u64) {
-        // The last record of a segment can reach beyond the configured size of a segment. That excess is
-        // left out here, and counts only after the write. The leaders did not allow for it when they
-        // accepted the commands, so a larger reserve could take the room that these commands need.
+        // `planned` is the length of the newest segment after the coming write, but at most the configured
+        // size of a segment. The last record of a segment can end beyond that size. The reserve grows for
+        // these extra bytes only after the write, when `self.length` includes them.
+        //
+        // The reason is that leaders accept commands according to `Space::room_bytes`, which expects no
+        // segment to exceed the configured size. If the reserve grew for the extra bytes before the write, it
+        // could take the free space that the accepted commands need.
         let planned = (self.next.offset + new_bytes).min(self.space.segment);
         let movable_bytes =
             self.lengths.longest().max(self.length).max(planned) + index.grown_bytes;
@@ -196,15 +201,17 @@ impl Writer {
         self.usage.room_bytes = if self.is_full { 0 } else { self.space.room_bytes() };
         log.room.set(self.usage.room_bytes);
         let before = mem::replace(&mut *lock(&log.usage), self.usage);
-        // The state of an empty log is never reported, and neither is the initial value of `log.usage`.
+        // The error is logged once, when the disk becomes full. The initial value of `log.usage` has no room
+        // either, but must not count as full, or a disk that is full at the start would not be reported.
+        // `bytes > 0` excludes that value, and also an empty log.
         let is_full = |usage: Usage| usage.room_bytes == 0 && usage.bytes > 0;
         if is_full(self.usage) && !is_full(before) {
             tracing::error!(host = %log.identity.node, "the disk is full; free some space, or move or destroy groups");
         }
     }
 
-    /// Updates the usage that other threads see. The free space is measured again only if the files have
-    /// changed their length, which saves a system call for most records.
+    /// Updates the usage that other threads see. The free space is measured again only if the total length of
+    /// the segments has changed. Most records overwrite preallocated zeroes, and so need no system call here.
     fn publish(&mut self, log: &SharedLog) {
         if self.usage.bytes == self.lengths.total() + self.length {
             *lock(&log.usage) = self.usage;
@@ -226,7 +233,8 @@ impl Writer {
             self.take_requests(log);
             let step = self.plan_moves(log)?;
             if self.batch.is_empty() && step.is_none() {
-                // No change waits for room any more. The replica whose write did not fit may have stopped.
+                // No change waits for room any more, so the log stops reporting a full disk. This can happen
+                // without a successful write, if the replica whose change did not fit has stopped.
                 self.set_full(log, false);
                 return Ok(Flushed::Nothing);
             }
@@ -239,11 +247,13 @@ impl Writer {
             }
         }
         let marker = SyncMarker::of(self.next.sequence - 1);
-        // The record is durable already, so its marker may use the whole reserve.
+        // The record is durable already, so its sync marker may use the whole reserve. `Purpose::Deletion` is
+        // the purpose that allows this.
         let marked = self.with_reserve(Purpose::Deletion, |writer| writer.marker.write(marker))?;
         if marked.is_none() {
-            // Some callers cannot wait for room for the marker. They get a success, because their changes
-            // are durable, and an error would tell them that nothing was stored.
+            // The disk has no room for the sync marker. Changes with `IfFull::Fail` cannot wait for room, so
+            // they are answered now. The answer is a success, because their record is durable. An error would
+            // wrongly tell the callers that nothing was stored.
             for request in self.batch.extract_if(.., |request| request.if_full == IfFull::Fail) {
                 request.answer(Ok(()));
             }
@@ -272,14 +282,14 @@ impl Writer {
         Ok(Flushed::Record)
     }
 
-    /// Writes the urgent changes alone, after the whole batch did not fit on the disk. They may use more of
-    /// the reserve, and they may free the room that the other changes need. The function tries all changes
+    /// Writes only the urgent changes, after the whole batch did not fit on the disk. Urgent changes may use
+    /// more of the reserve, and may free the room that the other changes need. The function tries all changes
     /// except commands, then only the deletions, and then only moves. Returns whether it has written a
     /// record. If not, all changes are back in the queue.
     ///
-    /// This changes the order of the changes, which is safe because a replica has only one write in
-    /// progress at a time. Within one group, only a deletion or a snapshot can therefore overtake a write,
-    /// and neither depends on that write.
+    /// Urgent changes thus overtake earlier ones. This is safe, because a replica has only one `Write` in
+    /// progress at a time, so its `Write`s cannot overtake each other. Within one group, only a deletion or a
+    /// snapshot can overtake a `Write`, and neither depends on that `Write`.
     fn append_urgent(&mut self, log: &SharedLog) -> Result<bool, StorageError> {
         for least in [Purpose::Upkeep, Purpose::Deletion] {
             self.select(log, |purpose| purpose >= least);
@@ -301,8 +311,8 @@ impl Writer {
     fn select(&mut self, log: &SharedLog, is_wanted: impl Fn(Purpose) -> bool) {
         let mut queue = lock(&log.queue);
         let all = self.batch.drain(..).chain(mem::take(&mut queue.requests));
-        // The changes of stopped replicas are dropped. Each of them holds the claim on its group, so the
-        // group could not start again while the disk is full.
+        // The changes of stopped replicas are dropped. Each change holds the `GroupClaim` of its group. If
+        // such a change stayed in the queue, the group could not start again as long as the disk is full.
         let awaited = all.filter(|request| !request.is_abandoned());
         let (wanted, others): (Vec<_>, _) = awaited.partition(|it| is_wanted(it.sections.purpose));
         queue.requests = others.into();
@@ -349,8 +359,9 @@ impl Writer {
         let Some(oldest) = oldest.filter(|_| self.moves.is_some() || log.may_free()) else {
             return Ok(None);
         };
-        // Each record moves at least four times as many bytes as it adds. The log thus frees segments
-        // faster than it fills new ones, and stays below about three times the size of its live data.
+        // While a segment is being freed, each record moves at least four times as many bytes as it adds for
+        // new changes. The log thus frees segments faster than new changes fill them, and stays below about
+        // three times the size of its live data.
         let new_bytes: usize = self.batch.iter().map(|it| it.sections.data.len()).sum();
         let step_bytes = (4 * new_bytes.min(BATCH_BYTES_MAX) as u64)
             .max(log.env.options.segment_bytes / 16)
@@ -380,7 +391,8 @@ impl Writer {
             self.plan_reserve(&lock(&log.index), 0);
             return Ok(false);
         };
-        // The sync is outside `with_reserve`, so it is never repeated, and its failure stops the log.
+        // A failed sync must stop the log, and must never be repeated (`storage/append.rs`). So the sync is
+        // outside `with_reserve`, which would repeat it on a full disk.
         let synced = self.file.sync();
         synced
             .map_err(|error| StorageError::io("sync", &log.segments.path(self.segment))(error))?;
@@ -434,8 +446,10 @@ impl Writer {
         let Env { options, runtime, .. } = &log.env;
         let is_being_freed = self.moves.as_ref().is_some_and(|it| it.segment == self.segment);
         if self.next.offset >= options.segment_bytes || is_being_freed {
-            // `self.length` is too great if the zeroes did not fit on the disk. The check of the files
-            // would then take the segment for one that was cut short, so it needs the true length.
+            // The length of the finished segment is read from the file, and not taken from `self.length`.
+            // `self.length` includes all zeroes that `write_zeroes_after` has tried to write, even those that
+            // did not fit on the disk. With that value in `self.lengths`, `check_files` would find the file
+            // shorter than expected, and stop the log.
             let length = self.file.len_bytes().unwrap_or(self.next.offset);
             let segment = self.next.sequence;
             self.file = log.segments.create(segment, runtime.random())?;
@@ -477,7 +491,8 @@ impl Writer {
         if log.is_short(Usage { room_bytes, ..self.usage }) {
             return Ok(());
         }
-        // The length counts all zeroes even if they do not fit, so the log does not try them again.
+        // `self.length` includes all the zeroes, even if the disk has no room for some of them. Otherwise the
+        // next record could end beyond `self.length`, and the log would try to write zeroes again.
         self.length = end + bytes;
         let Ok(len) = usize::try_from(bytes) else { return Ok(()) };
         let zeroes = vec![0; len];

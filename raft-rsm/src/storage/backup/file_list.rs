@@ -151,8 +151,8 @@ pub(in super::super) fn damage(
 ) -> Result<Option<StorageError>, StorageError> {
     let verified = match (owner.has_file_list, owner.is_unfinished) {
         (true, _) => verify(fs, dir),
-        // A backup without a file list always has the sync marker, the file that names the last
-        // record of its log.
+        // A backup from an older release has no file list. Such a backup always has a sync marker, so a
+        // missing or short marker shows that the backup is not whole.
         (false, true) => verify_marker(fs, dir),
         (false, false) => Ok(()),
     };

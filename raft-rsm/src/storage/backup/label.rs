@@ -35,8 +35,8 @@ impl GroupLabel {
         })
     }
 
-    /// Returns `None` if the backup in `dir` has no valid label. The backup of a single node has none. A lost or
-    /// damaged label is found by the check of the backup's list of files.
+    /// Returns `None` if the backup in `dir` has no valid label. The backup of a single node has none. A lost
+    /// or damaged label is no error here, because `file_list::damage` reports it.
     pub(crate) fn read(
         fs: &dyn FileSystem,
         dir: &Path,

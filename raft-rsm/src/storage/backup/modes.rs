@@ -1,8 +1,8 @@
 //! Keeps a backup as private as its source.
 //!
-//! If all users can read the source, all users can read the backup. Otherwise only its owner can. The rights of
-//! the Unix group are not copied, because the backup may belong to another group than its source, whose members
-//! could then read the data.
+//! If all users can read the source, all users can read the backup. Otherwise only its owner can. The rights
+//! of the Unix group are not copied. The backup may belong to another Unix group than the source, and the
+//! members of that other group could then read the data.
 //!
 //! On Windows, a backup inherits the access rules of its parent folder instead.
 
@@ -90,8 +90,9 @@ impl FileSystem for PrivateFileSystem {
         builder.recursive(false).create(dir)
     }
 
-    /// Also restricts the mode of the backup's directory, which may have existed before. The lock is the first
-    /// file of a backup, and by then the caller has checked that the directory is unused.
+    /// Also restricts the mode of the backup's directory, which may have existed before. This method is the
+    /// place for that step, because the lock file is the first file of a backup. By now the caller has
+    /// checked that the directory is unused, so no directory with other data gets a new mode.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         #[cfg(unix)]
         if let Ok(found) = fs::metadata(&self.to) {
@@ -101,7 +102,7 @@ impl FileSystem for PrivateFileSystem {
             let _ =
                 fs::set_permissions(&self.to, std::os::unix::fs::PermissionsExt::from_mode(mode));
         }
-        // The file may exist. The next call reports any other problem.
+        // An error is ignored, because the file may exist already. `lock` below reports any other problem.
         let _ = self.create_file(path);
         StdFileSystem.lock(path)
     }

@@ -1,9 +1,10 @@
 //! Decides where [`crate::Context::index`] continues in a recovered cluster.
 //!
-//! The lost nodes may have used the next indexes, for example as session ids, revisions or fencing
-//! tokens. A cluster that was restored earlier may have used them too. The data does not show this.
-//! So each recovered cluster continues at the number of microseconds since 1970. This number is
-//! unused, because a cluster uses fewer than a million indexes a second on average.
+//! The indexes after the end of the survivor's log may be in use already, for example as session ids,
+//! revisions or fencing tokens. They may have been handed out by the lost nodes, or by a cluster that was
+//! restored earlier from the same data. The survivor's data does not show how many were used. So each
+//! recovered cluster continues at the number of microseconds since 1970. No earlier cluster has reached this
+//! number, because a cluster uses fewer than a million indexes a second on average.
 
 use std::ops::Range;
 use std::path::Path;
@@ -37,12 +38,14 @@ pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime)
             "the clock of this machine is not set, or is behind that of an earlier recovery; indexes \
              may repeat those of another cluster that was restored from the same data"
         );
-        // The random part keeps two clusters that come from the same data apart.
+        // The skip has a random part, so that two clusters that are restored from the same data are unlikely
+        // to continue at the same index.
         return Draft::recovered((1 << 32) + (runtime.random() >> 32));
     }
     match skipped {
-        // If the number of skipped indexes is known, the entry stores how many more to skip. Older programs
-        // can read only this form, and not the one that stores the target.
+        // The entry stores either how many indexes to skip (`Skip::By`), or the index at which to continue
+        // (`Skip::To`). The first form is preferred, because release 0.1.1 cannot read the second. But the
+        // count can be computed only if `skipped` is known.
         Some(_) => Draft::recovered(Skip::To(to).count(index)),
         None => Draft::recovered_to(to),
     }

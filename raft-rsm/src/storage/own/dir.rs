@@ -22,8 +22,8 @@ use crate::runtime::Job;
 pub(crate) const OWNER: &str = "own-storage";
 /// While this file exists without [`OWNER`], the storage is unfinished, and a start may replace its data.
 const OWNER_TEMPORARY: &str = "own-storage.tmp";
-/// The temporary file for a change of the owner. It needs a name of its own, because [`OWNER_TEMPORARY`] would
-/// mark the storage as unfinished.
+/// The temporary file for a change of the owner. [`OWNER_TEMPORARY`] is not used for this purpose, because
+/// that name marks the storage as unfinished.
 const OWNER_CHANGED: &str = ".own-storage.new";
 pub(in super::super) const FOLDER: &str = "storage";
 
@@ -90,10 +90,10 @@ impl Found {
         let runtime = Arc::clone(&env.runtime);
         match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
             (Some((identity, storage)), owner) => {
-                // Only the file `own-storage` records that the log was discarded after the loss of a
-                // database. If that file is lost, the node could vote with a log that is too short. So a
-                // storage without the file is accepted only if the user has just moved it here: it has files
-                // in its folder, and the directory has no database.
+                // A storage without the file `own-storage` is normally refused. Only that file records that
+                // the log was discarded after the loss of a database, so without the file the node could vote
+                // with a log that is too short. The exception is a storage that the user has just moved here.
+                // In that case, the storage's folder has files, and the data directory has no database yet.
                 let has_state = names.iter().any(|name| name == STATE);
                 if owner.is_none() && (has_state || files_in_folder(env).await?.is_empty()) {
                     return Err(StorageError::refused(path, WITHOUT_OWNER));
@@ -104,8 +104,8 @@ impl Found {
             (None, None) => {
                 let others: Vec<_> = names.into_iter().filter(|name| name != FOLDER).collect();
                 refuse_unknown(path, &others, false)?;
-                // Creating a storage empties its folder. So refuse if the folder has files, although the
-                // factory has found no storage in it.
+                // The factory has found no storage in the folder. If the folder has files nevertheless, the
+                // start is refused, because creating a new storage would delete these files.
                 refuse_unknown(&folder(env), &files_in_folder(env).await?, false)?;
                 Ok(Found::Empty(dir))
             }

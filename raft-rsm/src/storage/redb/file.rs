@@ -55,8 +55,9 @@ impl Backend {
     }
 
     /// Returns the file, unless a check has found that it was removed or replaced. Suppose that an operator
-    /// has overwritten the file with a copy. redb commits when it closes the database, which would damage
-    /// that copy. redb may also panic when it reads the pages of the copy.
+    /// has overwritten the file with a copy, and redb could still use the file. redb commits when it closes
+    /// the database, and that commit would damage the copy. redb might also panic on reading the pages of the
+    /// copy.
     fn usable(&self) -> io::Result<&FileBackend> {
         match self.written.has_changed.load(Ordering::SeqCst) {
             true => Err(io::Error::other("the file was removed or replaced while the node ran")),
@@ -93,7 +94,8 @@ impl StorageBackend for Backend {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut expected = lock(&self.written.expected);
-        // If the file was cut short, setting its length would hide this damage from the check.
+        // The call fails if the file was cut short. Otherwise `set_len` would fill the missing part with
+        // zeroes, and `Written::check` could no longer notice the damage by the length.
         if self.inner.len()? < expected.len_bytes {
             return Err(io::Error::other("the file was cut short while the node ran"));
         }

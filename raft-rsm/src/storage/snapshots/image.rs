@@ -37,9 +37,10 @@ const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The writer syncs the file each time it has written this many bytes. A single sync at the end of
 /// a large image would take long, and the syncs of the log would have to wait for it.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
-/// Replaces [`SYNC_BYTES`] for a snapshot that the node receives from the leader. No sync of the log has to
-/// wait then, because the node writes no entries until it has the snapshot. Each sync pauses the transfer,
-/// so syncs are rarer. Between them, the writer only asks the operating system to begin writing.
+/// Replaces [`SYNC_BYTES`] for a snapshot that the node receives from the leader. Such a node writes no
+/// entries until it has the snapshot, so a long sync of the snapshot delays no sync of the log. But each sync
+/// pauses the transfer, so this interval is longer. Between two syncs, the writer calls
+/// `File::start_write_back`, which does not wait for the disk.
 const RECEIVED_SYNC_BYTES: u64 = 8 * SYNC_BYTES;
 
 fn meta_checksum(meta: &[u8], lengths: &[u8]) -> u32 {

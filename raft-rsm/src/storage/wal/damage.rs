@@ -1,9 +1,9 @@
 //! Finds the last term and entry that a damaged log had, and cuts the log at its damage. These are the
 //! steps of `storage/repair.rs` that need the format of the log.
 //!
-//! The term and the entry must be proven, and never guessed. With a term that is too low, the repaired node
-//! could vote twice in one term. With an entry that is too early, it could vote for a candidate that lacks
-//! a committed entry.
+//! The term and the last entry must be proven, and never guessed. If the term were too low, the repaired node
+//! could vote twice in one term. If the last entry were too early, the node could vote for a candidate that
+//! lacks a committed entry.
 
 use std::path::{Path, PathBuf};
 
@@ -94,8 +94,9 @@ impl Replay {
             synced = synced.max(header.sequence);
         }
         if synced.saturating_sub(evidence.sequence) > 1 {
-            // Several records at the end are destroyed. The same damage may have destroyed further
-            // records, which the sync marker does not name yet.
+            // Several records at the end of the log are destroyed, so the true end is unknown. The same
+            // damage may have destroyed even later records. The sync marker cannot rule that out, because it
+            // may lag behind the log.
             return Ok(None);
         }
         evidence.skip_to(synced, self.marker);
@@ -128,8 +129,9 @@ impl Replay {
             create_dirs(fs, dir)?;
         }
         segment::remove_unfinished(fs, dir)?;
-        // This closes a last segment that is not kept. On Windows, a removed file may keep its name
-        // while it is open, and the new log needs that name.
+        // If the whole log is replaced, `filter` drops the tail, and so closes its file before the file is
+        // removed. On Windows, a removed file may keep its name while it is open, and the first segment of
+        // the new log may need that name.
         let kept = self.tail.take().filter(|_| self.state.is_some());
         let is_cut = |number: &&u64| kept.as_ref().is_none_or(|tail| **number > tail.last.segment);
         for number in self.numbers.iter().rev().filter(is_cut) {

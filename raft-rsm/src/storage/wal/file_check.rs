@@ -1,7 +1,8 @@
 //! Checks that the files of the log are still those that the node has written.
 //!
-//! The check reads one header in each segment: that of the last record. An older copy of the
-//! segment lacks this record, and the log of another node has another salt.
+//! The check reads one header in each segment: that of the last record. That suffices to notice a replaced
+//! file. An older copy of the segment lacks this record, and a segment of another node has another salt, so
+//! the header fails its checksum.
 
 use std::io;
 use std::sync::Arc;

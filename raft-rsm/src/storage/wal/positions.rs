@@ -13,11 +13,10 @@ use raft_core::LogIndex;
 /// segment always starts a new extent, and the extents of a short log are shorter (`EXTENT_SHARE`).
 const EXTENT_BYTES: u64 = 64 * 1024;
 
-/// The maximum length of an extent is also limited to the length of the log divided by this number.
-/// The reason is [`Positions::bytes`], the reported length of the log: it counts a whole extent
-/// until all entries of the extent are compacted. If a short log had long extents, the reported
-/// length would be far too great. After a log has grown, it still has up to 200 short extents from
-/// the time when it was short.
+/// The maximum length of an extent is also limited to the length of the log divided by this number. The
+/// reason is [`Positions::bytes`], the reported length of the log: it counts a whole extent until all entries
+/// of the extent are compacted. If a short log had long extents, the reported length would be far too great.
+/// The cost of this limit is small: a growing log creates at most 200 such short extents.
 const EXTENT_SHARE: u64 = 16;
 
 /// An extent may grow to this length in bytes, however short the log is.

@@ -166,8 +166,8 @@ pub(super) fn read_header(
     decode_header(&bytes, path, owner, number)
 }
 
-/// Like [`read_header`], but accepts damage in the magic and the format version. The checksum covers only
-/// the other fields, so it can still verify these.
+/// Like [`read_header`], but accepts damage in the magic and the format version. The header's checksum does
+/// not cover these two fields, so it can still prove that all other fields are intact.
 pub(super) fn read_header_fields(
     file: &dyn File,
     path: &Path,

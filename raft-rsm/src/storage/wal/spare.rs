@@ -37,8 +37,9 @@ impl Spare {
         }
         let (done, filled) = oneshot::channel();
         *spare = Some(filled);
-        // The name uses the number 0, which no segment has. The filling thread uses only the open file, and
-        // not its name. So the thread does no harm if it still runs after the directory is unlocked.
+        // The name uses the number 0, which no segment has. The thread that fills the file may still run
+        // after this node has unlocked the directory. That is harmless, because the thread uses only the open
+        // file, and never its name, which the next process may reuse.
         let path = segment::temporary_path(dir, 0);
         let has_room =
             fs.available_bytes(dir).is_some_and(|room| room / ROOM_SEGMENTS_MIN >= bytes);

@@ -1,13 +1,14 @@
 //! The sync marker: a small file beside the log that names the last synced record.
 //!
-//! A torn record and a damaged last record look the same. A start may remove a torn record, but a damaged
-//! one may have been acknowledged. The marker tells them apart, because it is written after the sync of a
-//! record, and before the write is acknowledged. It also shows if the end of the log is missing.
+//! A torn record and a damaged last record look the same. A start may remove a torn record, but a damaged one
+//! may have been acknowledged. The marker is written after the sync of a record, and before the record is
+//! acknowledged. So a bad record that the marker names is damaged, and not torn. The marker also reveals a
+//! log whose end is missing.
 //!
-//! The marker must never name a record that was not durable, or a start would report a torn record as
-//! damage. But the marker may lag behind. Syncing it for each write would double the time of the write, so
-//! only a new term or vote waits for that sync. Otherwise a task syncs the marker a little later. After a
-//! power failure, the marker may therefore name an earlier record, or be torn itself.
+//! The marker must never name a record that was not durable, or a start would report a torn record as damage.
+//! But the marker may lag behind. Syncing the marker for each record would double the time of a write, so
+//! only a new term or vote waits for that sync. After any other record, a task syncs the marker a little
+//! later. After a power failure, the marker may therefore name an earlier record, or be torn itself.
 //!
 //! ```text
 //! 36 bytes, little-endian
@@ -145,8 +146,8 @@ impl MarkerFile {
                 let file = Arc::clone(&file);
                 let synced = blocking(&*for_task, "sync mark", move || file.sync()).await;
                 if let Ok(Err(error)) = synced {
-                    // No acknowledged data depends on this sync, and the next write replaces the
-                    // whole content.
+                    // Unlike a failed sync of the log, this failure is harmless. No acknowledged data depends
+                    // on this sync, and the next write of the marker replaces the whole file.
                     tracing::warn!(path = %path.display(), %error, "cannot sync");
                 }
             }
