@@ -139,8 +139,8 @@ impl Host {
     /// Use a new id, and call this method once, on one host.
     ///
     /// # Errors
-    /// A host that answers knows the id, this host lacks the machine or room, or the backup is not whole or
-    /// names another machine.
+    /// A host that answers already knows the id, this host lacks the machine or disk space, or the backup is
+    /// incomplete or names another machine.
     pub async fn restore<M: StateMachine>(
         &self,
         id: GroupId,

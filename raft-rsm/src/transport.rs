@@ -87,9 +87,9 @@ pub trait Transport: Send + Sync + 'static {
     /// several of them try to connect, each one must get a turn: a connected incarnation must not
     /// exclude the others forever.
     ///
-    /// While a node knows no leader, it passes a list without incarnations, because its
-    /// configuration might be outdated. The node could then exclude the very process that would
-    /// send it the current configuration.
+    /// While a node knows no leader, it passes a list without incarnations, because its configuration might
+    /// be outdated. With outdated incarnations, the transport could exclude the very process that would send
+    /// the current configuration to the node.
     ///
     /// A transport that does not distinguish incarnations is allowed to deliver all packets.
     ///
@@ -134,8 +134,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the cluster and the id of a refused peer that has dialled this node since the last call. The peer
     /// belongs to another cluster, and has named this node's id as the receiver.
     ///
-    /// If this node has founded a cluster alone, such a peer makes it unready. The node was then probably a
-    /// member of the peer's cluster, and has lost its disk.
+    /// If this node has founded a cluster alone, it reports that it is not ready after such a peer has
+    /// dialled it. The node was then probably a member of the peer's cluster, and has lost its disk.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }

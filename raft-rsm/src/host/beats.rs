@@ -28,15 +28,17 @@ use crate::Runtime;
 use crate::host::link::HostSet;
 use crate::sync::{Permits, Watcher, lock};
 
-/// For this time after a change of a host session, or after a request to a replica without a leader, the host
-/// wakes only [`STEP`] replicas in each [`STEP_PAUSE`]. So the elections for which clients wait find short
-/// queues.
+/// Normally the host wakes replicas as fast as it gets permits. But for this time after a change of a host
+/// session, or after a request to a replica without a leader, it pauses for [`STEP_PAUSE`] after every
+/// [`STEP`] replicas. Otherwise the messages of the woken replicas would fill the queues, and would delay the
+/// elections for which clients wait.
 const SLOW_FOR: Duration = Duration::from_millis(50);
 const STEP: usize = 16;
 const STEP_PAUSE: Duration = Duration::from_millis(10);
 
-/// A host counts as stuck if a lane has run no new task for this many election timeouts. A shorter delay
-/// may come from a high load, which elections would only raise.
+/// A host counts as stuck if a lane has run no new task for this many election timeouts. The limit is high
+/// because an overloaded lane is late too. If an overloaded host counted as stuck, its groups would start
+/// elections, and these would add to the load.
 const STUCK_TIMEOUTS: u32 = 8;
 
 /// A disk counts as hanging if one write of the log takes this many election timeouts. With the default
@@ -57,8 +59,8 @@ pub(super) fn start(parts: &Arc<Parts>, runtime: &Arc<dyn Runtime>) {
 
 async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
     let defaults = raft_core::Options::new(NodeId(0));
-    // The probe shows whether all lanes make progress. Each lane gets a task that only drops a reference to
-    // the probe. So all lanes have run their tasks when this reference is the only one left.
+    // `probe` shows whether all lanes make progress. Each lane gets a task that only drops a clone of this
+    // `Arc`. When the strong count is 1 again, all lanes have run their tasks.
     let probe = Arc::new(());
     let mut probed_at = runtime.now();
     while let Some(parts) = parts.upgrade() {
@@ -79,8 +81,9 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         host.contacts.is_full.store(parts.log.usage().room_bytes == 0, Ordering::Relaxed);
         host.contacts.beat_all(timeout, is_stuck || disk_hangs);
         drop(parts);
-        // Another host that has no replicas yet expects beats at the default interval, so the interval is
-        // never longer than that.
+        // Send beats at least as often as the default heartbeat interval, even if the replicas here have a
+        // longer one. Another host that has no replicas yet uses the default timing, and would otherwise take
+        // this host for silent.
         runtime.sleep(interval.min(defaults.heartbeat_interval)).await;
     }
 }
@@ -119,16 +122,18 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
                 }
             }
         };
-        // A further change interrupts the wake-ups, because the replicas that clients need must learn of it at
-        // once. `hosts` is then kept, so the next pass also covers the replicas that this pass has not reached.
+        // If another host session changes meanwhile, abandon this pass and start a new one, so that
+        // `wake_awaited` wakes the urgent replicas at once. `hosts` is not cleared in that case, so the new
+        // pass also covers the replicas that this pass has not reached.
         if let Either::Right(_) = select(pin!(has_changed()), pin!(wake_all)).await {
             hosts = HostSet::default();
         }
     }
 }
 
-/// Wakes the urgent replicas at once, without permits: those whose timers run, and up to `turns_max` of those
-/// that have a peer on one of `hosts` and have had the latest requests.
+/// Wakes two kinds of urgent replicas at once, without permits. The first kind is each replica whose timers
+/// run. The second kind is each replica that has a peer on one of `hosts` and has had a recent request. Of
+/// the second kind, only the `turns_max` replicas with the latest requests are woken.
 ///
 /// Returns all replicas that have a peer on one of `hosts`, with their priorities. The result includes the
 /// woken replicas, because a leader may ignore a new host session until it gets a permit (`driver/returns.rs`).

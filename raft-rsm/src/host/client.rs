@@ -12,10 +12,14 @@
 //! 2. The client starts these replicas, which are the group's *founders*. A host accepts this step only with the
 //!    token of its latest reservation.
 //!
-//! Both phases go through the hosts in ascending order, and end at the first error. Suppose that two attempts
-//! both start a founder on the first host with different configurations, which needs a loss of that host's
-//! disk between them. The later attempt has then reserved on all hosts after the earlier one, and has found
-//! no founder there. So all tokens of the earlier attempt are invalid, and it can start no further founder.
+//! Both phases go through the hosts in ascending order, and end at the first error. So each attempt starts
+//! its first founder on the same host. That host stores the configuration, and later attempts adopt it. Two
+//! attempts can thus start founders with different configurations only if the first host loses its disk
+//! between them.
+//!
+//! Even then, only the later attempt gets any further. It has reserved on all hosts after the earlier attempt
+//! did, and has found no founder on any of them. Its reservations have made all tokens of the earlier attempt
+//! invalid, so the earlier attempt can start no further founder.
 
 mod drain;
 mod restore;
@@ -135,8 +139,8 @@ impl HostClient {
         let mut next = Some(0);
         while let Some(from) = next {
             let ask = || self.statuses(host, Request::List(GroupId(from)));
-            // A host that has sent the first page is known to run. So one timeout of a later page does not
-            // end the listing.
+            // Always retry the request for a later page, even without `repeats`. The host has sent the first
+            // page, so it runs, and a single timeout should not end the listing.
             let page = if repeats || from > 0 { self.repeat(ask).await? } else { ask().await? };
             next = page
                 .get(LISTED_MAX - 1)
@@ -228,9 +232,10 @@ impl HostClient {
 
     /// Removes from `reserved` each founder that is no longer a voter of the group.
     ///
-    /// A host on an old copy of its disk may have forgotten both its founder and that the group has moved
-    /// away. This founder would start again, and could form a second majority with a replica that has missed
-    /// the move.
+    /// Suppose that a group has moved away from a host, and that this host then starts on a copy of its disk
+    /// from before the creation. The host has forgotten both its founder and the move, so a repeated `create`
+    /// would start the founder again. Together with a replica that has missed the move, the founder could
+    /// form a second majority.
     async fn skip_removed_founders(
         &self,
         id: GroupId,
@@ -259,8 +264,11 @@ impl HostClient {
     }
 
     /// Fails if a host that answers has a replica of this group, or knows that the group has moved or was
-    /// destroyed. The hosts in `reserved` had no replica a moment ago. If one of them has one now, a
-    /// concurrent creation has started it, so the error lets the caller try again.
+    /// destroyed.
+    ///
+    /// `reserved` lists the hosts on which the caller has just made reservations, and which had no replica
+    /// then. If one of them has a replica now, a concurrent creation has started it. In that case the error
+    /// is `Unavailable` instead of `Refused`, so that the caller tries again.
     pub(super) async fn refuse_used_id(
         &self,
         id: GroupId,
@@ -313,8 +321,9 @@ impl HostClient {
             }
             let answer = match (silent.get(host), voter) {
                 (Some(_), Some(voter)) => Answer::Joined(voter.clone()),
-                // Do not send `Join` to a host that was silent. It may be back by now with an outdated replica,
-                // and `is_left_over` below has no status by which it could notice this.
+                // Fail instead of sending `Join` to a new host that has not reported its status. The host may
+                // be back by now, and may have an outdated replica. Without the status of that replica,
+                // `is_left_over` below could not detect it.
                 (Some(problem), None) => {
                     return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
                 }
@@ -352,15 +361,16 @@ impl HostClient {
                 self.change(host, id, Change::Delete { run, at }).await?;
             }
         }
-        // A wanted host that does not answer may have lost its disk, so the call must not report success.
+        // The voters are right, but report an error if one of `hosts` has not answered. That host may have
+        // lost its disk, and with it the voter.
         hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
             Err(GroupError::Unavailable(format!("group {id} has the wanted voters, but {problem}")))
         })
     }
 
-    /// Starts `voter` if it is a founder that an interrupted creation has not started. Otherwise `Join` would
-    /// start a replica with another incarnation on its host, and the group may lack a majority without this
-    /// voter.
+    /// Starts `voter` if it is a founder that an interrupted creation has not started. Without this step,
+    /// `Join` would start a replica with a new incarnation on the voter's host. The founder could then never
+    /// start, and the group may need its vote for a majority.
     async fn start_founder(&self, voter: &Member, replicas: &Replicas) -> Result<(), GroupError> {
         let Some((founder, first)) = replicas.values().find_map(|it| Some((it, it.first.clone()?)))
         else {
@@ -433,8 +443,9 @@ impl HostClient {
         let (replicas, silent) = self.replicas(id).await?;
         let mut leaders = replicas.iter().filter(|(host, status)| status.leader == Some(**host));
         if let Some((leader, newest)) = leaders.clone().max_by_key(|(_, status)| status.term) {
-            // If two leaders have no voter in common, one of them may run on an old copy. The later term then
-            // does not show which is the true leader, and with the wrong one the caller would delete the true
+            // Usually the leader with the latest term is the true one. But if two leaders have no voter in
+            // common, one of them may run on an old copy of its directory, and their terms are unrelated.
+            // Fail in that case instead of choosing: with the wrong leader, the caller would delete the true
             // replicas.
             let is_apart = |it: &GroupStatus| {
                 ids(&it.configuration).iter().all(|host| !newest.configuration.contains(*host))
@@ -565,9 +576,12 @@ impl HostClient {
 /// The hosts that have not answered, each with the reason.
 type Silent = BTreeMap<NodeId, String>;
 
-/// Returns whether `replica` is no longer a member, and must be deleted before its host can join the group
-/// again. This is so if it has a problem, or still takes itself for a voter. A replica that has missed its
-/// removal refuses the leader if it knows none of the current voters.
+/// Returns whether `replica` must be deleted before its host can join the group again. This is so if the
+/// leader's configuration does not name the replica, and the replica either has a problem or still takes
+/// itself for a voter.
+///
+/// A replica that takes itself for a voter has missed its removal. It cannot simply be added again, because
+/// it refuses the leader if it knows none of the current voters.
 fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) -> bool {
     let (Some(incarnation), members) = (member.incarnation, &leader.configuration) else {
         return false;

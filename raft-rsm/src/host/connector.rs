@@ -34,7 +34,7 @@ struct Addresses {
     /// The hosts outside of the list that the configurations of groups name.
     named: BTreeMap<NodeId, String>,
     /// The addresses that other hosts have reported when they connected. They take precedence over `named`,
-    /// because no configuration can have a newer address than the host itself.
+    /// because a host knows its current address, whereas a configuration may have an old one.
     reported: BTreeMap<NodeId, String>,
 }
 

@@ -11,8 +11,8 @@ use crate::{Identity, Runtime, ServeError};
 /// Fails if a process with the identity `own` answers at one of the `addresses`, which are those that the
 /// groups record for this host.
 ///
-/// An original that is just starting has opened its port, but may not answer for the time `silence`. So
-/// during this time, a question that times out is repeated.
+/// An original that is just starting has opened its port, but may not answer for up to `silence`. So until
+/// `silence` has passed, a call of `identify` that times out is repeated.
 pub(super) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,

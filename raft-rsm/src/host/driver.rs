@@ -4,9 +4,11 @@
 //!
 //! Invariant: a replica that stops its timers gets a round after each change of a host session with one of
 //! its peers. Suppose that the leader's host fails just while a follower falls asleep, and that the follower
-//! gets no further round. It has no election timer, so it would never campaign. The host chooses the replicas
-//! that it wakes by the values that they have published (`beats.rs`). So a replica first publishes its
-//! values, and then checks whether a host session has changed during its round: see [`OnHost::plan_sleep`].
+//! gets no further round. The follower has no election timer, so it would never campaign.
+//!
+//! The host decides which replicas to wake from their [`Published`] values (`beats.rs`), and may read these
+//! just before a replica updates them. So a replica first publishes its values, and then checks whether a
+//! host session has changed during its round. If so, the replica wakes itself: see [`OnHost::plan_sleep`].
 //!
 //! | a replica is | if | its timers |
 //! |---|---|---|
@@ -61,8 +63,9 @@ pub(super) struct OnHost {
     /// The permit for a turn that has arrived from the host's queue. The turn begins with the next round.
     granted: Option<Permit>,
     returns: Returns,
-    /// A heartbeat that has arrived during the check of the start: see [`OnHost::hold`]. While it waits here,
-    /// the signals wait too, because a follower accepts a promise only from a leader that it knows.
+    /// A heartbeat that has arrived while the starting replica still waited for the answers of its peers: see
+    /// [`OnHost::hold`]. As long as a heartbeat is held, `take_signals` leaves the signals queued. A follower
+    /// accepts a promise only from a leader that it knows, and it learns its leader from this heartbeat.
     held: Option<Box<Packet>>,
     /// Whether a follower has promised since this leader last sent an early heartbeat in order to fall asleep.
     has_new_promise: bool,
@@ -145,8 +148,9 @@ impl Hosting for OnHost {
         polled
     }
 
-    /// Runs before the node's tick. The order of the steps matters: the first one reads the count of changes
-    /// before any other reads a host session, and the last one needs the decision about returned hosts.
+    /// Runs before the node's tick. The order of the steps matters. `note_changed_contacts` must read
+    /// `Contacts::changes` before any other step reads a host session, or a change in between would go
+    /// unnoticed. `count_beats` needs the result of `decide_on_returns`.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
         self.note_changed_contacts(state, duties);
         self.update_log_share(state);
@@ -158,7 +162,9 @@ impl Hosting for OnHost {
         self.count_beats(state, duties, batch);
     }
 
-    /// Keeps a heartbeat until the check of the start has ended, so the leader need not repeat it.
+    /// Keeps a heartbeat that arrives while the starting replica still waits for the answers of its peers
+    /// (`Options::verify_start`). The replica handles the heartbeat afterwards, so the leader need not
+    /// retransmit it.
     fn hold(&mut self, packet: Packet) {
         let Packet::Raft(Envelope { message, .. }) = &packet else { return };
         if matches!(message, Message::Heartbeat { round: Some(_), .. }) {
@@ -167,7 +173,8 @@ impl Hosting for OnHost {
     }
 
     fn take_held(&mut self) -> Option<Packet> {
-        // If the leader's host has failed meanwhile, its heartbeat would only delay the election.
+        // Drop the heartbeat if the host session with its sender has ended meanwhile. The leader has then
+        // probably failed, and its old heartbeat would only delay the election.
         let packet = self.held.take()?;
         self.has_session_with(packet.from()).then_some(*packet)
     }
@@ -189,7 +196,8 @@ impl Hosting for OnHost {
             let send = send(link, self.published.priority);
             self.sleeper.receive(node, (from, session, signal), session_of, send);
             self.has_new_promise |= state.leads() && self.sleeper.has_promise_of(from);
-            // The peer may have restarted with another program.
+            // The peer may have restarted with another version of the program, so forget the version that it
+            // has reported.
             duties.versions.forget(from);
             if node.leader() == Some(from) {
                 self.leader_priority = priority;
@@ -226,8 +234,9 @@ impl Hosting for OnHost {
         self.turn.is_queued() || matches!(self.offering, Offering::Waits(_))
     }
 
-    /// Returns whether the replicas together are too many for the processor's cache. Any threshold of this size
-    /// would do. `turns_max` serves as the threshold because the simulator lowers it, and so tests both cases.
+    /// Returns whether the host has so many replicas that their data does not fit into the processor's cache.
+    /// The exact threshold does not matter. `turns_max` is used instead of a constant because the simulator
+    /// lowers it, and so tests both results with few groups.
     fn has_many_replicas(&self) -> bool {
         self.link.host.replicas.load(Ordering::Relaxed) >= self.link.host.turns_max
     }
@@ -235,8 +244,8 @@ impl Hosting for OnHost {
     fn next_deadline(&self, state: &State, duties: &Duties) -> Duration {
         let Published { is_asleep, is_throttled, .. } = self.published;
         let may_ask = |peer| !is_throttled && self.sleeper.reaches(peer);
-        // A busy leader sets no timer for the periodic checks of its duties either. They run at its next
-        // heartbeat.
+        // A busy leader, like a sleeping or throttled replica, sets no timer for the periodic checks of its
+        // duties. It runs these checks at its next heartbeat.
         let duties_at = match is_asleep || is_throttled || self.busy_leaders > 0 {
             true => duties.next_deadline_asleep(state, may_ask),
             false => duties.next_deadline(),
@@ -325,7 +334,8 @@ impl OnHost {
             self.published.awaited_until = state.after(state.options.request_timeout);
         }
         if self.has_new_request && state.leads() {
-            // A sleeping follower does not report a full disk to its leader, but the beats of its host do.
+            // Tell the leader which members have a full disk. A sleeping follower does not report this
+            // itself, so the leader relies on the beats of the follower's host.
             for host in self.link.host.contacts.full_hosts() {
                 duties.disk_space.heard_of_disk(host, state.is_member(host), state);
             }
@@ -360,8 +370,9 @@ impl OnHost {
             let session_of = |host| link.host.contacts.session(host);
             let Published { is_asleep, is_throttled, peers, .. } = self.published;
             let was_idle = is_asleep || is_throttled || peers.is_empty();
-            // A replica whose timers run anyway drops the permit at once, unless a follower has to catch up.
-            // It would keep the permit for a whole turn, and so delay the wake-ups of other replicas.
+            // Begin a turn only if the replica's timers were stopped, or if a follower has to catch up.
+            // Otherwise drop the permit at once. The host wakes the next replica only when a permit is free,
+            // so holding this one for a whole turn would delay the other wake-ups.
             if was_idle || returns::has_returned_peer(&self.sleeper, session_of) {
                 self.turn.begin(permit, state);
             }
@@ -441,9 +452,11 @@ impl OnHost {
     }
 
     /// Lets the voters of a new group campaign in the order of their priorities. The preferred voter then
-    /// wins the first election, which saves a transfer of the leadership. A replica can compute the
-    /// priorities of the others only if they are the defaults, so it does nothing if its own priority is not
-    /// the default.
+    /// wins the first election, which saves a transfer of the leadership.
+    ///
+    /// A replica does not know the priorities of the others, so it assumes the defaults
+    /// (`GroupId::priority_on`). If its own priority is not the default, that assumption is probably wrong,
+    /// and this method does nothing.
     fn plan_first_election(&self, state: &mut State) {
         let group = self.link.group;
         let own = state.priority;
@@ -460,9 +473,9 @@ impl OnHost {
     /// Delays the heartbeats and commit notices of a leader while the host has several *busy* leaders. A leader
     /// is busy if it is awake after a recent request, or has a commit notice to send.
     ///
-    /// If writes are spread over many groups, these messages would cost more than the writes. So each of `n`
-    /// busy leaders waits for `n` times `Options::batch_delay_max`, and together they send about one round of
-    /// such messages in each `batch_delay_max`. Call this after [`OnHost::plan_sleep`].
+    /// If writes are spread over many groups, these messages would cost more than the writes. So with `n`
+    /// busy leaders, each one delays them by `n` times `Options::batch_delay_max`. On average, only one
+    /// leader of the host then sends them in each `batch_delay_max`. Call this after [`OnHost::plan_sleep`].
     fn pace(&mut self, state: &mut State, has_commit_notices: bool) {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
         let is_awaited = !is_asleep && !is_throttled && state.now < awaited_until;
@@ -503,16 +516,17 @@ impl OnHost {
     /// Throttles a replica that is awake without a request, unless it has a turn.
     fn plan_turn(&mut self, state: &State, duties: &Duties) {
         let Published { is_asleep, is_throttled: was_throttled, .. } = self.published;
-        // A follower sleeps as soon as it has its leader's promise, which may be before it has caught up. If
-        // its turn ended then, a restarted host would begin new catch-ups faster than the leaders can send
-        // their entries.
+        // Falling asleep ends a turn early, but not if the replica may still be behind. A follower sleeps as
+        // soon as it has its leader's promise, which may be before it has caught up. If its turn ended then,
+        // the permit would go to the next replica, which would begin a catch-up too. A restarted host would
+        // thus begin catch-ups faster than the leaders can send the entries.
         let is_behind = || duties.peers.as_ref().is_some_and(|it| it.may_be_behind(state));
         let is_settled = is_asleep && !is_behind();
         self.turn.end_if_due(is_settled, state.now);
         self.published.is_throttled = false;
         if is_asleep {
-            // `shrink` frees the entries only of a sleeping replica. So a replica that was throttled until now
-            // must shrink again.
+            // `shrink` frees the entries in memory only if the replica sleeps, so it has not freed them while
+            // the replica was throttled. Setting `has_worked` makes `shrink` run again.
             self.has_worked |= was_throttled;
             return;
         }
@@ -551,7 +565,8 @@ impl OnHost {
         if has_callers {
             self.turn.exempt_briefly();
         }
-        // The peers are empty until the end of the first round in which the replica knows other members.
+        // `published.peers` is empty until the end of the first round in which the replica knows other
+        // members. So the first election is not planned again after that round.
         if self.published.peers.is_empty() {
             self.plan_first_election(state);
         }
@@ -573,9 +588,9 @@ impl OnHost {
     }
 }
 
-/// Returns whether `packet` asks for a vote that this replica refuses, because it leads or has a newer log.
-/// The candidate then depends on a heartbeat or a campaign of this replica, so this replica must run its
-/// timers.
+/// Returns whether `packet` asks for a vote that this replica refuses, because this replica leads or has a
+/// newer log. The candidate then gets a leader only if this replica sends a heartbeat, or campaigns itself.
+/// Both need timers, so the caller stops throttling this replica.
 fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }
@@ -591,8 +606,9 @@ fn has_queued_all(state: &State) -> bool {
 /// Refuses the proposals and drops the entries in `batch`. Returns the sender of the last dropped entries.
 fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
     let Batch { requests, packets, refused_requests, refused_packets, .. } = batch;
-    // Only a leader answers `Busy`. A client that gets this answer tries the same node again, so a follower
-    // must refer the client to the leader as usual.
+    // Only a leader refuses proposals with `Busy`, because a client that gets this answer tries the same node
+    // again. On a follower, the proposals stay in the batch, so that the client is referred to the leader as
+    // usual.
     for proposal in requests.extract_if(.., |it| leads && matches!(it, Request::Propose { .. })) {
         *refused_requests += 1;
         proposal.refuse(Refusal::Busy);
@@ -611,7 +627,8 @@ fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
 /// Replaces a replica's `share` of `total` by `new`, and returns the total.
 fn count(total: &AtomicUsize, share: &mut usize, new: usize) -> usize {
     let before = mem::replace(share, new);
-    // If the share shrinks, the difference wraps around, and so does its addition to the total.
+    // If the share shrinks, `wrapping_sub` yields a huge number. `fetch_add` wraps around too, so adding that
+    // number subtracts the right amount from the total.
     match new.wrapping_sub(before) {
         0 => total.load(Ordering::Relaxed),
         growth => total.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth),

@@ -60,8 +60,9 @@ pub(super) struct Groups {
     slots: Mutex<BTreeMap<GroupId, Slot>>,
     /// A lock for each group that is being changed: see [`Groups::lock_group`].
     change_locks: Mutex<BTreeMap<GroupId, Weak<futures::lock::Mutex<()>>>>,
-    /// Whether the host has begun to stop its replicas. The flag is set while `slots` is locked, and a start
-    /// reads it under the same lock. So no replica starts after the host has listed those that it must stop.
+    /// Whether the host has begun to stop its replicas. `stop_replicas` sets the flag while `slots` is
+    /// locked, and `follow_with` reads it under the same lock before it starts a replica. So no replica
+    /// starts after `stop_replicas` has listed the replicas to stop.
     is_stopping: AtomicBool,
     reservations: Mutex<Reservations>,
 }
@@ -280,8 +281,8 @@ impl Groups {
     ) -> Result<(), GroupError> {
         let group = replica.group;
         let _guard = self.lock_group(group).await?;
-        // `delete` checks the replica's status, but that shows no entries if the replica has not started. So
-        // ask the log too.
+        // `delete` looks for later entries in the replica's status. But the status of a replica that has not
+        // started shows no entries, so check the shared log too.
         let is_newer = self.parts.log.end_of(group).is_some_and(|(last, _)| last > at);
         if is_newer || self.is_recent(group, replica.joined_at()) {
             return Err(self.unavailable("another operation may add its replica again"));
@@ -388,9 +389,10 @@ impl Groups {
         Ok(Answer::Reserved(Reservation { member, token, first }))
     }
 
-    /// Returns the incarnation of this host's founding replica. It is computed and not random, so a
-    /// reservation gives the same one after a restart, although the host has stored nothing. A host with a
-    /// new disk computes another one, because the host's own incarnation goes into it.
+    /// Returns the incarnation of this host's founding replica. It is a hash instead of a random number, so
+    /// that a repeated reservation returns the same incarnation even after a restart, without storing
+    /// anything. The hash includes the host's own incarnation, so a host with a new disk gets a different
+    /// result.
     fn founder(&self, group: GroupId, hosts: &[NodeId]) -> Incarnation {
         let own = [self.parts.identity.incarnation.0, group.0];
         Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0))))
@@ -438,8 +440,9 @@ impl Groups {
         let storage = self.without_files(group).await?;
         self.parts.tell(group, ReplicaEvent::Creating).await?;
         let node = self.parts.identity.node;
-        // A replica refuses a database with another cluster id. This id depends on the group and the host, so
-        // the replica accepts only the database that belongs to its group on this host.
+        // Each replica gets a cluster id of its own, derived from its group and its host. A replica refuses a
+        // database with another cluster id, so it cannot open the database of another group or host by
+        // mistake.
         let cluster = ClusterId(hash([origin, group.0, node.0]));
         let identity = Identity { cluster, node, incarnation };
         let members = first.clone().unwrap_or_default();
@@ -526,10 +529,10 @@ impl Groups {
 
     /// Deletes a replica that is not a member in the configuration of the committed entry `at`.
     ///
-    /// Another operation may have added the replica again since that entry. But a leader makes a replica a
-    /// voter only after the replica has stored a later entry, so it is enough to refuse if the status shows
-    /// such an entry. The status of a restarted replica may not show it yet, so this method also refuses if
-    /// `run` has changed.
+    /// Another operation may have added the replica again since `at`. But a leader makes a replica a voter
+    /// only after the replica has stored an entry later than `at`. So this method refuses if the replica's
+    /// status shows such an entry. It also refuses if the replica has restarted, which changes `run`, because
+    /// the status of a restarted replica may not show its entries yet.
     async fn delete(
         self: &Arc<Self>,
         group: GroupId,
@@ -537,9 +540,9 @@ impl Groups {
         at: EntryId,
     ) -> Result<(), GroupError> {
         let Ok(replica) = self.replica(group) else { return Ok(()) };
-        // Entry ids compare by term first, so a long log of an earlier term is also older than `at`. But if
-        // such a log is committed beyond the index of `at`, then `at` belongs to another history, and proves
-        // nothing.
+        // `last <= at` alone is not enough. Entry ids compare by term first, so it also holds for a longer
+        // log whose last entry has an earlier term. If the replica has committed such a log beyond the index
+        // of `at`, then `at` is not part of the replica's history, and does not prove its removal.
         let is_older = |it: GroupStatus| it.last <= at && it.commit <= at.index;
         if replica.run == run && is_older(replica.status()) {
             self.stop(group).await?;
@@ -583,8 +586,9 @@ impl Groups {
     /// Repeats [`Groups::end_deletion`] until it succeeds, the group has a replica here again, or the host
     /// stops.
     ///
-    /// Blocking work that hangs can outlast its replica, and keeps the files in use. The host must try again by
-    /// itself: a client that repeats the move no longer finds a replica here, and so sends no further deletion.
+    /// The first attempt can fail because blocking work of the deleted replica still hangs, and keeps the
+    /// files in use. The host cannot leave the retry to the client: a client that repeats the move no longer
+    /// finds a replica here, and so sends no further `Delete`.
     async fn remove_files_later(self: Arc<Self>, group: GroupId) {
         let mut pause = REMOVE_AGAIN;
         while within(&**self.parts.lane(group), pause, self.parts.routes.stopped()).await.is_none()
@@ -605,8 +609,9 @@ impl Groups {
     /// Enters a record that has just become durable into the table. If it describes a replica, begins to
     /// start it.
     fn follow(&self, group: GroupId, record: Record) {
-        // A founder does not count as new. Its incarnation is computed, so if the host runs on an old copy of
-        // its directory, the same founder may have run and voted before.
+        // Only a replica that is no founder gets `Age::New`, which skips `verify_start`. A founder's
+        // incarnation is not random. So if the host runs on an old copy of its directory, a founder with the
+        // same incarnation may have run and voted before.
         let is_new = matches!(&record, Record::Replica(stored) if stored.first.is_none());
         self.follow_with(group, record, Need::None, if is_new { Age::New } else { Age::Stored });
     }

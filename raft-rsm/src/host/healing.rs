@@ -61,7 +61,7 @@ const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 /// among the [`HEALING_MAX`].
 const RETURN_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Why a replica that other hosts count on is not back yet.
+/// Why this host still lacks a voter that the configuration of a group names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MissingReason {
     /// The replica waits for its examination, or catches up.
@@ -243,10 +243,11 @@ impl Healer {
     /// Asks all hosts about the group, records the result, and takes at most one step of the healing.
     async fn examine(&self, group: GroupId) -> Result<Next, GroupError> {
         let host = self.host();
-        // Read this host's state before asking the others. A leader adds a member to its configuration before
-        // it sends entries to this member. So if the replica here has entries, the leader's later answer
-        // names it, unless it was removed. In the other order, a replica that has just been added could look
-        // removed.
+        // Read this host's state first, and ask the other hosts afterwards. A leader adds a member to its
+        // configuration before it sends entries to this member. So if the replica here has entries, the
+        // leader's later answer names the replica, unless the group has removed it. In the opposite order,
+        // the leader could add the replica and send it entries between the two steps. The replica would then
+        // have entries but be absent from the answer, and so would look removed.
         let replica = match self.groups.replica(group) {
             Err(GroupError::Destroyed(_)) => {
                 self.healing().set_missing(group, None);
@@ -294,9 +295,9 @@ impl Healer {
                 tracing::info!(%host, %group, "has deleted a replica that its group has removed");
                 Ok(Next::Examine)
             }
-            // The host has restarted while this replica was still empty. With `verify_start`, the replica now
-            // waits for answers of all members, one of which may be lost too. A new replica need not wait, so
-            // replace it.
+            // The host has restarted while this replica was still empty. Because of `verify_start`, the
+            // replica now waits for the answers of all members, and would wait for ever if one of them is
+            // lost too. A newly created replica skips `verify_start`, so delete this one and create another.
             (Verdict::Awaited { leader }, Some(replica)) if replica.waits_without_data() => {
                 let at = self.client.await_commit(leader.host, leader.status).await?;
                 self.groups.delete_left_over(&replica, at).await?;
@@ -312,8 +313,8 @@ impl Healer {
     fn update(&self, replica: &Replica, findings: &Findings) {
         replica.set_other_leader(findings.other_leader(replica.other_leader()));
         let contacts = &self.groups.parts.routes.host.contacts;
-        // A host that is in contact, but has not answered this time, may still count on the replica. So the
-        // replica does not become unneeded while there is such a host.
+        // Mark the replica as unneeded only if all hosts that are in contact have answered. A host that is in
+        // contact but has not answered may have a replica that needs the vote of this one.
         let is_certain = !findings.silent().any(|host| contacts.session(host).is_open);
         if findings.is_needed() || is_certain {
             replica.set_needed(findings.is_needed());
@@ -359,9 +360,10 @@ impl Healer {
             }
             Err(error) => {
                 self.healing().note_obstacle(group, format!("group {group}: {error}"));
-                // A late error is probably a timeout during the catch-up, so the host asks again. After an
-                // early error no catch-up is in progress, so the group makes way for others until a later
-                // tick.
+                // An error in the second half of `ADMISSION_WAIT` is probably a timeout while the replica
+                // catches up, so examine the group again at once. An earlier error means that no catch-up is
+                // in progress. Then give up until a later tick, so that another group can be healed
+                // meanwhile.
                 if self.runtime.now().saturating_sub(asked_at) < ADMISSION_WAIT / 2 {
                     return Ok(Next::Rest);
                 }

@@ -17,12 +17,12 @@ pub(super) struct Health {
     /// Whether the replica has a [problem](super::GroupStatus::problem).
     pub(super) has_problem: bool,
     pub(super) warning: Option<Warning>,
-    /// Whether the replica keeps its host from being ready. This is so if other hosts may count on the
-    /// replica, but it does not work or has not caught up, so that its group could not afford to lose another
-    /// host.
+    /// Whether the replica keeps its host from being ready. This is so if replicas on other hosts may need
+    /// its vote, but it does not work or has not caught up. Its group might then lose its majority if an
+    /// operator stopped another host.
     pub(super) delays_readiness: bool,
-    /// Whether the healing should examine the group. The replica takes no part in it, perhaps because it was
-    /// removed.
+    /// Whether the healing should examine the group. This is set if the replica does not work as a voter,
+    /// because the cause may be that the group has removed it.
     pub(super) is_suspect: bool,
 }
 
@@ -58,9 +58,10 @@ impl Health {
         for trouble in Trouble::all(status) {
             let is_unready = trouble.unready_code().is_some();
             health.is_suspect |= is_unready;
-            // Two kinds of trouble do not make the host unready. A missing leader is no fault of this host. A
-            // command that hangs may hang on all hosts, which must keep serving their other groups. In both
-            // cases, the replica still votes and stores entries.
+            // `NoLeader` and `MachineHangs` do not make the host unready, because in both cases the replica
+            // still votes and stores entries. A missing leader is no fault of this host. A command that hangs
+            // may hang on all hosts of the group, and these would then all become unready although their
+            // other groups work.
             is_unfit |= is_unready && !matches!(trouble, Trouble::NoLeader | Trouble::MachineHangs);
             match trouble {
                 Trouble::Stopped | Trouble::Waits => health.has_problem = true,
@@ -83,9 +84,9 @@ pub(super) fn is_voter(status: &Status) -> bool {
     status.configuration.is_voter_as(status.id, status.incarnation)
 }
 
-/// Returns whether the replica has yet to store the entries that `need` names, or to apply those of them that
-/// it knows to be committed. It need not know that all are committed, because a leader on a busy host sends
-/// its commit index late.
+/// Returns whether the replica has yet to store the entries up to the index in `need`, or to apply those of
+/// them that it knows to be committed. The replica's commit index need not reach that index, because a leader
+/// on a busy host delays its commit notices.
 fn is_behind(status: &Status, need: Need) -> bool {
     let Need::UpTo(goal) = need else { return false };
     let applies = status.applied < goal.min(status.commit) && !status.machine_hangs;
@@ -98,8 +99,8 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
     let lags_itself = status.catching_up.iter().any(|it| it.id == status.id);
     let stalled = status.catching_up.iter().find(|it| it.stalled.is_some());
     let lagging = status.catching_up.iter().map(|it| it.id).chain(status.silent.iter().copied());
-    // Hosts that are down are left out. The host's status reports each of them once, and not once for each
-    // group.
+    // Do not warn about a voter whose host is down. `HostStatus::without_contact` reports that host once,
+    // which is clearer than a warning for each of its groups.
     let mut lagging = lagging.filter(|host| members.is_voter(*host) && runs(*host));
     if !is_voter(status) {
         Some(Warning::NoVoter)

@@ -168,8 +168,9 @@ async fn run(queued: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>) {
             if polled < POLLS_MAX {
                 return task.poll_unpin(cx);
             }
-            // Put off this task. `for_each_concurrent` keeps its tasks in a `FuturesUnordered`, which yields
-            // as soon as two of them have woken themselves.
+            // The lane has used up its polls, so do not poll this task now, but wake it for later. This also
+            // makes the lane yield: `for_each_concurrent` keeps its tasks in a `FuturesUnordered`, which
+            // returns `Pending` as soon as two of them have woken themselves.
             cx.waker().wake_by_ref();
             Poll::Pending
         })
@@ -185,8 +186,8 @@ impl Runtime for LaneRuntime {
     fn spawn(&self, _: &str, task: BoxFuture<'static, ()>) {
         let runtime = Arc::clone(&self.runtime);
         let task = AssertUnwindSafe(task).catch_unwind().map(move |ended| {
-            // Raise the panic again outside of the lane. So the runtime sees it, and the lane's other tasks
-            // continue.
+            // A panic must not unwind through the lane, because that would end the lane's other tasks. So
+            // catch it, and raise it again in a blocking job, where the runtime still sees it.
             if let Err(panic) = ended {
                 runtime.spawn_blocking("panic", Box::new(|| resume_unwind(panic)));
             }

@@ -236,8 +236,9 @@ impl HostLink {
     }
 
     pub(crate) fn publish(&self, mut published: Published) {
-        // `awaited_until` changes with each request, and the host needs it only for a sleeping replica. Without
-        // it, the values of a busy leader stay the same, so the leader need not lock the host's table.
+        // Publish `awaited_until` only for a sleeping replica, because the host needs it for no other. The
+        // value changes with each request. If a busy leader published it, the leader would have to lock the
+        // host's table each time.
         if !published.is_asleep {
             published.awaited_until = Duration::ZERO;
         }

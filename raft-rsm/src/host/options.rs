@@ -37,9 +37,9 @@ use crate::sync::Permits;
 use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
-/// A starting host accepts no connections until it has started its replicas, but waits at most this long for
-/// each replica. It waits because the other hosts wake their leaders as soon as they are in contact with it,
-/// and each of these leaders then stays awake until its follower here runs.
+/// A starting host starts its replicas before it accepts connections. This is the longest delay that each
+/// stored replica adds. Without the delay, the other hosts would get in contact at once and wake their
+/// leaders, and each of these leaders would stay awake until its follower here runs.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
@@ -86,7 +86,8 @@ impl HostOptions {
         dir: impl Into<PathBuf>,
     ) -> HostOptions {
         let mut sockets = Sockets::new(hosts, id);
-        // All groups may send a few packets, or ask for a status, at the same time.
+        // Raise the limits of a single node, because all groups share the connections. Each group may send a
+        // few packets, or ask for a status, at the same time.
         sockets.limits.queue_packets_max = 64 * 1024;
         sockets.limits.requests_inflight_max = 8 * 1024;
         let options = Arc::new(move |group: GroupId| {
@@ -343,7 +344,8 @@ impl HostOptions {
                 return unowned.shutdown().await;
             }
             drop(unowned);
-            // A sleeping replica writes nothing, so it would not notice by itself that the log has failed.
+            // The log has failed, so stop all replicas. A sleeping replica writes nothing, and would not
+            // notice the failure by itself.
             if let Some(groups) = failure.await.and_then(|_| watched.upgrade()) {
                 groups.stop_replicas().await;
             }

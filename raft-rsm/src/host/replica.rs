@@ -106,15 +106,16 @@ pub(super) enum Age {
     Stored,
 }
 
-/// Whether the replicas on other hosts count on the vote of a replica. If they do, the host is ready only
-/// when this replica works and has caught up. The order of the variants matters: see [`Replica::raise_need`].
+/// Whether running replicas on other hosts have this replica as a voter, and so may need its vote for a
+/// majority. If they do, the host is ready only when this replica works and has caught up. The order of the
+/// variants matters: see [`Replica::raise_need`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Need {
     /// The host has just started, and the other hosts have not answered yet.
     Unknown,
-    /// No running replica on another host counts on this one.
+    /// No running replica on another host needs the vote of this one.
     None,
-    /// Other replicas count on this one. It has caught up when it has the entry at this index.
+    /// Other replicas need the vote of this one. It has caught up when it has the entry at this index.
     UpTo(LogIndex),
 }
 
@@ -232,8 +233,9 @@ impl Replica {
         state.need = state.need.max(need);
     }
 
-    /// Records the result of an examination. An examination has asked all hosts, so unlike the report of a
-    /// single host it may also lower the need. The need stays unknown until the first surveys have ended.
+    /// Records whether an examination has found that other replicas need this one. Unlike `raise_need`, this
+    /// method may also lower the need, because an examination has asked all hosts and not just one.
+    /// `Need::Unknown` stays as it is, because only the first surveys may replace it.
     pub(super) fn set_needed(&self, is_needed: bool) {
         let mut state = lock(&self.state);
         state.need = match state.need {
@@ -410,8 +412,9 @@ async fn start<M: StateMachine>(
         let Either::Right((permit, _)) = select(stop(), parts.starting.acquire()).await else {
             return;
         };
-        // The future of `launch` is large, so it is boxed. Otherwise each replica that waits for a permit above
-        // would need memory for it, and at the start of a host all replicas wait there.
+        // The future of `launch` is large, so it is boxed. Otherwise it would be part of this function's
+        // future, and would take memory even while the replica waits for a permit above. At the start of a
+        // host, all replicas wait there at once.
         let launched = launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed();
         match AssertUnwindSafe(launched).catch_unwind().await {
             Ok(Ok(raft)) => break raft,
@@ -432,7 +435,8 @@ async fn start<M: StateMachine>(
         state.problem = None;
     }
     replica.reach(|it| it.is_tried = true);
-    // A call of `stop` during the start has found no node that it could shut down.
+    // If `stop` was called during the start, it has found `state.raft` empty, and could not shut the node
+    // down. So do that here.
     if replica.progress.read(|it| it.must_stop) {
         raft.begin_shutdown();
     }
@@ -445,7 +449,8 @@ async fn start<M: StateMachine>(
                 probe.stopped(group, &reason);
             }
             lock(&replica.state).problem = Some(reason.to_string());
-            // A driver that has panicked has not shut down its transport.
+            // Normally the driver's `Transport::shutdown` removes the route. Remove it here too, because a
+            // driver that has panicked has not made that call.
             parts.routes.remove(group);
             drop(end);
         };
@@ -483,8 +488,8 @@ async fn launch<M: StateMachine>(
         let (storage, damage, machine, mut options) = opened?;
         options.verify_start &= replica.age == Age::Stored;
         if let Some(damage) = damage {
-            // The search for a voter that has the data can take seconds, so let another replica start
-            // meanwhile.
+            // Release the permit, so that another replica can start. The search for a voter that can send the
+            // damaged data again may take seconds.
             permit = None;
             let wanted = (identity, damage.last, &damage.error);
             let found = match other_nodes(identity, &damage.members, &*connector) {

@@ -76,9 +76,11 @@ impl Server {
             Request::Replica(_)
                 if is_for_machine(&rest) && matches!(split_service(&rest), Ok((None, _))) =>
             {
-                // The failure must be `Unreadable`. A client whose request was unreadable repeats it without
-                // the name, in case the node is too old for names. If the repetition got any other answer,
-                // the client would take this host for such an old node, and would always omit the name.
+                // The failure must be `Unreadable`. A client first sends its request with the name of the
+                // machine. If the answer is `Unreadable`, the client sends the request again without the
+                // name, in case the node runs an older release that cannot read names. Any other answer to
+                // this second request would make the client take this host for such a node, and omit the name
+                // from then on.
                 let problem = format!("its types differ from those of the group, or {NO_NAME}");
                 reply.send(encode_response::<()>(Err(Failure::Unreadable { problem })));
             }
@@ -147,8 +149,8 @@ impl Server {
         Ok(())
     }
 
-    /// Answers with the totals of the host. The count can take long, so it runs on another thread: the thread
-    /// of the connections also sends the beats, which must not be late.
+    /// Answers with the totals of the host. Counting the replicas can take long, so it runs on another
+    /// thread. The calling thread serves the connections and also sends the beats, which must not be late.
     fn status(&self, reply: Reply) {
         let mut waiting = lock(&self.status_requests);
         if waiting.len() >= STATUS_REQUESTS_MAX {

@@ -23,9 +23,9 @@ const ATTENTION_MAX: usize = 32;
 /// A count locks the table of groups for this many replicas at a time.
 const STEP: usize = 256;
 
-/// The host reuses the result of a count for this time for each full [`STEP`] of replicas. A count that takes
-/// longer is thus repeated less often, so the share of time that counts take grows neither with the groups
-/// nor with the requests.
+/// How long the host reuses the result of a count, for each full [`STEP`] of replicas. With more replicas, a
+/// count takes longer, but is also reused for longer. So the host spends a bounded share of its time on
+/// counts, however many groups it has and however often clients ask.
 const REUSE_PER_STEP: Duration = Duration::from_millis(5);
 
 /// The totals of a host. Its size does not grow with the number of groups.
@@ -73,9 +73,11 @@ pub struct HostStatus {
     pub room_bytes: u64,
     /// The state of the host's TLS, or `None` if it uses no TLS.
     pub tls: Option<TlsStatus>,
-    /// Why the host is not ready, with a remedy, as a text for people. A host is ready when it works, when it
-    /// has all replicas that the answering hosts count on, and when these replicas have caught up. Only then
-    /// may another host be stopped. Hosts of release 0.1.2 give no reason.
+    /// Why the host is not ready, with a remedy, as a text for people. Stop another host only while this one
+    /// is ready. Hosts of release 0.1.2 give no reason.
+    ///
+    /// After its start, a host asks all other running hosts which of their groups have a voter on it. The
+    /// host is ready when it works, when it has all these voters, and when they have caught up.
     #[serde(skip)]
     pub waits_for: Option<String>,
     /// How many groups have a voter on this host that the host lacks, for example after the loss of its disk.
@@ -110,7 +112,8 @@ struct Count {
     voters: BTreeMap<NodeId, usize>,
     named_voters: BTreeMap<NodeId, usize>,
     /// The state of the healing, read before the replicas were counted. Suppose that it were read afterwards,
-    /// and that a lost replica returned in between. Neither part would show that this replica has yet to
+    /// and that a lost replica returned in between. The count would not include the replica yet, and the
+    /// healing would no longer list it as missing. The host would look ready although the replica has yet to
     /// catch up.
     healing: HealingStatus,
     /// The number of replicas that keep the host from being ready.
@@ -224,7 +227,8 @@ impl Count {
             reuse += next.map_or(Duration::ZERO, |_| REUSE_PER_STEP);
         }
         count.attention.append(&mut warned);
-        // A replica may have recovered between the two reads of its status.
+        // The loop has read each of these replicas twice, by `look` and by `status`. Leave out a replica that
+        // has recovered in between.
         count.attention.retain(|it| it.problem.is_some() || it.warning.is_some());
         count.attention.truncate(ATTENTION_MAX);
         Count { valid_until: groups.parts.lane(GroupId(0)).now().saturating_add(reuse), ..count }

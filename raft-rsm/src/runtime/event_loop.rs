@@ -111,8 +111,9 @@ impl EventLoop {
         Ok(EventLoop(Arc::new(Shared { threads, timer, poller, state, changed })))
     }
 
-    /// Makes the standby thread wait longer. A busy host has long rounds although no task blocks, and a
-    /// thread for each task would make it slower still.
+    /// Makes the standby thread wait longer before it takes over. A busy host has long rounds although no
+    /// task blocks. A takeover would give each task a thread of its own, which would only slow the host down
+    /// further.
     pub(crate) fn expect_long_rounds(&self) {
         lock(&self.0.state).has_long_rounds = true;
     }
@@ -200,7 +201,8 @@ impl Shared {
             let is_idle = state.ready.is_empty();
             state.phase = if is_idle { Phase::Waiting } else { Phase::Awake };
             drop(state);
-            // The phase is set first, so that a sleep which begins from now on interrupts the wait.
+            // `phase` was set to `Waiting` before this call of `next_wait`. So a sleep that begins too late
+            // for `next_wait` to see it finds that phase, and interrupts the wait below.
             let timeout = if is_idle { self.timer.next_wait() } else { Duration::ZERO };
             if let Err(error) = self.poller.wait(&mut events, timeout) {
                 return tracing::error!(%error, "cannot wait for the sockets");

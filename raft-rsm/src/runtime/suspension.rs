@@ -27,7 +27,7 @@ impl Suspension {
         cfg!(any(target_os = "linux", target_os = "android", target_os = "windows"));
 
     pub(super) fn new() -> Suspension {
-        // An interruption of the thread makes `lag` return too little, but never too much. So the
+        // If the thread is preempted within `lag`, the result is too small, but never too great. So the
         // greatest of three readings is the most accurate.
         let lag_at_start = lag().max(lag()).max(lag());
         Suspension {
@@ -40,15 +40,16 @@ impl Suspension {
     /// Returns for how long the machine was suspended since the start of the runtime. The result
     /// never gets smaller.
     ///
-    /// Call this method before `Instant::now`. If the machine is suspended between the two calls,
-    /// the clock then shows the time before the suspension, and not a later time than the current
-    /// one.
+    /// Call this method before `Instant::now`, and add the two results. If the machine is suspended between
+    /// the two calls, the sum is the time just before the suspension. So the sum is never ahead of the true
+    /// time.
     pub(super) fn total(&self) -> Duration {
         self.total_at(coarse_date(), lag)
     }
 
     fn total_at(&self, date: u64, lag: impl Fn() -> Duration) -> Duration {
-        // The date advances during a suspension. So a measurement stays valid until the date changes.
+        // `lag` is slow, so reuse the latest measurement while `coarse_date` stays the same. The date
+        // advances during a suspension, so an unchanged date proves that there was none.
         if date == self.measured_at.load(Ordering::Acquire) {
             return Duration::from_nanos(self.measured_nanos.load(Ordering::Relaxed));
         }
@@ -58,8 +59,9 @@ impl Suspension {
     }
 
     fn measure(&self, lag: Duration) -> Duration {
-        /// The measured time must grow by more than this to count as a suspension. Smaller steps
-        /// are errors of measurement, which would advance even a paused tokio clock.
+        /// The measured time must grow by more than this to count as a suspension. Smaller steps are errors
+        /// of measurement. If they counted, the runtime's clock would advance even while a test has paused
+        /// the clock of tokio.
         const ERROR_NANOS: u64 = 100_000;
         let nanos = lag.saturating_sub(self.lag_at_start).as_nanos();
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);
@@ -82,8 +84,9 @@ fn lag() -> Duration {
     /// above zero.
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     let read = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default();
-    // If the thread is interrupted between the two calls, the result is too small. In the other
-    // order, it would be too great.
+    // Read `Boottime` first. If the thread is preempted between the two reads, the result is then too small,
+    // and callers can take the maximum of several results. In the other order, the result would be too great,
+    // and would look like a suspension.
     let boot = read(ClockId::Boottime);
     (boot + CENTURY).saturating_sub(read(ClockId::Monotonic))
 }

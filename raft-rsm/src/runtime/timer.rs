@@ -85,8 +85,9 @@ impl Timer {
             state.last_id
         });
         state.sleepers.insert((wake_at, id), waker.clone());
-        // The system's wait does not count the time in which the machine is suspended. So if `waits_until` has
-        // passed, the current wait may still last long, and must be interrupted too.
+        // Interrupt the current wait if this sleep ends earlier, and also if the wait is overdue. A wait
+        // becomes overdue when the machine is suspended, because the timeout of the operating system does not
+        // count that time. Such a wait may still last long.
         let must_interrupt = wake_at < state.waits_until || state.waits_until <= now;
         state.waits_until = state.waits_until.min(wake_at);
         if let Some(event_loop) = &state.event_loop {

@@ -141,10 +141,10 @@ impl Shares {
     }
 
     fn of(limit: usize, nodes: usize, ports: usize) -> Shares {
-        // The reservations for the nodes and for the other ports are each capped at a half, because most
-        // nodes and ports use only a part of their descriptors. Without the caps, a process with many nodes
-        // would refuse clients while most descriptors are free. If the nodes do need more, `are_files_scarce`
-        // stops the clients.
+        // `for_nodes` and `for_other_ports` are each capped at half of the descriptors that they are taken
+        // from, because most nodes and ports use only a part of their reservation. Without the caps, a
+        // process with many nodes would refuse clients while most descriptors are free. If the nodes do need
+        // more, `are_files_scarce` becomes true, and the ports refuse further clients.
         let for_nodes = (nodes * NODE_FILES).min(NODE_FILES.max(limit / 2));
         let for_clients = limit.saturating_sub(PROGRAM_FILES + for_nodes);
         let own = (for_clients / 4 / ports).max(CONNECTIONS_MIN);

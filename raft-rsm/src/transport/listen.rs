@@ -49,8 +49,9 @@ pub fn listen(
 
 fn bind(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addresses)?;
-    // The standard library lets only 128 connections wait to be accepted. Each further one is
-    // delayed by a second, and thousands of clients connect at once after a change of leader.
+    // Raise the backlog of the port. The standard library lets only 128 connections wait to be accepted, and
+    // each further one is delayed by a second. That is too few, because thousands of clients connect at once
+    // after a change of leader.
     #[cfg(unix)]
     rustix::net::listen(&listener, 4096)?;
     Ok(listener)

@@ -22,8 +22,8 @@ pub(crate) async fn call_any_release<F: Future<Output = Result<Bytes, CallError>
         && let Some(plain) = protocol::without_versions(request)
     {
         let again = call(plain).await?;
-        // If the node cannot read this request either, the caller gets the first refusal, because that one
-        // names the node's version if the node knows it.
+        // If the node cannot read the request without versions either, return the first refusal instead of
+        // the second. Only the first one can name the version that the node runs.
         if !protocol::is_unreadable(&again) {
             return Ok(again);
         }

@@ -51,8 +51,9 @@ use crate::{Principal, TlsStatus};
 /// half-written file is not used.
 const READ_EACH: Duration = Duration::from_millis(250);
 
-/// Refused files are tried again, because a certificate can become valid. The pause is this many times
-/// as long as the last attempt, which limits the processor time for a long revocation list.
+/// Files that a reload has refused are tried again even if they do not change, because a certificate can
+/// become valid with time. The pause before the next attempt is this many times as long as the last attempt
+/// took. This limits the share of processor time that a long revocation list can use.
 const RETRY_PAUSE_FACTOR: u32 = 50;
 
 /// The same refusal is logged only once within this time. At most [`WARNINGS_MAX`] refusals with the
@@ -226,7 +227,7 @@ fn watch(shared: &Weak<Shared>) {
             previous = Some(read);
             retry_at = None;
         } else if retry_at.is_none_or(|at| at <= now) {
-            // The log and the status show the error.
+            // The error can be dropped here, because `adopt` has logged it and stored it in the status.
             let is_refused = shared.adopt(&mut used, &read).is_err();
             retry_at = is_refused.then(|| now + now.elapsed() * RETRY_PAUSE_FACTOR);
         }

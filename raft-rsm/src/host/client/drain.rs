@@ -92,7 +92,8 @@ impl HostClient {
             if !new.is_empty() {
                 let report = |moved: &_| progress(moved, tried.len());
                 let moved = self.move_all(new, hosts, targets, report).await;
-                // An error of the search comes first, but it has not kept the known groups from moving.
+                // Return the error of the search, if any, in preference to that of a move. It is returned
+                // only now, so that the groups that the search has found are moved anyway.
                 error.map_or(moved, Err)?;
                 continue;
             }
@@ -214,9 +215,9 @@ impl HostClient {
         let mut voters = ids(&replicas[&leader].configuration);
         while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
             let mut targets = lock(targets);
-            // An interrupted call may have started a replica on a target already. That target is the first
-            // choice. The next choice is a ready host, and among equal hosts the one with the fewest
-            // replicas.
+            // Choose the target. The first choice is a host that already has a replica of the group, which an
+            // interrupted call may have started. After that, ready hosts come before unready ones, and then
+            // hosts with fewer replicas before those with more.
             let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
             let free = targets.values_mut().filter(|it| {
                 !voters.contains(&it.id)

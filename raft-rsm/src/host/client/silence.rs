@@ -28,8 +28,8 @@ struct Silent {
 }
 
 impl Silence {
-    /// Awaits `call`, which ends within `timeout`. Fails at once if the host was silent a moment ago, and
-    /// another call waits for it already.
+    /// Awaits `call`, which ends within `timeout`. Fails at once instead if a recent call to `host` has timed
+    /// out, and another call is already trying this host again.
     pub(super) async fn guard(
         &self,
         host: NodeId,

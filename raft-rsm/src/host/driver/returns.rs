@@ -1,15 +1,16 @@
 //! Lets a leader delay the catch-up of a follower whose host has *returned*, which means that a new host
 //! session with this host has begun.
 //!
-//! Invariant: a leader ignores a return only while its own host has yet to wake it with a permit. Otherwise
-//! the leader could sleep for ever although a follower lacks entries.
+//! Invariant: a leader ignores a return only while a wake-up with a permit is still to come from its own
+//! host. That wake-up ends the delay. Without it, the leader could sleep for ever although a follower lacks
+//! entries.
 //!
 //! The delay is needed because a catch-up costs as much as several writes. Suppose that a host returns while
-//! each write goes to another one of 50,000 groups. If each write began a catch-up, the hosts would lose most
-//! of their throughput. So a leader that has a quorum without the follower keeps seeing the old, closed host
-//! session, and sends nothing to this follower. To the follower, this looks like lost messages, which Raft
-//! tolerates. The host wakes only a few leaders at a time with a permit (`host/beats.rs`), and only these
-//! begin their catch-ups.
+//! the writes are spread evenly over 50,000 groups. If each write began the catch-up of its group, the hosts
+//! would lose most of their throughput. So a leader that has a quorum without the follower keeps seeing the
+//! old, closed host session, and sends nothing to this follower. To the follower, this looks like lost
+//! messages, which Raft tolerates. The host wakes only a few leaders at a time with a permit
+//! (`host/beats.rs`), and only these leaders begin their catch-ups.
 
 use raft_core::NodeId;
 use raft_core::sleep::{Session, Sleeper};
@@ -28,8 +29,9 @@ pub(super) enum Returns {
     /// A host session has begun or ended. The replica ignores the new host sessions for as long as
     /// [`Returns::decide`] allows it.
     Ignored,
-    /// The host may not wake the replica again, so the next round must see the current host sessions. This
-    /// holds even if that round is the first one to notice that they have changed.
+    /// The next round must see the current host sessions, because no further wake-up from the host may
+    /// follow. `contacts_changed` leaves this state as it is, so that the round does not begin to ignore the
+    /// change for which it was woken.
     Accepted,
 }
 

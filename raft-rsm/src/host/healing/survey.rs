@@ -2,9 +2,9 @@
 //! here, and how far each of these voters must catch up. A host surveys each other host after its own start,
 //! and again in each new host session with that host.
 //!
-//! The host is not ready before it has surveyed all running hosts. Suppose that it has lost its disk, and
-//! called itself ready at once. An operator could then stop the next host, and groups would lose their
-//! majority.
+//! The host is not ready before it has surveyed all running hosts. Suppose that the host has lost its disk,
+//! and reported that it is ready before it had learned which voters it lacks. An operator could then stop the
+//! next host, and the groups with voters on both hosts could lose their majority.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -109,9 +109,9 @@ impl Surveys {
         }
     }
 
-    /// Tells the rest of the host which other hosts it still waits for. Only the first survey of each host
-    /// delays the readiness. Otherwise the restart of one host would make all others unready, because they
-    /// survey it again.
+    /// Tells the rest of this host which other hosts have yet to be surveyed. Only the first survey of each
+    /// host delays the readiness. If later surveys did too, the restart of one host would make all other
+    /// hosts unready, because each of them surveys the restarted host again.
     pub(super) fn publish(&mut self, healer: &Healer) {
         let is_awaited = |(host, peer): &(&NodeId, &Peer)| {
             !peer.has_answered && (peer.is_asked || self.may_run(healer, **host))
@@ -119,7 +119,8 @@ impl Surveys {
         let awaited = Vec::from_iter(self.peers.iter().filter(is_awaited).map(|(host, _)| *host));
         if awaited.is_empty() && !self.has_concluded {
             self.has_concluded = true;
-            // If no survey has reported a need for a replica by now, no running host counts on it.
+            // Change each `Need::Unknown` to `Need::None`. All running hosts have been surveyed, so if no
+            // survey has raised the need of a replica, none of these hosts needs its vote.
             let replicas = healer.groups.replicas(GroupId(0), usize::MAX);
             replicas.iter().for_each(|replica| replica.raise_need(Need::None));
         }
@@ -141,8 +142,9 @@ fn compare(healer: &Healer, theirs: &GroupStatus) {
     let members = &theirs.configuration;
     let own = healer.groups.replica(theirs.id).ok().filter(|it| it.stored.origin == theirs.origin);
     if !members.contains(host) {
-        // The group may have removed the replica here. If that replica is a sole voter on an old copy of the
-        // directory, it leads and looks healthy, so this is the only sign.
+        // The other replica's configuration does not name this host, so the group may have removed the
+        // replica here. The health checks would not always notice that: a sole voter on an old copy of the
+        // directory elects itself, and looks healthy.
         if own.is_some() {
             healer.healing().suspect(theirs.id);
         }

@@ -3,8 +3,9 @@
 //!
 //! Invariant: **the healing creates or deletes no replica without a live majority**, unless the group was
 //! destroyed. A *live majority* is a leader together with a majority of its voters that follow it at this
-//! moment. Suppose that the word of any replica were enough. One that has missed a move would then bring back
-//! the former members, and together they could elect a second leader.
+//! moment. Suppose that the answer of any single replica were enough. A replica that has missed a move still
+//! names the former members, so their hosts would create replicas again. Together these could elect a second
+//! leader.
 //!
 //! A live majority is not enough to delete a voter. Suppose that a group has moved from host 1 to hosts 2, 3
 //! and 4, and host 1 then starts on an old copy of its directory. Its replica leads alone, so it has a live
@@ -123,8 +124,9 @@ impl Findings {
     pub(super) fn lacks_voter(&self) -> bool {
         let Some(members) = self.members() else { return false };
         let is_lost = |voter: &Member| voter.id == self.host && !self.is_own(voter);
-        // This host knows of its own removal. Without a leader, a configuration that still names the host
-        // probably comes from a replica that has missed the move.
+        // Suppose that this host has deleted its replica after a committed removal, and that the group has no
+        // leader. A configuration that still names this host then probably comes from a replica that has
+        // missed the move, so it does not count.
         let is_outdated = self.has_left && self.leader().is_none();
         let stays = members.voters().iter().any(|voter| voter.id == self.host);
         let mut all = members.voters().iter().chain(members.outgoing());
@@ -170,9 +172,10 @@ impl Findings {
         has_partner && self.voters().iter().any(|voter| self.is_own(voter))
     }
 
-    /// Returns whether a member of the group remembers its destruction. Other hosts do not count, because
-    /// they may have destroyed another group with the same id. If no replica knows any members, each host
-    /// counts, because the replica here then has no data to lose.
+    /// Returns whether the host of a member has answered that the group was destroyed. The answers of other
+    /// hosts do not count, because these hosts may have destroyed another group with the same id. The
+    /// exception is that no replica knows any members: then the answer of any host counts, because the
+    /// replica here has no data to lose.
     fn is_destroyed(&self) -> bool {
         let own = self.own.as_ref().map(|own| &own.status.configuration);
         let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
@@ -231,16 +234,18 @@ impl Findings {
     /// Returns whether the replica is no voter in its own configuration, or can never again get a majority
     /// there.
     ///
-    /// The second is true if at least half of these voters have *given up* the replica: they follow `leader`,
-    /// have deleted their replicas after a removal, or do not know the group.
+    /// The replica can never again get a majority if at least half of the voters in its configuration have
+    /// *given it up*. A voter has done so if it follows `leader`, if its host has deleted it after a removal,
+    /// or if its host does not know the group.
     fn is_given_up(&self, own: &Own, leader: Leader<'_>) -> bool {
         let voters = own.status.configuration.voters();
         if !voters.iter().any(|voter| self.is_own(voter)) {
             return true;
         }
-        // A leader that is a sole voter may run on an old copy, so it needs stronger evidence. Its own word
-        // is not enough, because it always follows itself. A host that does not know the group does not count
-        // either, because it may only have lost its disk.
+        // A leader that is a sole voter may itself run on an old copy, so two stricter rules apply to it.
+        // First, this leader must not be the only voter that has given the replica up, because a leader
+        // always follows itself. Second, a host that does not know the group does not count, because that
+        // host may only have lost its disk.
         let leads_alone = leader.status.configuration.voters().len() == 1;
         let has_given_up = |voter: &&Member| match self.answers.get(&voter.id) {
             Some(Ok(status)) => follows(status, leader),

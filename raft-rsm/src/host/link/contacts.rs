@@ -40,8 +40,8 @@ pub(crate) struct Contacts {
     by_host: Mutex<BTreeMap<NodeId, Contact>>,
     /// When the latest host session with each host began.
     opened_at: Mutex<BTreeMap<NodeId, Duration>>,
-    /// Whether the replicas of this host cannot keep their promises, because a lane or the disk hangs. The
-    /// beats then say that this host hears no other, which ends all its host sessions.
+    /// Whether the replicas of this host cannot keep their promises, because a lane or the disk hangs. This
+    /// host then sends its beats with `hears: false`, which ends all its host sessions.
     is_stuck: AtomicBool,
     /// Whether the disk of this host has no room for commands.
     pub(crate) is_full: AtomicBool,
@@ -202,8 +202,9 @@ impl Contacts {
                 }
             }
         });
-        // If the content of this host's beats has changed, it sends one at once. So the next host session opens
-        // within a few round trips, and not only after several heartbeat intervals.
+        // If the message has changed the stamp or the `hears` flag that this host sends, send a beat at once
+        // instead of at the next interval. A new host session then opens within a few round trips, and not
+        // only after several heartbeat intervals.
         if before != (contact.stamp(), contact.hears()) {
             self.beat(from, contact);
         }
@@ -214,7 +215,8 @@ impl Contacts {
     fn watch(&self, host: NodeId, contact: &mut Contact, change: impl FnOnce(&mut Contact)) {
         let before = contact.session();
         change(contact);
-        // One beat can end a host session and open the next one. The new number shows this.
+        // One beat can end a host session and open the next one, so that `is_open` is true both before and
+        // after. Compare the session numbers too, so that this case counts as a new host session.
         let was_open = before.is_open && before.number == contact.session().number;
         match (was_open, contact.session().is_open) {
             (false, true) => {

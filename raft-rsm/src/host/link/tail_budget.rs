@@ -1,9 +1,10 @@
 //! A host's budget for the log entries that its replicas keep in memory, which are the *tails* of their logs.
 //!
 //! While the budget is exceeded, a follower drops the entries that arrive. The budget wakes the follower when
-//! there is room again, and the follower then asks its leader for these entries. Suppose that it waited for the
-//! next heartbeat instead, and that many groups catch up at once. The host would then receive only one budget
-//! of entries in each heartbeat interval, even with a fast disk.
+//! there is room again, and the follower then asks its leader for these entries. Suppose that the follower
+//! waited for the next heartbeat instead, and that many groups catch up at once. After each heartbeat, the
+//! entries would fill the budget, and the rest would be dropped again. The host would thus store only one
+//! budget of entries in each heartbeat interval, even with a fast disk.
 
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};

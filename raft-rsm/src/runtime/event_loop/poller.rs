@@ -52,8 +52,9 @@ pub(crate) enum Side {
 struct Readiness {
     /// The index is a [`Side`].
     sides: [Waiter; 2],
-    /// Whether the connection has ended. No further event follows then, so a task must not wait even after
-    /// it has read all data. Its next call finds the end.
+    /// Whether the connection has ended. No further event follows then, so a task must not wait for one, even
+    /// after it has read all data. Instead, its next call on the socket returns the end of the stream or an
+    /// error.
     has_ended: bool,
 }
 

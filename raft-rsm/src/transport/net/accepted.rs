@@ -28,8 +28,9 @@ use crate::{Incarnation, Principal};
 /// How many of the oldest handshakes the node compares when it must close one.
 const HANDSHAKES_COMPARED: usize = 64;
 
-/// If the budget of open files is exceeded, a new handshake may displace an idle client. It does so only
-/// while the handshakes use less than the budget divided by this number.
+/// If the budget of open files is exceeded, the node may close an idle client to make room for a new
+/// handshake. The node does so only while the number of handshakes is below the budget divided by this
+/// number.
 const HANDSHAKES_PART: usize = 8;
 
 /// How long a [`PacedListener`] waits before each accept while descriptors are scarce.
@@ -197,8 +198,9 @@ impl Accepted {
     fn check_peer(&self, peer: PeerId, endpoint: &Endpoint) -> Result<(), Refused> {
         let PeerId { node, incarnation } = peer;
         let Context { runtime, limits, .. } = &*endpoint.context;
-        // This table is locked during the lookup. If the peer list changes at the same time, either
-        // the lookup already finds the new list, or the change finds this connection and closes it.
+        // The caller holds the lock of `Accepted` during this lookup, so a concurrent `set_peers` cannot miss
+        // the connection. Either the lookup already finds the new peer list, or `set_peers` gets the lock
+        // afterwards, and closes the connection if the new list excludes it.
         let listed = endpoint.listed(node);
         if let Some(listed) = listed.flatten().filter(|listed| *listed != incarnation) {
             return Err(Refusal::OtherIncarnation.because(format!(

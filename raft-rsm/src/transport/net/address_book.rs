@@ -27,8 +27,8 @@ pub(crate) struct AddressBook {
     /// For each node that has answered at a plain address: that address. Several nodes can share the address
     /// of a load balancer.
     found: BTreeMap<(ClusterId, NodeId), String>,
-    /// Whether the client can reach members directly: a node has answered at its learned address, or a
-    /// learned address is also a plain one. The client then needs no load balancer.
+    /// Whether the client can reach members directly, and so needs no load balancer. This is set when a node
+    /// has answered at its learned address, or when a learned address is also a plain one.
     reaches_members: bool,
 }
 

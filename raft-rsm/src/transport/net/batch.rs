@@ -125,7 +125,8 @@ impl WriteBatch {
             return Err(TooLong { body_bytes, body_bytes_max });
         };
         self.tail[start..body_at].copy_from_slice(&header);
-        // The offsets of the gaps count from the old start of `tail`, which each split moves forward.
+        // The offsets in `gaps` count from where `tail` began before this loop. Each `split_to` removes bytes
+        // from the front of `tail`, so subtract the bytes that were removed so far.
         let mut split_bytes = 0;
         for (at, payload) in gaps.0 {
             let encoded = self.tail.split_to(at - split_bytes).freeze();

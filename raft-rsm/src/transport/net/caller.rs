@@ -147,8 +147,9 @@ impl Caller {
         let (found, identity) = oneshot::channel();
         let caller = Arc::clone(self);
         let address = address.to_owned();
-        // The dial needs a task, because sockets work only on the network's runtime. The task ignores the
-        // result of `found.send`, which fails only if this call has stopped waiting.
+        // Dial in a spawned task, because sockets work only on the network's runtime, and any executor may
+        // poll this future. The task ignores the result of `found.send`, which fails only if this call has
+        // stopped waiting.
         self.context.spawn("net-identify", async move {
             match dial(&caller.context, &address, &Hello::of_client(cluster, None)).await {
                 Ok(dialled) => {
@@ -171,9 +172,9 @@ impl Caller {
         }
     }
 
-    /// Keeps a connection of [`Caller::identify`] for later calls, if a call to its node would open the same
-    /// connection. A new client identifies its nodes to check that they belong to one cluster. Its first
-    /// request then needs no second dial.
+    /// Keeps a connection that [`Caller::identify`] has opened, if a later call to the same node would dial
+    /// the same address. A new client calls `identify` on its nodes to check that they belong to one cluster.
+    /// With the kept connection, its first request needs no second dial.
     fn keep(&self, identity: Identity, address: &str) -> Option<Arc<Calls>> {
         let Identity { cluster, node, .. } = identity;
         let mut state = lock(&self.state);

@@ -2,10 +2,10 @@
 //! were sent, so that a failed call can report whether its request may take effect.
 //!
 //! A call may end as [`Outcome::NotSent`] only if its request can never reach the node. Suppose that a call
-//! timed out as not sent, and the writer then found its request in the queue and sent it. The client would
+//! timed out as not sent, and the writer then found the request in the queue and sent it. The client would
 //! report that a command has definitely not taken effect, although the cluster applies it. So the writer
-//! marks a request as sent before it encodes it, and skips the request of a call that has timed out. The mark
-//! and the timeout take the same lock.
+//! marks each request as sent before encoding it, and skips the request of a call that has timed out.
+//! `Calls::send`, which sets the mark, and `Call::expire`, which handles the timeout, take the same lock.
 
 mod waiting;
 
@@ -423,7 +423,8 @@ impl Call {
         let has_got_no_answers = state.answers == self.answers_before;
         drop(state);
         if has_got_no_answers && entry.as_ref().is_some_and(|entry| entry.is_late) {
-            // The node seems to hang, so the waiting callers should try other nodes.
+            // The node has answered no call at all since this one began, so it seems to hang. Dismiss the
+            // callers that wait in `await_room`, so that they try other nodes.
             self.calls.waiting.dismiss_all();
         }
         match entry {
@@ -441,7 +442,8 @@ impl Drop for Call {
         if !self.has_ended {
             let mut state = self.calls.state();
             match state.open_entry(self.id).filter(|entry| !entry.sent) {
-                // The writer sends a request only if it has an entry, and removes this one afterwards.
+                // The request of a dropped call must still be sent, and the writer skips a request without an
+                // entry. So keep the entry. `Calls::send` removes it, because it is marked as abandoned.
                 Some(entry) => {
                     entry.is_abandoned = true;
                     entry.caller = None;

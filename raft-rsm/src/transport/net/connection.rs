@@ -187,9 +187,9 @@ impl Connection {
         }
     }
 
-    /// Records that the other side still reads, so that the current write does not time out. The
-    /// operating system wakes a writer only when much of its buffer is free, which takes long on a
-    /// slow link.
+    /// Records that the other side still reads, so that the current write does not time out. The writer
+    /// cannot see such progress by itself: the operating system wakes it only when much of the send buffer is
+    /// free, which takes long on a slow link.
     pub(crate) fn note_progress(&self) {
         self.has_progress.store(true, Ordering::Relaxed);
     }

@@ -148,8 +148,8 @@ async fn dial_host(
         let error = match within(runtime, NEXT_ADDRESS_AFTER, attempts.next()).await {
             None => continue,
             Some(None) => break,
-            // Keeps the earlier error. It may come from a node that has answered, and then says more than
-            // this failure to connect.
+            // Keep the earlier error instead of this failure to connect. The earlier error may be the refusal
+            // of a node that has answered, which tells the user more.
             Some(Some(Err(_))) if failed.is_some() => continue,
             Some(Some(Err(error))) => unreachable(error),
             Some(Some(Ok(socket))) => match greet(socket, tls, context, address, hello).await {
@@ -177,8 +177,9 @@ async fn greet(
         let is_closed =
             matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::TimedOut);
         if is_closed && connection.is_tls() && !connection.has_answered() {
-            // The application accepts streams even while its node does not run. So a closed stream does not
-            // prove that the node lacks TLS.
+            // The other side has closed the connection without answering the TLS handshake. On TCP, this
+            // means that the node has no TLS. With `Streams`, there is a second possible cause, because the
+            // application accepts and closes streams even while its node does not run.
             let why = match context.network.streams() {
                 Some(_) => "closed the stream; no node runs there yet, or the node has no TLS",
                 None => NO_TLS,

@@ -48,8 +48,8 @@ pub(crate) struct Endpoint {
     /// `own_name.rs`.
     named_port: Option<TcpOptions>,
     links: RwLock<Links>,
-    /// `None` before the start and after the stop. The stop must drop the inbox: the inbox may own
-    /// this transport, and neither could be freed as long as each one holds the other.
+    /// `None` before the start and after `stop`. The inbox may own this transport, so the two can form a
+    /// reference cycle. `stop` breaks the cycle by dropping the inbox.
     delivery: Mutex<Option<Delivery>>,
 }
 
@@ -320,8 +320,9 @@ impl Links {
     /// list does not contain. At the limit, removes the link of an unlisted peer that no longer asks to be
     /// dialled back.
     ///
-    /// An unlisted peer that still asks has an open connection to this node. So the limit for accepted
-    /// connections also limits the number of these peers.
+    /// The function returns false only if all unlisted peers still ask to be dialled back. Each of them then
+    /// has an open connection to this node, and the limit for accepted connections already refuses further
+    /// ones.
     fn make_room(&mut self, unlisted_max: usize) -> bool {
         let mut unlisted = self.by_peer.values().filter(|link| !link.target(|it| it.is_listed));
         if unlisted.clone().count() < unlisted_max {

@@ -131,8 +131,9 @@ fn length_check(body_bytes: u32) -> u8 {
 }
 
 fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
-    // Joins the header's bytes before and after the CRC field. The hasher processes 16 bytes at once without
-    // a lookup table, but would need the table for two slices of 8 bytes.
+    // Copy the 8 header bytes before the CRC field and the 8 after it into one array, instead of hashing two
+    // slices. The hasher processes 16 bytes at once without a lookup table, but needs the table for shorter
+    // slices.
     let mut fields = [0; 16];
     fields[..8].copy_from_slice(&header[0..8]);
     fields[8..].copy_from_slice(&header[12..20]);
@@ -211,8 +212,9 @@ impl FrameDecoder {
             0 => HEADER_BYTES,
             group => return Err(FrameError::Group(group)),
         };
-        // The packet of a group is always copied. Otherwise its entries would be slices of the read buffer.
-        // An idle group keeps its entries for long, and would so keep the whole buffer in memory.
+        // The body of a `GroupPacket` is copied even if it is long. Otherwise its entries would be slices of
+        // the read buffer. An idle group keeps its entries for a long time, and would thereby keep the whole
+        // buffer in memory.
         let body = if whole < COPY_BYTES_MAX || kind == FrameKind::GroupPacket {
             let body = Bytes::copy_from_slice(&self.buffer[body_at..whole]);
             self.buffer.advance(whole);

@@ -74,13 +74,14 @@ async fn serve(endpoint: Arc<Endpoint>, mut reader: FrameReader, handshake_slot:
     let Err(error) = receive_packets(&endpoint, &mut reader, node).await;
     drop(run);
     log_end(&endpoint, &reader.connection, &format!("peer {node}"), &error);
-    // `peer_left` allows the endpoint to remove the link to this peer. This must happen before
-    // `drop(admission)` makes room for another peer, because that peer may need room for its own link.
+    // Call `peer_left` before `drop(admission)`. Dropping the admission lets another peer connect, and that
+    // peer may need a link of its own. At the limit for links, `make_room` can remove the link to this peer
+    // only after `peer_left`.
     endpoint.peer_left(node, admission.serial);
     drop(admission);
-    // The node must learn that packets of this peer may be lost. There are two exceptions. If the peer list
-    // names another incarnation, this connection has carried no packets of the valid one. And if the peer has
-    // only moved to a connection with new certificates, no packet is lost.
+    // Tell the node that packets of this peer may be lost, except in two cases. If the peer list names
+    // another incarnation, this connection has carried no packets of the valid one. And if the peer has only
+    // moved to a connection with new certificates, no packet is lost.
     let is_renewed = reader.connection.is_tls() && lock(&endpoint.accepted).has_peer(peer);
     if endpoint.allows(peer) && !is_renewed {
         endpoint.disconnected(node);
@@ -211,9 +212,10 @@ async fn admit_run(
 ) -> Result<Option<Connected>, Refused> {
     let Dialler::Peer { node, incarnation, address } = dialler.clone() else { return Ok(None) };
     let Endpoint { runs, context, .. } = endpoint;
-    // A peer sends its run id in the same write as its hello, but an older release sends none. A wait for the
-    // id would delay each connection of such a peer. So this node waits only if another connection of the
-    // same peer has sent a run id.
+    // A peer sends its run id in the same write as its hello, but an older release sends none. Always waiting
+    // for the id would delay each connection from an older release. So this node waits only if a connected
+    // process with the same identity has sent a run id. Otherwise it uses the id only if that has already
+    // arrived.
     let is_contested = runs.holder(node, incarnation).flatten().is_some();
     let wait = if is_contested { context.limits.connect_timeout } else { Duration::ZERO };
     let run = reader.next_within(wait).await.ok().and_then(|frame| RunId::of_frame(&frame));
@@ -223,8 +225,9 @@ async fn admit_run(
     let from = || Some(reader.connection.peer_address?.ip().to_string());
     let address = address.or_else(from).unwrap_or_default();
     match runs.connect(Process { node, incarnation, run, address }, &*context.runtime).await {
-        // A connection without a run id is not counted. Its id may only be late, and the node would then
-        // refuse the next connection of the same process as that of a clone.
+        // Do not count a connection without a run id in `Runs`. The process may have sent an id that has only
+        // arrived late. If it were recorded without an id, its next connection, with the id, would look like
+        // another process, and would be refused as a clone.
         Ok(connected) => Ok(run.map(|_| connected)),
         Err(reason) => Err(Refusal::DuplicateNode.because(reason)),
     }

@@ -185,8 +185,9 @@ impl Link {
                 }
                 Err(error) => self.dial_failed(&endpoint, error, &mut last_errors),
             }
-            // `close` ends this wait by dropping `backoff_wait`. But if `close` ran before `next_dial` stored
-            // that sender, nothing would end the wait.
+            // Skip the backoff if the link is closed. Normally `close` ends the wait by dropping
+            // `backoff_wait`. But if `close` ran before `next_dial` stored that sender, the sender still
+            // exists, and the task would sleep for the whole backoff.
             if !self.queue.is_closed() {
                 within(&**runtime, backoff.next(runtime.random()), skip_wait).await;
             }
@@ -269,7 +270,8 @@ impl Link {
         lock(&self.state).connection = None;
         reader_ended.as_mut().await;
         let successor = reader_ended.take_output()?.ok()??;
-        // `Link::dial` has not checked the successor, so it must lead to the same process.
+        // `read_echoes` has dialled the successor without the checks of `Link::dial` for the incarnation and
+        // for clones. So use the successor only if it leads to the same process as the old connection.
         let is_same_process = successor.identity == identity && successor.run == run;
         is_same_process.then_some(successor)
     }
@@ -301,9 +303,9 @@ impl Link {
 
 /// Reads the peer's answers to keep-alive frames, until the connection ends.
 ///
-/// If a certificate changes, the function dials the peer again and returns the new connection. The old one
-/// carries packets until then. Otherwise a follower would see a closed or silent connection, and conclude
-/// that its leader has failed.
+/// If a certificate changes, the function dials the peer again and returns the new connection. The old
+/// connection keeps carrying packets until the new one is open. If the old one were closed first, a follower
+/// would conclude that its leader has failed.
 async fn read_echoes(
     endpoint: Arc<Endpoint>,
     mut reader: FrameReader,

@@ -29,8 +29,9 @@ pub(super) async fn follow_own_name(
         let look_up = context.resolver.resolve(&name, LOOK_UP_AGAIN, &*context.runtime);
         // A failed look-up says nothing about the address.
         let Some(Ok(mut found)) = context.unless_stopped(look_up).await else { continue };
-        // The node stays on the same kind of address. If it moved to a loopback address, other machines could
-        // no longer reach it. If it moved away from one, it would open its port to other machines.
+        // Follow the name only from a loopback address to another loopback address, or from a public address
+        // to another public one. After a move to a loopback address, other machines could no longer reach the
+        // node. A move away from a loopback address would expose the port to other machines.
         found.retain(|address| is_public(address) == is_public(&bound));
         if found.iter().any(|address| address.ip() == bound.ip()) {
             continue;

@@ -26,10 +26,10 @@ const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
 /// Delivers the packets of a peer and answers its keep-alive frames, until the connection ends.
 ///
-/// On a slow link, bulk data delays the heartbeats and keep-alive frames behind it. So while such data
-/// arrives, this function sends keep-alive frames to the peer without being asked, and delivers the last
-/// heartbeat to this node again. The node answers it again, so neither follower nor leader times out. This is
-/// safe because Raft tolerates any repeated message.
+/// On a slow link, the peer's heartbeats and keep-alive frames wait behind its bulk data. So while such data
+/// arrives, this function does two things. It sends keep-alive frames without waiting for those of the peer.
+/// And it delivers the last heartbeat to this node again, which answers it again, so that neither follower
+/// nor leader times out. This is safe because Raft tolerates duplicated messages.
 pub(super) async fn receive_packets(
     endpoint: &Endpoint,
     reader: &mut FrameReader,

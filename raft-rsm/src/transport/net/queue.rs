@@ -113,8 +113,8 @@ impl<T> BatchQueue<T> {
         bytes_max: usize,
     ) -> Poll<Result<(), Closed>> {
         let mut state = lock(&self.state);
-        // Each batch gets only about a quarter of its size from the rotation. So a short item that is pushed
-        // later waits behind few long ones.
+        // Move only about a quarter of `bytes_max` from `turns` into each batch. If long items filled the
+        // whole batch, a short item that is pushed later would have to wait until all of them are written.
         let wanted_bytes = state.bytes.saturating_add(bytes_max / 4);
         while state.bytes < wanted_bytes
             && let Some((item, bytes)) = state.turns.pop()

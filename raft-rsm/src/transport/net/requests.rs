@@ -191,8 +191,8 @@ impl Requests {
             let reply =
                 Reply::to(Caller { requests: Arc::clone(self), id, request_bytes, group: None });
             let Some(client) = &self.client else {
-                // Without authentication, the sender could just as well connect as a peer. So it gets the
-                // rights of a node.
+                // The client is not authenticated, so it gets the rights of a node. Fewer rights would
+                // protect nothing, because the same sender could connect as a peer instead.
                 delivery.service.call_from_node(body, reply);
                 continue;
             };
@@ -209,8 +209,9 @@ impl Requests {
         let mut read_at = Some(read_at);
         poll_fn(|cx| {
             let mut inflight = lock(&self.inflight);
-            // The first poll uses the time at which the request was read. Later polls read the clock, because
-            // a connection that has waited at the limit was not idle meanwhile.
+            // Update `active_at`, by which the node chooses an idle client to close. The first poll uses the
+            // time at which the request was read. Later polls read the clock, so that the wait at the limit
+            // does not count as idle time.
             let now = read_at.take().unwrap_or_else(|| runtime.now());
             inflight.active_at = inflight.active_at.max(now);
             if inflight.closed {
@@ -265,9 +266,9 @@ impl Requests {
         let bytes = ANSWER_OVERHEAD_BYTES + answer.as_ref().map_or(0, Bytes::len);
         if push(answer, bytes) == Err(PushError::Full) {
             self.context.counters.dropped_answers.add(1);
-            // The request ends without an answer instead. That needs almost no room, so the client's
-            // other requests are not affected. If the client reads no answers at all, the write
-            // timeout closes its connection.
+            // The queue has no room for the answer, so tell the client that this request has none. That short
+            // frame almost always fits, so the connection stays open for the client's other requests. If the
+            // client reads no answers at all, the write timeout closes its connection.
             if push(None, 0) == Err(PushError::Full) {
                 self.close();
             }

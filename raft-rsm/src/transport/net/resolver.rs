@@ -99,8 +99,9 @@ impl Resolver {
         let look_up = Arc::clone(&self.look_up);
         let names = Arc::clone(&self.names);
         let address = address.to_owned();
-        // The look-up must end even if its thread cannot start, so a guard ends it when `work` is dropped.
-        // The tuple drops `ending` after the guard, which wakes the callers that wait.
+        // `Name::look_up` must be cleared even if the thread cannot start and `work` never runs. So the guard
+        // `end` clears it when it is dropped. The tuple `running` drops `end` first and `ending` second, and
+        // dropping `ending` wakes the callers that wait for the look-up.
         let all = Arc::clone(&names);
         let key = address.clone();
         let end = OnDrop(move || lock(&all).entry(key.clone()).or_default().look_up = None);

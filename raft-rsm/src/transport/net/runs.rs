@@ -5,8 +5,9 @@
 //! connection to or from one run of a peer, it refuses all other runs with that identity.
 //!
 //! A refused clone falls behind. When the original restarts, the clone could connect first, and would then
-//! count as the peer although it lacks acknowledged entries. So a node remembers a run that has provably been
-//! alive together with the connected one, and refuses it from then on.
+//! count as the peer although it lacks acknowledged entries. So a node remembers each refused run that has
+//! provably been alive at the same time as the connected run. It keeps refusing such a run even after the
+//! connected run has ended.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -30,8 +31,8 @@ const END_WAIT: Duration = Duration::from_millis(500);
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
 /// A process counts as a known clone only after this many refusals, which must also span more than
-/// `overlap_max`. The time alone proves nothing: this node may have been paused, and so not have noticed that
-/// the connected process is dead.
+/// `overlap_max`. The time alone would prove nothing. If this node was paused between two refusals, it may
+/// not have noticed yet that the connected process is dead, and that the refused one is its successor.
 const REFUSALS_MIN: u32 = 6;
 
 /// The maximum number of known clones, and of refused runs that are remembered for one peer.
@@ -40,7 +41,7 @@ const RUNS_MAX: usize = 64;
 /// The first byte of a keep-alive frame that carries a run id.
 const FRAME_TAG: u8 = 2;
 
-/// The beginning of the text of an answer that carries a run id.
+/// The prefix of the run id in the text of a `HelloAnswer`.
 const TEXT_TAG: &str = "run ";
 
 /// The random id of one transport, from its start to its end.
@@ -48,8 +49,9 @@ const TEXT_TAG: &str = "run ";
 pub(crate) struct RunId(pub(crate) u64);
 
 impl RunId {
-    /// Adds the frame that follows the hello of a node. The hello itself has no room for the id,
-    /// and programs without run ids ignore the body of a keep-alive frame.
+    /// Adds a keep-alive frame whose body is [`FRAME_TAG`] and this run id. A dialling node sends this frame
+    /// right after its `Hello`. The id needs a separate frame because the format of `Hello` has no room for
+    /// another field. A keep-alive frame is used because older releases ignore its body.
     pub(crate) fn add_frame(self, batch: &mut WriteBatch) {
         batch.keep_alive(&[&[FRAME_TAG][..], &self.0.to_le_bytes()].concat());
     }
@@ -59,7 +61,8 @@ impl RunId {
         body.try_get_u64_le().ok().filter(|_| frame.kind == FrameKind::KeepAlive).map(RunId)
     }
 
-    /// Adds the text of an answer that accepts a node. Programs without run ids ignore this text.
+    /// Appends this run id as text to a `HelloAnswer` that accepts a peer. The text takes the place in which
+    /// a refusal has its reason. Older releases ignore that place if the answer is no refusal.
     pub(crate) fn add_text(self, answer: &mut BytesMut) {
         answer.put_slice(format!("{TEXT_TAG}{:016x}", self.0).as_bytes());
     }

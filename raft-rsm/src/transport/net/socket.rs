@@ -85,8 +85,8 @@ pub(crate) struct Socket {
 #[derive(Default)]
 struct Waiter {
     closed: Closed,
-    /// A timer, and the time at which it fires. A new timer for each wait would be slow. So a wait with a
-    /// later deadline reuses this one, and sets a new timer only after it has fired.
+    /// A timer, and the time at which it fires. Creating a timer for each wait would be slow. So a wait with
+    /// a later deadline keeps this timer, and replaces it only when it fires too early for that deadline.
     timer: Mutex<Option<(Duration, BoxFuture<'static, ()>)>>,
 }
 
@@ -164,8 +164,8 @@ impl Socket {
             let deadline =
                 *deadline.get_or_insert_with(|| self.runtime.now().saturating_add(timeout));
             ready!(waiter.poll_timer(cx, deadline, &*self.runtime));
-            // Tries once more before the timeout counts. If the process was paused, data may have arrived
-            // long ago, and the timer may have fired before the event loop has reported that data.
+            // The timer has fired, but poll the stream once more before reporting a timeout. If the process
+            // was paused, data may have arrived long ago, and the event loop may not have reported it yet.
             self.stream.assume_ready(side);
             match poll(cx) {
                 Poll::Pending => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),

@@ -10,9 +10,9 @@ use crate::Incarnation;
 /// turn until the peer answers, the most recent one first.
 #[derive(Debug, Default)]
 pub(crate) struct Target {
-    /// The address in the options of the transport. It is dialled last. The peer list comes from
-    /// the node's log, so all of its addresses are outdated if all nodes have moved while they were
-    /// stopped. The options then contain the only addresses at which the nodes can find each other.
+    /// The address in the options of the transport. It is dialled last, as a fallback. Suppose that all nodes
+    /// have moved while they were stopped. The peer list comes from the node's log, so all its addresses are
+    /// outdated, and the nodes can find each other only at the addresses in their options.
     given: Option<String>,
     /// Whether the peer list contains the peer.
     pub(crate) is_listed: bool,

@@ -22,8 +22,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// When a writer sends keep-alive frames.
 #[derive(PartialEq)]
 pub(crate) enum KeepAlive {
-    /// Even if the connection is busy. The peer sends nothing but answers to these frames, so
-    /// without them the read would time out.
+    /// Even if the connection is busy. On a link to a peer, the peer sends nothing but answers to keep-alive
+    /// frames. Without these frames, this side would receive nothing, and its read would time out.
     Always,
     /// Only if the writer has sent nothing else for the interval `TcpLimits::keep_alive`.
     WhenIdle,

@@ -92,7 +92,8 @@ impl TlsConnection {
         }
         self.credentials = current;
         let now = UnixTime::now().as_secs();
-        // A valid chain can contain an expired certificate that it does not need.
+        // Find the earliest expiry in the chain, but skip certificates that have already expired. A chain can
+        // be valid although it contains an expired certificate, if the verification does not need that one.
         let ends = self.chain().iter().filter_map(certificate::expires_at_seconds);
         self.expires_at_seconds = ends.filter(|end| *end >= now).min().unwrap_or(now);
         self.credentials.verify(self.chain(), self.dialled.as_ref())
@@ -151,7 +152,9 @@ impl Cipher for TlsConnection {
         self.end_handshake()?;
         let chain = self.chain();
         let own = &self.credentials.clusters;
-        // A client that gets its role from `Tls::roles` may have a certificate without a cluster.
+        // This side's own certificate may name no cluster, if it is that of a client that gets its role from
+        // `Tls::roles`. There is then no cluster to compare with, so accept the clusters that the node's
+        // certificate names.
         if own.is_empty() && self.dialled.is_some() {
             return certificate::check_node(chain, &certificate::clusters(chain)?, node);
         }

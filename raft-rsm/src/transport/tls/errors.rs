@@ -121,8 +121,9 @@ fn of_certificate(invalid: &Invalid) -> (Cause, String) {
             return (Cause::HostName, format!("does not name the host {host:?} in subjectAltName"));
         }
         Invalid::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => {
-            // If the algorithm is supported in certificates, the error concerns the signature of the
-            // handshake itself, which the certificate's key makes.
+            // This error has two possible causes. Either a certificate is signed with an unsupported
+            // algorithm, which `unsupported::signature` describes. Or the certificate's own key is
+            // unsupported, and has signed the handshake.
             let problem = unsupported::signature(signature_algorithm_id);
             let other = || format!("has a key that is not supported; {}", unsupported::KEYS);
             return (Cause::Unsupported, problem.unwrap_or_else(other));

@@ -37,16 +37,18 @@ impl Files {
             })
         };
         let own = read(CERTIFICATE).and_then(|certificate| Ok((certificate, read(KEY)?)));
-        // Only a missing directory entry means that no certificate is revoked. A symbolic link without a
-        // target is an error, so that the earlier revocation lists stay in use.
+        // If `ca.crl` has no directory entry, no certificate is revoked. `symlink_metadata` also finds a
+        // symbolic link without a target. Reading such a link then fails, so the earlier revocation lists
+        // stay in use.
         let entry = dir.join(REVOCATIONS).symlink_metadata();
         let has_revocations = !entry.is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let authorities = read(AUTHORITIES);
         let revocations = match &authorities {
             _ if has_revocations => read(REVOCATIONS).map(Some),
             Ok(_) => Ok(None),
-            // If `ca.crt` cannot be read either, the whole folder may be missing for a moment. This too is an
-            // error, so that revoked certificates do not become valid again.
+            // `ca.crl` is absent, but `ca.crt` cannot be read either, so the whole folder may be missing for
+            // a moment. Report an error instead of "no lists", so that revoked certificates do not become
+            // valid again.
             Err(error) => Err(error.clone()),
         };
         Files { own, authorities, revocations }
@@ -68,8 +70,9 @@ pub(super) fn parse<T: PemObject>(
     name: &str,
     bytes: &[u8],
 ) -> Result<Vec<T>, TlsError> {
-    // The parser silently skips an item that does not begin a line. Editors add byte-order marks and
-    // indentation, and `cat` joins two files in one line if the first one lacks its last line end.
+    // Normalize the text, because the PEM parser silently skips an item whose `-----BEGIN` is not at the
+    // start of a line. This happens if an editor has added a byte-order mark or indentation, or if `cat` has
+    // joined two files of which the first lacks its final newline.
     let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "");
     let text = text.replace("-----BEGIN ", "\n-----BEGIN ");
     let text = text.lines().map(str::trim).collect::<Vec<_>>().join("\n");

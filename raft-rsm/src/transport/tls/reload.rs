@@ -13,7 +13,7 @@ use super::files::{AUTHORITIES, CERTIFICATE, Files, REVOCATIONS};
 use super::trial::Owner;
 
 /// The three parts, as the bits of a set. The subsets are tried in descending order. So if two changed parts
-/// work only without each other, the one with the higher bit takes effect.
+/// each work alone but not together, the one with the higher bit takes effect.
 const OWN: u8 = 1;
 const TRUSTED: u8 = 2;
 const REVOKED: u8 = 4;
@@ -74,8 +74,10 @@ impl Reload<'_> {
             let now = &new.list_issuers;
             let before = &old.list_issuers;
             let mut checked = now.check_successor_of(before);
-            // The new lists were made for a new `ca.crt`, but the old `ca.crt` stays in use. Its authorities
-            // must keep their lists, or else their revoked certificates would be valid again.
+            // Both `ca.crl` and `ca.crt` have changed, but this attempt combines the new `ca.crl` with the
+            // old `ca.crt`. The new `ca.crl` may lack the list of an authority that only the old `ca.crt`
+            // trusts. Refuse that, because the certificates that this authority has revoked would be valid
+            // again.
             if files.authorities != self.read.authorities {
                 checked = checked.and_then(|()| now.check_keeps_all_of(before));
             }

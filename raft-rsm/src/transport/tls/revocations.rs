@@ -47,7 +47,7 @@ impl Issuers {
     ) -> Result<(), String> {
         let name = quoted_name(issuer);
         let named: Vec<_> = authorities.iter().filter(|known| known.subject == issuer).collect();
-        // webpki would silently ignore the second list.
+        // Refuse a second list of the same authority, because webpki would silently ignore it.
         let set = if named.is_empty() { &mut self.unknown } else { &mut self.known };
         if !set.insert(issuer.to_vec()) {
             return Err(format!("two lists name the authority {name}; keep only the newer one"));
@@ -85,8 +85,8 @@ impl Issuers {
         }
     }
 
-    /// Checks that these lists can replace the `earlier` ones. A handshake with this side's own
-    /// certificate does not show these mistakes.
+    /// Checks that these lists can replace the `earlier` ones. It finds mistakes that affect only the
+    /// certificates of others, which the trial handshake with this side's own certificate cannot show.
     pub(super) fn check_successor_of(&self, earlier: &Issuers) -> Result<(), String> {
         if let Some(name) = self.ambiguous.difference(&earlier.ambiguous).next() {
             return Err(format!(
@@ -94,14 +94,16 @@ impl Issuers {
                 quoted_name(name)
             ));
         }
-        // Refuses a new list of an unknown authority that cannot be verified. That authority may be an
-        // intermediate one, whose clients can connect now, and the list would lock them out.
+        // Refuse a new list if it cannot be verified and its authority is unknown. That authority may be an
+        // intermediate one, whose clients can connect now. With such a list, webpki would refuse all their
+        // certificates.
         let is_new = |name| self.unknown.contains(name) && !earlier.unverifiable.contains_key(name);
         if let Some((_, problem)) = self.unverifiable.iter().find(|(name, _)| is_new(*name)) {
             return Err(problem.clone());
         }
-        // If the list of another cluster is copied here by mistake, all revoked certificates of this cluster
-        // would be valid again.
+        // Refuse a file that drops the list of a known authority, and has only lists of unknown ones. It is
+        // probably the `ca.crl` of another cluster, copied here by mistake. With that file, all revoked
+        // certificates of this cluster would be valid again.
         if self.known.is_empty()
             && let Some(unknown) = self.unknown.difference(&earlier.known).next()
             && let Some(dropped) = earlier.known.difference(&self.unknown).next()

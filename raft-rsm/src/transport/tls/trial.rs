@@ -98,8 +98,10 @@ impl Credentials {
             // A list that revokes this side's own certificate must take effect, because it may revoke other
             // certificates too.
             (_, Cause::Revoked) if !is_renewed => true,
-            // A client's `ca.crt` need not contain the client's own authority. The old certificate may have
-            // had the same error, but rustls has reported its expiry first.
+            // The old certificate has expired, and its replacement has an authority that is not in `ca.crt`.
+            // Accept the replacement, because a client's `ca.crt` need not contain the client's own
+            // authority. The old certificate may have had the same error, hidden because rustls reports an
+            // expiry first.
             (Some(Cause::Expired), Cause::Authority) => is_renewed,
             (before, now) => before == Some(now),
         };
@@ -115,13 +117,14 @@ impl Credentials {
         let Err(error) = self.handshake(side) else { return Ok(()) };
         let name = certificate::describe(&self.chain);
         let denial = explain(&error, &name);
-        // This trial asks for no host, so a wrong host is no failure. rustls checks the host last, so this
-        // error also shows that the chain is valid.
+        // With `Accepting(None)`, the handshake uses a placeholder as the host name, so a mismatch of the
+        // name is no failure. rustls checks the name last, so this error also shows that the chain is valid.
         if denial.cause == Cause::HostName && matches!(side, Side::Accepting(None)) {
             return Ok(());
         }
         let mut chain = Fields::of_all(&self.chain);
-        // The other side may trust the first issuer directly, and then ignores the rest of the chain.
+        // If the issuer is unknown here, look for unsupported parts only in the first certificate. The other
+        // side may trust that certificate's issuer directly, and would then ignore the rest of the chain.
         if matches!(error, Error::InvalidCertificate(CertificateError::UnknownIssuer)) {
             chain.truncate(1);
         }

@@ -32,7 +32,8 @@ impl Shares {
         limit: Load,
     ) -> bool {
         let own = self.by_group.entry(group).or_default();
-        // `total` includes `own`, so the group's load counts twice. That limits it to half of the rest.
+        // A group may use half of what the other groups have left: `own <= (limit - others) / 2`. Since
+        // `total` is `own + others`, this is the same as `own + total <= limit`.
         let fits = own.count + 1 + self.total.count < limit.count
             && own.bytes + self.total.bytes + 2 * bytes <= limit.bytes;
         if own.count > 0 && !fits {

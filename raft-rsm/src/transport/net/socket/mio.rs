@@ -47,8 +47,9 @@ fn check_connected(socket: &TcpStream) -> io::Result<()> {
     if let Some(error) = socket.take_error()? {
         return Err(error);
     }
-    // If the attempt fails after `take_error`, the event loop reports another event, and the next call of
-    // this function finds the error.
+    // Any error of `peer_addr` counts as "not connected yet". This hides no failure: if the attempt fails
+    // after `take_error`, the event loop reports another event, and the next call of this function finds the
+    // error.
     socket.peer_addr().map(drop).map_err(|_| io::ErrorKind::WouldBlock.into())
 }
 

@@ -25,7 +25,8 @@ pub(crate) enum Network {
 }
 
 /// An event loop that is created at its first use. Its creation needs descriptors and can fail, but the
-/// constructor of a connector returns no error. So the first call reports the failure instead.
+/// constructor of a connector cannot return an error. So the connector's first request creates the loop, and
+/// reports a failure.
 pub(crate) struct LazyLoop {
     threads: Arc<dyn Runtime>,
     created: Mutex<Option<EventLoop>>,

@@ -45,8 +45,8 @@ impl ByteStream for TcpStream {
         wanted: usize,
     ) -> Poll<io::Result<usize>> {
         loop {
-            // This uses up tokio's budget for the task, so other tasks get their turn, however busy
-            // the connection is.
+            // Call `poll_read_ready` before each read, because it consumes tokio's cooperative budget. The
+            // task then yields to other tasks from time to time, however busy the connection is.
             ready!(self.poll_read_ready(cx))?;
             match try_read(self, buffer, wanted) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
