@@ -27,10 +27,10 @@ use crate::host::link::HostParts;
 use crate::host::link::contacts::Contacts;
 use crate::host::log::SharedLog;
 use crate::identity::node_span;
+use crate::runtime::{Job, within};
 #[cfg(feature = "tokio")]
-use crate::runtime::Job;
-use crate::runtime::within;
-use crate::start::sockets::{RuntimeKind, Sockets, retry_while_held};
+use crate::start::sockets::RuntimeKind;
+use crate::start::sockets::{Sockets, retry_while_held};
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::{Env, FileStorageOptions, StorageError};
 use crate::sync::Permits;
