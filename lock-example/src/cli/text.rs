@@ -6,7 +6,8 @@ Try it:
 
 The locks are kept in a store of kv-example. Start its nodes first:
   CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
-  kv-example node --id 1 --cluster $CLUSTER --data node1 --init    # likewise nodes 2 and 3
+  mkdir node1 node2 node3
+  kv-example node --id 1 --cluster $CLUSTER --data node1 --auto    # likewise nodes 2 and 3
   lock-example run --cluster $CLUSTER --name backup -- ./backup.sh
 
 Exit codes:
