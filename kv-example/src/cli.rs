@@ -10,9 +10,10 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use raft_service::units::memory_size;
+use raft_service::units::{duration, size};
 use raft_service::{ClientArgs, OperatorCommand};
 
 use crate::connect::Consistency;
@@ -30,9 +31,10 @@ Try it:
 
 A cluster of three nodes on one machine (run each node in its own terminal):
   CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
-  kv-example node --id 1 --cluster $CLUSTER --data node1 --init
-  kv-example node --id 2 --cluster $CLUSTER --data node2 --init
-  kv-example node --id 3 --cluster $CLUSTER --data node3 --init
+  mkdir node1 node2 node3
+  kv-example node --id 1 --cluster $CLUSTER --data node1 --auto
+  kv-example node --id 2 --cluster $CLUSTER --data node2 --auto
+  kv-example node --id 3 --cluster $CLUSTER --data node3 --auto
   kv-example put --cluster $CLUSTER greeting hello
   kv-example get --cluster $CLUSTER greeting
 
@@ -289,6 +291,20 @@ async fn serve(args: NodeArgs) -> Result<(), Failure> {
     let limits = Limits { key_bytes_max, value_bytes_max, history_bytes_max: history_bytes };
     limits.check_possible().map_err(Failure::environment)?;
     node::serve(node.settings(|options| node::tune::<Store>(options, limits))?, limits).await
+}
+
+/// Parses a time limit. A number without a unit means seconds.
+fn seconds(text: &str) -> Result<Duration, String> {
+    let is_possible = |time: &Duration| !time.is_zero() && *time <= Duration::from_secs(24 * 3600);
+    duration(text).ok().filter(is_possible).ok_or_else(|| {
+        "expected a number of seconds or a time such as 500ms or 2m, above 0 and up to 24h"
+            .to_owned()
+    })
+}
+
+/// Parses the size of something in memory.
+fn memory_size(text: &str) -> Result<usize, String> {
+    usize::try_from(size(text)?).map_err(|_| format!("expected at most {}", usize::MAX))
 }
 
 /// Parses the number of lines that are written concurrently. The number has a limit, because each

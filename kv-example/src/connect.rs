@@ -1,12 +1,13 @@
 //! Creates clients of the cluster, and finds free ports.
 
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
-use raft_rsm::{Addresses, Client, ClientOptions, Cluster};
-#[doc(inline)]
-pub use raft_service::addresses::free_ports;
-pub(crate) use raft_service::http::Consistency;
+use futures::future::join_all;
+use raft_rsm::{Addresses, Client, ClientOptions, Cluster, Role};
 use raft_service::tls::client_options;
+use serde::Deserialize;
 
 use crate::failure::Failure;
 use crate::store::Store;
@@ -35,4 +36,62 @@ pub fn within(deadline: Duration) -> ClientOptions {
     options.deadline = deadline;
     options.call_timeout = options.call_timeout.min(deadline);
     options
+}
+
+/// Returns `list` if it has ids. Otherwise asks the nodes, and returns the members that the most up-to-date
+/// node knows.
+pub(crate) async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
+    if let Some(cluster) = list.cluster() {
+        return Ok(cluster.clone());
+    }
+    let client = connect_to(list.clone(), ClientOptions::default())?;
+    let nodes = client.discover().await.map_err(Failure::environment)?;
+    let statuses = join_all(nodes.into_iter().map(|id| client.status(id))).await;
+    let freshest = (statuses.into_iter().flatten())
+        .max_by_key(|status| (status.term, status.role == Role::Leader, status.last))
+        .ok_or_else(|| Failure::environment(format!("no node of {list} reports its status")))?;
+    let members = freshest.configuration.members();
+    Cluster::new(members.into_iter().map(|member| (member.id, &member.address)))
+        .map_err(|_| Failure::environment(format!("the nodes of {list} know no members")))
+}
+
+/// Returns a cluster of nodes 1 to `nodes` for demonstrations, on free ports of the loopback
+/// interface. Another process can still take such a port before a node does.
+///
+/// # Errors
+/// Returns an error if no port of the loopback interface can be opened.
+pub fn free_ports(nodes: u64) -> Result<Cluster, Failure> {
+    let cannot = |error: io::Error| {
+        Failure::environment(format!("cannot listen on the loopback interface: {error}"))
+    };
+    // All listeners are open at the same time, so that their ports differ.
+    let listeners = (0..nodes)
+        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+        .collect::<io::Result<Vec<_>>>()
+        .map_err(cannot)?;
+    let mut members = Vec::new();
+    for (id, listener) in (1..).zip(&listeners) {
+        members.push(format!("{id}={}", listener.local_addr().map_err(cannot)?));
+    }
+    members.join(",").parse().map_err(Failure::environment)
+}
+
+/// The consistency of a read, as it is written on the command line and in URLs.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Consistency {
+    #[default]
+    Linearizable,
+    Lease,
+    Stale,
+}
+
+impl From<Consistency> for raft_rsm::Consistency {
+    fn from(consistency: Consistency) -> raft_rsm::Consistency {
+        match consistency {
+            Consistency::Linearizable => raft_rsm::Consistency::Linearizable,
+            Consistency::Lease => raft_rsm::Consistency::Lease,
+            Consistency::Stale => raft_rsm::Consistency::Stale,
+        }
+    }
 }

@@ -5,6 +5,8 @@
 //! |---|---|
 //! | `keys`, `pages`, `transactions`, `leases`, `watches` | the handlers |
 //! | `key`, `condition`, `entry` | parse a key in a path, a condition in a header, a value in a transaction |
+//! | `request` | parses parameters and single headers |
+//! | `events` | the form of a stream of server-sent events |
 //! | `tags` | entity tags, and conditions of reads |
 //! | `write`, `error` | carries out writes; the errors of the store |
 //! | `leader` | finds the HTTP address of the leader |
@@ -13,6 +15,7 @@
 mod condition;
 mod entry;
 mod error;
+mod events;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod key;
@@ -21,6 +24,7 @@ mod leader;
 mod leases;
 mod metrics;
 mod pages;
+mod request;
 mod tags;
 mod transactions;
 mod watches;
@@ -32,8 +36,10 @@ use std::sync::{Arc, RwLock};
 
 use axum::Router;
 use axum::extract::FromRequestParts;
-use axum::http::Method;
+use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use raft_rsm::{Client, Raft};
 pub use raft_service::http::Serving;
@@ -42,7 +48,8 @@ pub use raft_service::http::limits::{
     BODY_BYTES_PER_SECOND_MIN, BODY_PAUSE_MAX, CONNECTIONS_MAX, HEAD_BYTES_MAX, HEAD_TIMEOUT,
     STREAMS_MAX as WATCHES_MAX, WRITE_TIMEOUT,
 };
-use raft_service::http::{Caller, Extras, HttpError, Routes, Server, StartError};
+use raft_service::http::{Caller, HttpError, Routes, Server, StartError};
+use serde_json::Value;
 
 use self::leader::Leader;
 use crate::limits::Limits;
@@ -53,6 +60,7 @@ use crate::store::{Repeats, Store};
 type SharedRepeats = Option<Arc<RwLock<Repeats>>>;
 
 const KEYS: &str = "/v1/kv/{*key}";
+const WATCH: &str = "/v1/watch";
 
 /// Returns the routes of a node that serves HTTP at `own_http`. `client` sends queries to the other
 /// nodes.
@@ -71,24 +79,9 @@ pub(crate) fn routes(
         .route("/v1/leases", post(leases::grant))
         .route("/v1/leases/{id}", get(leases::get).delete(leases::revoke))
         .route("/v1/leases/{id}/keep-alive", post(leases::keep_alive))
-        .route("/v1/watch", get(watches::get))
+        .route(WATCH, get(watches::get))
         .with_state((limits, repeats.clone()));
     let leader = Arc::new(Leader::new(client, own_http));
-    let extras = Extras {
-        metric_prefix: "kv",
-        streams: "watches",
-        event_source: Some("/v1/watch"),
-        exposed_headers: vec![
-            keys::KV_CREATED_REVISION,
-            keys::KV_MODIFIED_REVISION,
-            keys::KV_LEASE,
-        ],
-        http_address_of: Some(Box::new(move |id, status, cluster| {
-            let leader = Arc::clone(&leader);
-            Box::pin(async move { leader.http(id, &status, cluster).await })
-        })),
-        ..Extras::default()
-    };
     let routes = Routes::new().version(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
     let node = move |caller| Node { caller, limits, repeats: repeats.clone() };
     let reading = node.clone();
@@ -98,7 +91,18 @@ pub(crate) fn routes(
         .shortcut(Method::GET, KEYS, move |caller, request| keys::get(reading(caller), request))
         .shortcut(Method::PUT, KEYS, move |caller, request| keys::put(writing(caller), request))
         .metrics(metrics::add)
-        .extras(extras)
+        .metric_names("kv", "watches")
+        .event_source(WATCH)
+        .expose_headers([keys::KV_CREATED_REVISION, keys::KV_MODIFIED_REVISION, keys::KV_LEASE])
+        .leader_address(move |id, status, cluster| {
+            let leader = Arc::clone(&leader);
+            async move { leader.http(id, &status, cluster).await }
+        })
+}
+
+/// Returns a short JSON response. Unlike a `Json`, it is never refused for lack of memory.
+fn json_response(status: StatusCode, json: &Value) -> Response {
+    (status, [(CONTENT_TYPE, "application/json")], format!("{json}\n")).into_response()
 }
 
 /// The first argument of each handler.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use raft_rsm::raft_core::{Lease, NodeId};
 use raft_rsm::transport::TcpLimits;
 use raft_rsm::{Begin, Cluster, Raft, StateMachine};
-use raft_service::parts::{self, Process, Settings};
+use raft_service::{NodeProcess, NodeSettings};
 
 use crate::failure::Failure;
 use crate::http;
@@ -14,7 +14,7 @@ use crate::limits::Limits;
 use crate::store::{About, Store};
 
 /// The default of [`Options::snapshot_log_bytes`].
-pub const SNAPSHOT_LOG_BYTES: u64 = parts::SNAPSHOT_LOG_BYTES;
+pub const SNAPSHOT_LOG_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The settings of a node.
 #[derive(Clone, Debug)]
@@ -64,8 +64,8 @@ impl Options {
         }
     }
 
-    fn settings<M: StateMachine>(&self) -> Settings {
-        let mut settings = Settings::new(self.id, self.cluster.clone(), self.data.clone());
+    fn settings<M: StateMachine>(&self) -> NodeSettings {
+        let mut settings = NodeSettings::new(self.id, self.cluster.clone(), self.data.clone());
         settings.listen.clone_from(&self.listen);
         settings.advertise.clone_from(&self.advertise);
         settings.begin = self.begin;
@@ -98,13 +98,13 @@ pub async fn run(options: Options) -> Result<(), Failure> {
     serve(options.settings::<Store>(), options.limits).await
 }
 
-pub(crate) async fn serve(settings: Settings, limits: Limits) -> Result<(), Failure> {
-    let Some(process) = Process::prepare(settings).await? else { return Ok(()) };
+pub(crate) async fn serve(settings: NodeSettings, limits: Limits) -> Result<(), Failure> {
+    let Some(process) = NodeProcess::prepare(settings).await? else { return Ok(()) };
     let own_http = process.http_advertised();
     let client = process.client();
     let store = Store::new(limits).on_node(About { http: own_http.clone(), ..About::default() });
     let routes = http::routes(limits, Some(store.repeats()), client.clone(), own_http);
-    process.run(store, routes, client, Vec::new()).await
+    process.run(store, client, routes, |_| async {}).await
 }
 
 /// Opens the disk and the port of a node, and starts it on the tokio runtime of the caller. The

@@ -1,19 +1,70 @@
 //! Formats and prints keys, values, tables and progress bars.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use indicatif::{ProgressBar, ProgressStyle};
-use raft_rsm::Quoted;
-pub(crate) use raft_service::output::{print, print_line, stdout_outcome};
-#[doc(inline)]
-pub use raft_service::output::{size, table};
+use raft_service::stdio;
+pub(crate) use raft_service::stdio::print_line;
 use serde_json::{Map, Value, json};
 
+use crate::failure::Failure;
 use crate::store::Versioned;
+
+/// Prints bytes on stdout.
+pub(crate) fn print(bytes: &[u8]) -> Result<(), Failure> {
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(bytes).and_then(|()| stdout.flush()).or_else(stdout_outcome)
+}
+
+/// Converts an error of writing to stdout into the result of the command. If the reader has closed
+/// stdout, as `head` does, the command succeeds.
+pub(crate) fn stdout_outcome(error: io::Error) -> Result<(), Failure> {
+    if error.kind() == io::ErrorKind::BrokenPipe {
+        return Ok(());
+    }
+    Err(Failure::environment(format!("cannot write to stdout: {error}")))
+}
+
+/// Formats a number of bytes, such as `17 B`, `1.0 KiB` or `20.5 MiB`.
+#[must_use]
+pub fn size(bytes: u64) -> String {
+    const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    for (unit, unit_bytes) in UNITS {
+        if bytes >= unit_bytes {
+            let whole = bytes / unit_bytes;
+            let tenth = bytes % unit_bytes * 10 / unit_bytes;
+            return format!("{whole}.{tenth} {unit}");
+        }
+    }
+    format!("{bytes} B")
+}
+
+/// Formats rows of cells under a heading. Each column is as wide as its widest cell.
+#[must_use]
+pub fn table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) -> String {
+    let mut widths = heading.map(str::len);
+    for row in rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = (*width).max(cell.chars().count());
+        }
+    }
+    let line = |cells: [&str; N]| {
+        let mut line = String::new();
+        for (cell, width) in cells.iter().zip(widths) {
+            line.push_str(&format!("{cell:width$}  "));
+        }
+        format!("{}\n", line.trim_end())
+    };
+    let mut text = line(heading);
+    for row in rows {
+        text.push_str(&line(row.each_ref().map(String::as_str)));
+    }
+    text
+}
 
 /// Returns a value as one line. Unprintable characters are escaped, as in `\n` or `\xff`, and
 /// backslashes are doubled.
@@ -72,8 +123,8 @@ fn printable(value: &[u8]) -> Option<&str> {
 pub fn quoted(key: &str) -> String {
     const CHARS_MAX: usize = 60;
     match key.char_indices().nth(CHARS_MAX) {
-        Some((cut, _)) => format!("{}...", Quoted(&key[..cut])),
-        None => Quoted(key).to_string(),
+        Some((cut, _)) => format!("{}...", stdio::quoted(&key[..cut])),
+        None => stdio::quoted(key),
     }
 }
 

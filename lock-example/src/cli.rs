@@ -3,19 +3,19 @@
 mod text;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_example::clerk::Clerk;
 use kv_example::connect::{connect_to, within};
 use raft_rsm::Addresses;
 use raft_rsm::runtime::TokioRuntime;
 use raft_service::Failure;
-use raft_service::addresses::list;
-use raft_service::output::print_line;
+use raft_service::stdio::print_line;
 use raft_service::units::duration;
 use raft_service::{stdio, tls};
 use serde_json::json;
@@ -57,7 +57,7 @@ enum Action {
 #[derive(Debug, Args)]
 struct LockArgs {
     /// Some or all nodes of the store: HOST:PORT,HOST:PORT,... or ID=HOST:PORT,ID=HOST:PORT,...
-    #[arg(long, value_name = "CLUSTER", value_parser = list)]
+    #[arg(long, value_name = "CLUSTER")]
     cluster: Addresses,
     /// The name of the lock
     #[arg(long, value_name = "NAME", value_parser = name)]
@@ -95,7 +95,7 @@ struct AppendArgs {
     #[arg(long, value_name = "N")]
     token: Option<Token>,
     /// The file; it is created if it does not exist
-    #[arg(value_parser = raft_service::parts::file_path())]
+    #[arg(value_parser = file_path())]
     file: PathBuf,
     /// The line to append
     text: String,
@@ -117,7 +117,7 @@ struct HoldArgs {
     #[command(flatten)]
     lock: LockArgs,
     /// The fenced file
-    #[arg(long, value_name = "FILE", value_parser = raft_service::parts::file_path())]
+    #[arg(long, value_name = "FILE", value_parser = file_path())]
     file: PathBuf,
 }
 
@@ -200,6 +200,14 @@ pub(crate) fn locks(cluster: Addresses, wait: Duration) -> Result<FencedLock, Fa
     let runtime = TokioRuntime::current().map_err(Failure::environment)?;
     let client = connect_to(cluster, within(wait.max(REQUEST_WITHIN)))?;
     Ok(FencedLock::new(Clerk::new(client), Arc::new(runtime)))
+}
+
+/// Returns a parser for the path of a file that cannot be a standard stream.
+fn file_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| match path == Path::new("-") {
+        true => Err("this option needs a file, and no standard stream; for a file with this name, write ./-"),
+        false => Ok(path),
+    })
 }
 
 fn name(text: &str) -> Result<String, String> {

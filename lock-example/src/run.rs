@@ -9,9 +9,8 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use raft_rsm::Quoted;
 use raft_service::Failure;
-use raft_service::stdio::tell;
+use raft_service::stdio::{quoted, tell};
 use tokio::time::Instant;
 
 use self::child::{Child, Signal, Signals};
@@ -264,10 +263,10 @@ impl Ending {
     }
 
     fn lose(&mut self, how: &str, guard: &Guard, child: &mut Child) {
-        let name = Quoted(guard.name());
+        let name = quoted(guard.name());
         let problem = match guard.lost_key() {
             Some(key) => {
-                format!("the key {} was deleted or overwritten, so lock {name} {how}", Quoted(&key))
+                format!("the key {} was deleted or overwritten, so lock {name} {how}", quoted(&key))
             }
             None => format!("the lease of lock {name} {how}"),
         };
@@ -294,7 +293,7 @@ async fn at(time: Option<Instant>) {
 }
 
 fn not_held(options: &Options, error: &AcquireError) -> Outcome {
-    let name = Quoted(&options.name);
+    let name = quoted(&options.name);
     let wait = options.wait;
     match error {
         AcquireError::TimedOut if wait.is_zero() => failed(

@@ -12,8 +12,7 @@ use std::time::Duration;
 use clap::builder::ArgPredicate;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use raft_rsm::Addresses;
-use raft_service::addresses::list;
-use raft_service::units::{positive_size, seconds, size};
+use raft_service::units::{duration, size};
 use raft_service::{ClientArgs, NodeArgs, OperatorCommand};
 
 use crate::coordinator::Clerk;
@@ -110,7 +109,10 @@ struct ClusterArgs {
 
 impl ClusterArgs {
     fn clerk(&self) -> Result<Clerk, Failure> {
-        Ok(Clerk::new(self.client.connect_capped(CALL_TIMEOUT_MAX)?))
+        let options = self.client.connect_options()?.options(|options| {
+            options.call_timeout = options.call_timeout.min(CALL_TIMEOUT_MAX);
+        });
+        Ok(Clerk::new(options.connect()))
     }
 }
 
@@ -191,7 +193,7 @@ struct CoordinatorArgs {
 #[derive(Debug, Args)]
 struct WorkerArgs {
     /// Some or all nodes of the coordinator: HOST:PORT,HOST:PORT,... or ID=HOST:PORT,...
-    #[arg(long, value_name = "CLUSTER", value_parser = list)]
+    #[arg(long, value_name = "CLUSTER")]
     cluster: Addresses,
     /// The number of concurrent tasks [default: one for each core]
     #[arg(long, value_name = "N", value_parser = slots)]
@@ -403,7 +405,7 @@ fn jobs_help(registry: &Registry) -> String {
 }
 
 fn print_line(text: &str) -> Result<(), Failure> {
-    Ok(raft_service::output::print_line(text)?)
+    Ok(stdio::print_line(text)?)
 }
 
 fn cores() -> u32 {
@@ -427,6 +429,20 @@ fn slots(text: &str) -> Result<u32, String> {
         Ok(slots) if (1..=SLOTS_POSSIBLE).contains(&slots) => Ok(slots),
         Ok(_) | Err(_) => Err(format!("expected a number from 1 to {SLOTS_POSSIBLE}")),
     }
+}
+
+/// Parses a size of at least one byte.
+fn positive_size(text: &str) -> Result<u64, String> {
+    Some(size(text)?).filter(|bytes| *bytes > 0).ok_or_else(|| "expected at least 1".to_owned())
+}
+
+/// Parses a time limit. A number without a unit means seconds.
+fn seconds(text: &str) -> Result<Duration, String> {
+    let is_possible = |time: &Duration| !time.is_zero() && *time <= Duration::from_secs(24 * 3600);
+    duration(text).ok().filter(is_possible).ok_or_else(|| {
+        "expected a number of seconds or a time such as 500ms or 2m, above 0 and up to 24h"
+            .to_owned()
+    })
 }
 
 fn whole_seconds(text: &str) -> Result<u64, String> {

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use raft_dashboard::Page;
 use raft_rsm::{Consistency, Raft};
-use raft_service::http::{Extras, Routes};
+use raft_service::http::Routes;
 use serde_json::{Value, json};
 
 pub(crate) use self::server::Server;
@@ -75,10 +75,9 @@ impl Dashboard {
     /// Returns the routes of a node. None of them takes commands, because the port may have no
     /// login, and a job makes the workers read and write any path.
     pub(crate) fn routes(&self) -> Routes<Coordinator> {
-        let front_page = Some(self.page.clone());
         Routes::without_machine()
             .version(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"))
-            .extras(Extras { front_page, keeps_first_connections: true, ..Extras::default() })
+            .front_page(self.page.clone())
     }
 
     /// Updates the page until the node stops.

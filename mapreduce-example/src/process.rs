@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Addresses, Begin, Cluster, Raft, ServeOptions, StopReason, with_causes};
-use raft_service::parts::{Process, Settings, Task};
+use raft_service::{NodeProcess, NodeSettings};
 use serde_json::json;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
@@ -72,14 +72,17 @@ pub async fn coordinate(options: CoordinatorOptions) -> Result<(), Failure> {
 }
 
 /// Runs the command `node`, which behaves as that of every other service.
-pub(crate) async fn node(settings: Settings) -> Result<(), Failure> {
-    let Some(process) = Process::prepare(settings).await? else { return Ok(()) };
-    serve(process, Vec::new()).await
+pub(crate) async fn node(settings: NodeSettings) -> Result<(), Failure> {
+    let Some(process) = prepare(settings).await? else { return Ok(()) };
+    serve(process, std::future::pending()).await
 }
 
 /// Runs the command `coordinator`. It keeps the signals, the output and the plain HTTP port of
 /// earlier releases.
-pub(crate) async fn coordinator(mut settings: Settings, with_parent: bool) -> Result<(), Failure> {
+pub(crate) async fn coordinator(
+    mut settings: NodeSettings,
+    with_parent: bool,
+) -> Result<(), Failure> {
     // All nodes of a `run` start and stop together, so for a moment they cannot reach each other.
     let filter = if with_parent { "warn,raft_rsm::transport::net::link=error" } else { "warn" };
     log_to_stderr(filter, settings.logs_json);
@@ -88,7 +91,7 @@ pub(crate) async fn coordinator(mut settings: Settings, with_parent: bool) -> Re
     let readers = server::configure(&mut settings);
     let logs_json = settings.logs_json;
     let prepared = tokio::select! {
-        prepared = Process::prepare(settings) => {
+        prepared = prepare(settings) => {
             prepared.map_err(|error| error.after("cannot serve the page of --http"))?
         }
         () = &mut told_to_stop => None,
@@ -97,22 +100,37 @@ pub(crate) async fn coordinator(mut settings: Settings, with_parent: bool) -> Re
     if let Some(address) = process.http_address() {
         server::announce(address, readers, logs_json);
     }
-    let stop = |raft: Raft<_>| told_to_stop.then(async move |()| raft.shutdown().await).boxed();
-    let outcome = serve(process, vec![Box::new(stop)]).await;
+    let outcome = serve(process, told_to_stop).await;
     finish(with_parent);
     outcome
 }
 
-async fn serve(process: Process, mut tasks: Vec<Task<Coordinator>>) -> Result<(), Failure> {
+/// Binds the HTTP port of a node, which closes connections beyond its limit at once.
+async fn prepare(mut settings: NodeSettings) -> Result<Option<NodeProcess>, Failure> {
+    if let Some(http) = &mut settings.http {
+        http.keeps_first_connections = true;
+    }
+    Ok(NodeProcess::prepare(settings).await?)
+}
+
+/// Runs the node until a signal stops it, or until `told_to_stop` completes.
+async fn serve(
+    process: NodeProcess,
+    told_to_stop: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), Failure> {
     let dashboard = Dashboard::of_node();
     let routes = dashboard.routes();
     let client = process.client();
-    if process.http_address().is_some() {
-        // The page has a detached task, so that its panic does not stop the node.
-        let follow = |raft| async { drop(tokio::spawn(dashboard.follow(raft))) }.boxed();
-        tasks.push(Box::new(follow));
-    }
-    Ok(process.run(Coordinator::default(), routes, client, tasks).await?)
+    let has_page = process.http_address().is_some();
+    let work = move |raft: Raft<Coordinator>| async move {
+        if has_page {
+            // The page has a detached task, so that its panic does not stop the node.
+            tokio::spawn(dashboard.follow(raft.clone()));
+        }
+        told_to_stop.await;
+        raft.shutdown().await;
+    };
+    Ok(process.run(Coordinator::default(), client, routes, work).await?)
 }
 
 fn ready_line(id: NodeId, address: &str) -> String {

@@ -42,7 +42,16 @@ impl ClientArgs {
     /// # Errors
     /// The certificate of `--tls` cannot be read.
     pub fn connect<M: StateMachine>(&self) -> Result<Client<M>, Failure> {
-        Ok(for_command(self.target.options()?, self.timeout).connect())
+        Ok(self.connect_options()?.connect())
+    }
+
+    /// Returns the options with which [`ClientArgs::connect`] creates its client, so that you can change
+    /// them first.
+    ///
+    /// # Errors
+    /// The certificate of `--tls` cannot be read.
+    pub fn connect_options(&self) -> Result<ConnectOptions, Failure> {
+        Ok(for_command(self.target.options()?, self.timeout))
     }
 
     /// Like [`ClientArgs::connect`], for the hosts of [`crate::Service::host`].
@@ -53,7 +62,7 @@ impl ClientArgs {
         if self.target.cluster.cluster().is_none() {
             return Err(Failure::environment("--cluster must list all hosts as ID=HOST:PORT"));
         }
-        Ok(for_command(self.target.options()?, self.timeout).connect_hosts())
+        Ok(self.connect_options()?.connect_hosts())
     }
 
     /// Like [`ClientArgs::connect`], for a service whose requests are all small. The client waits at
@@ -63,7 +72,7 @@ impl ClientArgs {
         &self,
         call_timeout_max: Duration,
     ) -> Result<Client<M>, Failure> {
-        let options = for_command(self.target.options()?, self.timeout);
+        let options = self.connect_options()?;
         Ok(options.call_timeout(call_timeout(self.timeout).min(call_timeout_max)).connect())
     }
 }

@@ -45,7 +45,6 @@ impl Failure {
     }
 
     /// Begins the message with `done`, which says what the command had done before it failed.
-    #[doc(hidden)]
     #[must_use]
     pub fn after(self, done: &str) -> Failure {
         Failure { message: one_line(&format!("{done}: {}", self.message)), ..self }

@@ -1,12 +1,16 @@
-//! The check behind the target `json` in the workspace's folder `fuzz`. The module exists only in
+//! The checks behind the targets `json` and `http` in the workspace's folder `fuzz`. The module exists only in
 //! tests and under `cargo fuzz`.
 
 #![allow(clippy::unwrap_used, reason = "a check fails by a panic")]
 
 use std::collections::BTreeMap;
 
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::HeaderValue;
 use serde::{Deserialize, Serialize};
 
+use crate::http::head::errors_of;
 use crate::json::{JsonError, Parsed, parse, write};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -42,6 +46,29 @@ pub fn json(input: &[u8]) {
         Err(JsonError::RepeatedKey(_)) => assert!(plain().is_ok()),
         Err(JsonError::Exceeded(_) | JsonError::UnknownFields(_)) => {}
         Err(error @ JsonError::Panicked) => panic!("{error}"),
+    }
+}
+
+/// Passes the lines of the input to the server's checks as header values. Each refusal must have a status
+/// of the class 400.
+pub fn headers(input: &[u8]) {
+    const NAMES: [&str; 5] = ["host", "origin", "if-match", "if-none-match", "idempotency-key"];
+    let mut request = Request::new(Body::empty());
+    for (name, line) in NAMES.into_iter().cycle().zip(input.split(|byte| *byte == b'\n')) {
+        if let Ok(value) = HeaderValue::from_bytes(line.trim_ascii())
+            && !line.is_empty()
+        {
+            request.headers_mut().append(name, value);
+        }
+    }
+    assert!(errors_of(&request).iter().all(|error| error.on_the_wire().starts_with(b"HTTP/1.1 4")));
+}
+
+#[test]
+fn http_seeds_find_no_fault_in_header_checks() {
+    let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/seeds/http");
+    for seed in std::fs::read_dir(seeds).unwrap() {
+        headers(&std::fs::read(seed.unwrap().path()).unwrap());
     }
 }
 

@@ -24,6 +24,17 @@
 //! }
 //! ```
 //!
+//! # Large bodies and streams
+//!
+//! The server limits the memory of all request bodies, the memory of all responses, and the number of open
+//! streams. [`Json`] keeps to these limits by itself. A handler that does not use it should call:
+//!
+//! | for | method |
+//! |---|---|
+//! | a request body of any bytes | [`Caller::read_body`] |
+//! | a large response | [`Caller::reserve`], and then [`Reservation::attach`] |
+//! | a response that does not end, such as server-sent events | [`Caller::open_stream`] |
+//!
 //! # The types of the state machine as JSON
 //!
 //! Commands, responses, queries and answers have the form that `serde_json` gives them.
@@ -54,7 +65,7 @@
 // | `probes`, `metrics`, `status` | report the state of the node |
 // | `host` | the routes of a host of many groups |
 //
-// The hidden modules are public for the examples of this workspace. They may change in any release.
+// The hidden modules are visible only because the examples of release 0.1.2 use them.
 
 #[doc(hidden)]
 pub mod body;
@@ -75,7 +86,6 @@ pub mod held;
 mod host;
 #[doc(hidden)]
 pub mod json;
-#[doc(hidden)]
 pub mod limits;
 mod lingering;
 mod listener;
@@ -97,12 +107,16 @@ pub use axum;
 #[doc(no_inline)]
 pub use raft_dashboard::Exporter;
 
-pub use self::caller::Caller;
+#[doc(inline)]
+pub use self::body::RequestBody;
+pub use self::caller::{Caller, StreamPermit};
 pub use self::error::HttpError;
 #[doc(inline)]
 pub use self::json::Json;
 #[doc(hidden)]
 pub use self::machine::Consistency;
+#[doc(inline)]
+pub use self::memory_budget::Reservation;
 pub use self::origins::Origin;
 #[doc(hidden)]
 pub use self::routes::Extras;

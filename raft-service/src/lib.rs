@@ -53,6 +53,8 @@
 //! |---|---|
 //! | HTTP routes, work of the leader, other [`Options`](raft_rsm::Options) | [`Node`], [`http`], [`guide::recipes`] |
 //! | a version, subcommands, options of `node` | [`Service`], [`ClientArgs`], [`units`] |
+//! | output that never blocks or panics | [`stdio`] |
+//! | a state machine that knows its address, settings without a command line | [`NodeProcess`], [`NodeSettings`] |
 //! | many groups in one process | [`Service::host`] |
 //! | Raft over the port or the RPC stack of your application | [`use_streams`] |
 //!
@@ -138,7 +140,8 @@
 //! # }
 //! ```
 
-// The hidden modules and items serve the examples of this workspace, and may change at any time.
+// The hidden modules and items are no part of the public interface. They are visible only because the
+// examples of release 0.1.2 use them, and `.ci/released` compiles those sources.
 
 #[doc(hidden)]
 pub mod addresses;
@@ -161,12 +164,12 @@ mod operator;
 #[doc(hidden)]
 pub mod output;
 #[doc(hidden)]
+pub mod parts;
+#[doc(hidden)]
 pub mod report;
 mod service;
-#[doc(hidden)]
 pub mod stdio;
 mod streams;
-#[doc(hidden)]
 pub mod tls;
 pub mod units;
 
@@ -178,18 +181,13 @@ pub use self::failure::Failure;
 pub use self::json::refuse_unknown_fields;
 pub use self::node::Node;
 pub use self::node::args::NodeArgs;
+pub use self::node::process::NodeProcess;
+pub use self::node::settings::NodeSettings;
 pub use self::operator::OperatorCommand;
+#[doc(inline)]
+pub use self::report::status_json;
 pub use self::service::{Service, run};
 pub use self::streams::use_streams;
-
-#[doc(hidden)]
-pub mod parts {
-    pub use crate::client::argument_or_stdin;
-    pub use crate::command_line::{file_path, variables};
-    pub use crate::node::process::{Process, Task};
-    pub use crate::node::settings::{SNAPSHOT_LOG_BYTES, Settings};
-    pub use crate::operator::with_ids;
-}
 
 /// Compiles the service in the README of the workspace.
 #[cfg(doctest)]

@@ -25,7 +25,7 @@ use futures::FutureExt;
 use raft_rsm::storage::Inspection;
 use raft_rsm::{Leadership, Options, Raft, StateMachine};
 
-use self::process::{Process, Task};
+use self::process::{NodeProcess, Task};
 use crate::NodeArgs;
 use crate::failure::Failure;
 use crate::http::Routes;
@@ -36,7 +36,8 @@ type Change = Box<dyn FnOnce(&mut Options) + Send>;
 
 /// The parts of a node: a state machine, its HTTP routes, and the work of the leader.
 ///
-/// [`crate::Service`] makes a program of it. In a program of your own, call [`Node::run`].
+/// [`crate::Service`] makes a program of it. In a program of your own, call [`Node::run`]. If the
+/// state machine or the routes need the address of the node, use [`NodeProcess`] instead.
 #[must_use]
 pub struct Node<M: StateMachine> {
     machine: M,
@@ -87,9 +88,9 @@ impl<M: StateMachine> Node<M> {
         let Node { machine, routes, changes, tasks } = self;
         let settings =
             args.settings(|options| changes.into_iter().for_each(|change| change(options)))?;
-        let Some(process) = Process::prepare(settings).await? else { return Ok(()) };
+        let Some(process) = NodeProcess::prepare(settings).await? else { return Ok(()) };
         let client = process.client();
-        let outcome = process.run(machine, routes, client, tasks).await;
+        let outcome = process.run_tasks(machine, client, routes, tasks).await;
         finish();
         outcome
     }

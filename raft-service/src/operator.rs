@@ -88,8 +88,11 @@ impl OperatorCommand {
         self.run_with("raft", tools).await
     }
 
-    /// Does the same as [`OperatorCommand::run`]. New bearer tokens begin with `prefix`.
-    #[doc(hidden)]
+    /// Does the same as [`OperatorCommand::run`]. The bearer tokens that the command `token` creates
+    /// begin with `prefix` instead of `raft`, so that a scanner for secrets can tell their service.
+    ///
+    /// # Errors
+    /// The command has failed.
     pub async fn run_with_token_prefix(self, prefix: &str) -> Result<(), Failure> {
         self.run_with(prefix, None).await
     }

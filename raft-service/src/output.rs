@@ -43,7 +43,11 @@ pub fn table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) -> String
     text
 }
 
-/// Prints a line on stdout.
+/// Prints a line on stdout, and waits until it is written. If the reader has closed stdout, as `head`
+/// does, the line is dropped without an error. `println!` would panic then.
+///
+/// # Errors
+/// The write has failed for another reason, such as a full disk.
 pub fn print_line(line: &str) -> Result<(), Failure> {
     print(format!("{line}\n").as_bytes())
 }

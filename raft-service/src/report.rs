@@ -35,7 +35,8 @@ pub fn stalled_followers(status: &Status) -> impl Iterator<Item = String> {
     stall_warnings(status).map(|(id, text)| format!("node {id} {}", one_line(&text)))
 }
 
-/// Returns the status of a reachable node. `address` is where the other nodes reach it.
+/// Returns the status of a node as JSON, in the form that `status --json` prints for each reachable
+/// node. `address` is where the other nodes reach it. Later releases may add fields.
 #[must_use]
 pub fn status_json(address: &str, status: &Status) -> Value {
     json!({

@@ -3,6 +3,9 @@
 //! A node keeps running if the process that reads its log has ended or hangs, or if the disk that
 //! holds the log is full. For this, each stream has a thread that writes the lines. All other
 //! threads only put lines into its queue.
+//!
+//! So [`say`] and [`tell`] may drop lines. Print the result of a command with [`print_line`], which
+//! waits and reports an error.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -12,8 +15,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use clap::error::ErrorKind;
+use raft_rsm::Quoted;
 use serde_json::json;
 use tracing_subscriber::EnvFilter;
+
+#[doc(inline)]
+pub use crate::output::print_line;
 
 /// The maximum number of lines that wait for one stream. Further lines are dropped.
 const LINES_MAX: usize = 10_000;
@@ -142,6 +149,13 @@ pub fn usage(error: &clap::Error) -> ExitCode {
 #[must_use]
 pub fn one_line(message: &str) -> String {
     message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// Returns a name in quotes, for a message. Unlike `{:?}`, this keeps backslashes, quotes and combining
+/// marks as the user typed them. It escapes only characters that could break or reorder the line.
+#[must_use]
+pub fn quoted(name: &str) -> String {
+    Quoted(name).to_string()
 }
 
 /// Logs to stderr. `RUST_LOG` sets the log level, and `default_filter` applies without it. Does

@@ -1,6 +1,9 @@
-//! The options `--tls` and `--cluster-id` for the whole process. The examples need this form,
-//! because their released functions create clients and nodes without a parameter for TLS. Other
-//! programs use [`crate::ClientArgs`] and [`crate::NodeArgs`].
+//! The options `--tls` and `--cluster-id` for the whole process.
+//!
+//! Most programs need only [`ClientArgs`](crate::ClientArgs) and [`NodeArgs`](crate::NodeArgs), which
+//! have these options themselves. This module is for a command that declares its own `--cluster`, such as
+//! a worker without a time limit, and that creates its clients far from the command line. [`parse`]
+//! stores the two options, and [`client_options`] applies them.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -28,19 +31,25 @@ const OFFLINE: [&str; 3] = ["certs", "recover", "restore"];
 
 static CURRENT: RwLock<Option<Tls>> = RwLock::new(None);
 
-/// Returns the certificate of the process.
+/// Returns the certificate that [`parse`] has read. Returns `None` before that call, without `--tls`, and
+/// if the chosen subcommand has a `--tls` of its own.
+#[must_use]
 pub fn current() -> Option<Tls> {
     CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Returns the options of a client with the certificate and the cluster id of the process.
+/// Returns the options of a client of `list`, with the certificate and the cluster id that [`parse`] has
+/// stored.
 pub fn client_options(list: impl Into<Addresses>) -> ConnectOptions {
     ConnectOptions::new(list).cluster_id(cluster_id::current()).tls(current())
 }
 
-/// Parses a command line, and reads the certificate that `--tls` names. Before parsing, this
-/// function adds `--tls` to each subcommand that has `--cluster` and lacks `--tls`. It also adds `--cluster-id` to
-/// those subcommands that are clients. Options can also come from the environment and from a file.
+/// Parses a command line as [`crate::parse`] does, and stores `--tls` and `--cluster-id` for the process.
+///
+/// This function first adds the two options to each subcommand that has an argument with the id `cluster`
+/// and none with the id `tls`. A subcommand with the name `node` or `coordinator` gets
+/// `--tls-accept-plain` in place of `--cluster-id`. `certs`, `recover` and `restore` get neither option,
+/// because they open no connection.
 ///
 /// # Errors
 /// Prints the error or the requested help, and returns the exit code.

@@ -1,18 +1,18 @@
 //! The command `bench`: puts a load on the cluster and prints the results.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::{Addresses, Runtime};
-use raft_service::addresses::list;
-use raft_service::parts::with_ids;
-use raft_service::units::{memory_size, seconds};
 use serde_json::{Value, json};
 
+use super::{memory_size, seconds};
 use crate::bench::history::History;
 use crate::bench::{self, Latencies, Report};
+use crate::connect::with_ids;
 use crate::failure::Failure;
 use crate::output::{self, print, print_line};
 
@@ -31,7 +31,7 @@ with bench/ and a number that is new for each run. They are deleted at the end.
 The latencies are those of successful requests, accurate to 1 %. The exit code is 2 if no request succeeded.")]
 pub(super) struct BenchArgs {
     /// Some or all of the nodes: HOST:PORT,HOST:PORT,... or ID=HOST:PORT,ID=HOST:PORT,...
-    #[arg(long, value_name = "CLUSTER", value_parser = list)]
+    #[arg(long, value_name = "CLUSTER")]
     cluster: Addresses,
     /// Give up a request after this time without an answer
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
@@ -55,7 +55,7 @@ pub(super) struct BenchArgs {
     #[arg(long)]
     sessions: bool,
     /// Record every call and answer in this file as JSON lines: see kv-example/docs/history.md
-    #[arg(long, value_name = "FILE", value_parser = raft_service::parts::file_path())]
+    #[arg(long, value_name = "FILE", value_parser = file_path())]
     history: Option<PathBuf>,
     /// Keep the keys in the store
     #[arg(long)]
@@ -63,6 +63,14 @@ pub(super) struct BenchArgs {
     /// Print a JSON object
     #[arg(long)]
     json: bool,
+}
+
+/// Returns a parser for the path of a file that cannot be a standard stream.
+fn file_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| match path == Path::new("-") {
+        true => Err("this option needs a file, and no standard stream; for a file with this name, write ./-"),
+        false => Ok(path),
+    })
 }
 
 /// Parses the length of the values. The maximum that this function accepts is above the limit of

@@ -1,8 +1,9 @@
 //! The commands that read and write keys.
 
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::io::{self, BufReader, BufWriter, IsTerminal, Read, Seek, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,6 @@ use base64::write::EncoderWriter;
 use bytes::Bytes;
 use raft_rsm::ClientError;
 use raft_service::ClientArgs;
-use raft_service::parts::argument_or_stdin;
 use ring::digest::{self, Digest};
 use serde_json::{Value, json};
 
@@ -19,11 +19,15 @@ use super::{DeleteArgs, ExportArgs, GetArgs, ImportArgs, PutArgs, ScanArgs};
 use crate::clerk::{Clerk, DeleteError, PutError, TransactError};
 use crate::failure::Failure;
 use crate::output::{self, print, print_line, progress_bar, stdout_outcome};
+use crate::stdio::tell;
 use crate::store::{self, Condition, LeaseId, Transaction, Version, Versioned};
 use crate::text::{self, ExportError, Import, ImportError, Imported, Survey};
 
 /// The number of keys in one page of a scan.
 const PAGE_KEYS: u32 = 1000;
+
+/// The maximum size of a value on stdin, in bytes.
+const STDIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// The time limit for closing a session. A session that is not closed expires by itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,10 +41,29 @@ pub(super) fn print_result(json: bool, object: &Value, text: impl Display) -> Re
     print_line(&if json { object.to_string() } else { text.to_string() })
 }
 
+/// Returns the value in an argument, or that on stdin if the argument is missing. An empty stdin is an error,
+/// because a script with an unset variable would otherwise write an empty value.
+fn argument_or_stdin(argument: Option<OsString>) -> Result<Vec<u8>, Failure> {
+    if let Some(argument) = argument {
+        return Ok(argument.into_encoded_bytes());
+    }
+    if io::stdin().is_terminal() {
+        tell("Type the value, and end it with Ctrl-D.");
+    }
+    let mut bytes = Vec::new();
+    let problem = match io::stdin().take(STDIN_BYTES_MAX + 1).read_to_end(&mut bytes) {
+        Ok(0) => "the value is missing; give it as an argument or on stdin".to_owned(),
+        Ok(read) if read as u64 <= STDIN_BYTES_MAX => return Ok(bytes),
+        Ok(_) => format!("the value on stdin has more than {STDIN_BYTES_MAX} bytes"),
+        Err(error) => format!("cannot read the value from stdin: {error}"),
+    };
+    Err(Failure::environment(problem))
+}
+
 pub(super) async fn put(args: PutArgs) -> Result<(), Failure> {
     let PutArgs { cluster, key, value, version, lease, json } = args;
     let clerk = clerk(&cluster)?;
-    let value = Bytes::from(argument_or_stdin(value, "value")?);
+    let value = Bytes::from(argument_or_stdin(value)?);
     let expected = match version {
         Some(version) => Version(version),
         None => {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raft_service::ClientArgs;
-use raft_service::units::seconds;
 use serde_json::json;
 
 use super::clients::{clerk, print_result};
+use super::seconds;
 use crate::clerk::LeaseError;
 use crate::failure::Failure;
 use crate::output::print_line;

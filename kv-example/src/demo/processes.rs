@@ -33,9 +33,14 @@ impl Processes {
         let cluster = self.cluster.to_string();
         let data = self.dir.path().join(id.to_string());
         let mut command = Command::new(std::env::current_exe()?);
-        for name in raft_service::parts::variables() {
-            command.env_remove(name);
+        // Do not pass on options from the environment: they belong to another cluster.
+        for (variable, _) in std::env::vars_os() {
+            if variable.as_encoded_bytes().starts_with(b"RAFT_") {
+                command.env_remove(variable);
+            }
         }
+        // Only this process may report to systemd.
+        command.env_remove("NOTIFY_SOCKET");
         command.args([self.subcommand, "--id", &id.to_string(), "--cluster", &cluster]);
         command.args((!data.exists()).then_some("--init")).arg("--data").arg(data);
         command.env("RUST_LOG", "error").stdin(Stdio::null()).stdout(Stdio::null());

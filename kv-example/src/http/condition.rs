@@ -3,9 +3,9 @@
 use axum::http::HeaderMap;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use raft_service::http::HttpError;
-use raft_service::http::head::only;
 
-use super::Node;
+use super::request::only;
+use super::{Node, error};
 use crate::store::{Revision, Version};
 
 impl Node {
@@ -69,7 +69,7 @@ fn of_tag(tag: &[u8]) -> Result<Condition, HttpError> {
 }
 
 fn bad(message: &str) -> HttpError {
-    HttpError::bad("bad-condition", message)
+    error::bad("bad-condition", message)
 }
 
 #[cfg(test)]

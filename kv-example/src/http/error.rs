@@ -1,19 +1,29 @@
 //! The errors that concern keys, leases and the limits of the store.
 
-use axum::http::StatusCode;
+use axum::http::header::ETAG;
+use axum::http::{HeaderValue, StatusCode};
 use raft_service::http::HttpError;
 
 use crate::limits::LimitError;
 use crate::store::{Command, Version};
 
-/// Returns the error for a key that does not have the expected version.
-pub(super) fn version_mismatch(current: Version) -> HttpError {
+/// Returns the error for an invalid request.
+pub(super) fn bad(code: &'static str, message: impl ToString) -> HttpError {
+    HttpError::new(StatusCode::BAD_REQUEST, code, message)
+}
+
+/// Returns the error for a key that does not have the expected version. `tag` is its current entity tag.
+pub(super) fn version_mismatch(current: Version, tag: Option<HeaderValue>) -> HttpError {
     let message = match current {
         Version::ABSENT => "the key does not exist".to_owned(),
         current => format!("the key has version {current}"),
     };
     let error = HttpError::new(StatusCode::PRECONDITION_FAILED, "version-mismatch", message);
-    error.with("current_version", current.0)
+    let error = error.with("current_version", current.0);
+    match tag {
+        Some(tag) => error.with_header(ETAG, tag),
+        None => error,
+    }
 }
 
 pub(super) fn no_key() -> HttpError {
@@ -43,6 +53,6 @@ pub(super) fn of_limit(error: LimitError, command: &Command) -> HttpError {
         LimitError::Key { .. } => large("key-too-large"),
         LimitError::Value { .. } => large("value-too-large"),
         LimitError::Transaction { .. } => large("transaction-too-large"),
-        LimitError::Ttl { .. } => HttpError::bad("ttl-too-long", &message),
+        LimitError::Ttl { .. } => bad("ttl-too-long", &message),
     }
 }

@@ -4,13 +4,14 @@
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::HeaderValue;
-use raft_service::http::{Origin, head, json};
+use axum::response::IntoResponse;
+use raft_service::http::{Json, Origin};
 
 use super::{condition, key, tags, transactions, watches};
 
 const HEADERS: [&str; 5] = ["host", "origin", "if-match", "if-none-match", "idempotency-key"];
 
-/// Passes the input to each parser of this server: as a key, as a position of a watch, as a body,
+/// Passes the input to each parser of the store's routes: as a key, as a position of a watch, as a body,
 /// and line by line as header values. No parser may panic, and keys and positions must survive a
 /// round trip. This function does not test the parsing of the request itself, which hyper does.
 pub fn http(input: &[u8]) {
@@ -24,7 +25,7 @@ pub fn http(input: &[u8]) {
         }
         let _ = text.parse::<Origin>();
     }
-    let _ = json::parse(input).map(transactions::transaction);
+    let _ = Json::from_bytes(input).map(|Json(asked)| transactions::transaction(asked));
 
     let mut request = Request::new(Body::empty());
     for (name, line) in HEADERS.into_iter().cycle().zip(input.split(|byte| *byte == b'\n')) {
@@ -36,9 +37,9 @@ pub fn http(input: &[u8]) {
     }
     let headers = request.headers();
     let _ = tags::precondition(headers, &HeaderValue::from_static("\"7\""));
-    let mut errors = head::errors_of(&request);
-    errors.extend(condition::condition(headers).err());
-    assert!(errors.iter().all(|error| error.on_the_wire().starts_with(b"HTTP/1.1 4")));
+    if let Err(error) = condition::condition(headers) {
+        assert!(error.into_response().status().is_client_error());
+    }
 }
 
 #[test]

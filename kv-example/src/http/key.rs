@@ -3,6 +3,8 @@
 use axum::http::Uri;
 use raft_service::http::HttpError;
 
+use super::error;
+
 /// The part of a path before the key.
 pub(super) const PREFIX: &str = "/v1/kv/";
 
@@ -13,7 +15,7 @@ pub(super) fn of(uri: &Uri) -> Result<String, HttpError> {
 
 pub(super) fn decode(segment: &str) -> Result<String, HttpError> {
     if segment.contains('/') {
-        return Err(HttpError::bad(
+        return Err(error::bad(
             "bad-key",
             "a key must be one segment of the path; send a / in the key as %2F, and let no proxy decode it",
         ));
@@ -30,14 +32,14 @@ pub(super) fn decode(segment: &str) -> Result<String, HttpError> {
         match byte.and_then(|byte| u8::try_from(byte).ok()) {
             Some(byte) => bytes.push(byte),
             None => {
-                return Err(HttpError::bad(
+                return Err(error::bad(
                     "bad-key",
                     "a % in a path must be followed by two hexadecimal digits; send a % in the key as %25",
                 ));
             }
         }
     }
-    String::from_utf8(bytes).map_err(|_| HttpError::bad("bad-key", "a key must be UTF-8 text"))
+    String::from_utf8(bytes).map_err(|_| error::bad("bad-key", "a key must be UTF-8 text"))
 }
 
 #[cfg(test)]

@@ -5,20 +5,20 @@ use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, ETAG};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use raft_service::http::head::IDEMPOTENCY_KEY;
-use raft_service::http::held::holding;
-use raft_service::http::json::{NoParameters, parameters};
-use raft_service::http::{Consistency, HttpError, Json};
+use raft_service::http::{HttpError, Json};
 use serde::{Deserialize, Serialize};
 
+use super::request::{NoParameters, parameters};
 use super::tags::{Precondition, conditions, precondition};
 use super::write::carry_out;
 use super::{Node, error, key};
+use crate::connect::Consistency;
 use crate::store::{Answer, Command, LeaseId, Query, Response as Outcome, Version, Versioned};
 
 pub(super) const KV_CREATED_REVISION: HeaderName = HeaderName::from_static("kv-created-revision");
 pub(super) const KV_MODIFIED_REVISION: HeaderName = HeaderName::from_static("kv-modified-revision");
 pub(super) const KV_LEASE: HeaderName = HeaderName::from_static("kv-lease");
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -38,7 +38,7 @@ pub(super) async fn get(node: Node, request: Request) -> Result<Response, HttpEr
             match precondition(&conditions, &tag) {
                 Precondition::Holds => {}
                 Precondition::Failed => {
-                    return Err(error::version_mismatch(versioned.version).with_etag(Some(tag)));
+                    return Err(error::version_mismatch(versioned.version, Some(tag)));
                 }
                 Precondition::NotModified => {
                     return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
@@ -46,8 +46,8 @@ pub(super) async fn get(node: Node, request: Request) -> Result<Response, HttpEr
             }
             // The response keeps the value in memory until it is sent, even if the key is deleted.
             // The value therefore counts against the memory budget.
-            let reservation = node.caller.context().responses().take(versioned.value.len())?;
-            Ok(holding(value_response(versioned, tag), reservation))
+            let reservation = node.caller.reserve(versioned.value.len())?;
+            Ok(reservation.attach(value_response(versioned, tag)))
         }
         Answer::Value(None) => Err(error::no_key()),
         Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {
@@ -75,7 +75,7 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
     let may_be_duplicate = request.headers().contains_key(IDEMPOTENCY_KEY);
     let read = {
         let (head, body) = request.into_parts();
-        node.caller.context().read_body(&head.headers, body, node.limits.value_bytes_max).await?
+        node.caller.read_body(&head.headers, body, node.limits.value_bytes_max).await?
     };
     let value = read.bytes.clone();
     let lease = lease.map(LeaseId);
@@ -99,9 +99,9 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
         }
         Outcome::VersionMismatch { current } => {
             let tag = node.tag_after_write(key, current, |_| true).await;
-            Err(error::version_mismatch(current).with_etag(tag))
+            Err(error::version_mismatch(current, tag))
         }
-        Outcome::NoKey => Err(error::version_mismatch(Version::ABSENT)),
+        Outcome::NoKey => Err(error::version_mismatch(Version::ABSENT, None)),
         Outcome::NoLease => Err(error::no_lease(StatusCode::CONFLICT)),
         Outcome::TooMany => Err(error::lease_full()),
         Outcome::Deleted { .. }
@@ -119,14 +119,14 @@ pub(super) async fn delete(node: Node, request: Request) -> Result<StatusCode, H
     let NoParameters {} = parameters(request.uri())?;
     let version = node.condition(request.headers())?;
     if version == Some(Version::ABSENT) {
-        return Err(HttpError::bad("bad-condition", "a DELETE cannot have If-None-Match"));
+        return Err(error::bad("bad-condition", "a DELETE cannot have If-None-Match"));
     }
     let command = Command::Delete { key: key.clone(), version };
     match carry_out(&node, command).await? {
         Outcome::Deleted { .. } => Ok(StatusCode::NO_CONTENT),
         Outcome::VersionMismatch { current } => {
             let tag = node.tag_after_write(key, current, |_| true).await;
-            Err(error::version_mismatch(current).with_etag(tag))
+            Err(error::version_mismatch(current, tag))
         }
         Outcome::NoKey => Err(error::no_key()),
         Outcome::Written { .. }

@@ -8,13 +8,13 @@ use axum::http::header::{FORWARDED, LOCATION, VIA};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
-use raft_service::http::HttpError;
-use raft_service::http::json::{self, NoParameters, Parameters, json_response};
+use raft_service::http::{HttpError, Json};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::request::{NoParameters, Parameters};
 use super::write::carry_out;
-use super::{Node, error};
+use super::{Node, error, json_response};
 use crate::store::{Answer, Command, LeaseId, LeaseInfo, Query, Response as Outcome};
 
 /// The maximum size of the body of a request for a lease.
@@ -35,7 +35,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Id {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Id, HttpError> {
         match Path::<u64>::from_request_parts(parts, state).await {
             Ok(Path(id)) => Ok(Id(LeaseId(id))),
-            Err(_) => Err(HttpError::bad("bad-lease", "the id of a lease must be a number")),
+            Err(_) => Err(error::bad("bad-lease", "the id of a lease must be a number")),
         }
     }
 }
@@ -48,11 +48,11 @@ pub(super) async fn grant(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let read = node.caller.context().read_body(&headers, body, BODY_BYTES_MAX).await?;
-    let GrantBody { ttl_seconds } = json::parse(&read.bytes)?;
+    let read = node.caller.read_body(&headers, body, BODY_BYTES_MAX).await?;
+    let Json(GrantBody { ttl_seconds }) = Json::from_bytes(&read.bytes)?;
     let ttl = Duration::try_from_secs_f64(ttl_seconds).ok().filter(|ttl| !ttl.is_zero());
     let Some(ttl) = ttl else {
-        return Err(HttpError::bad("bad-json", "ttl_seconds must be a number greater than 0"));
+        return Err(error::bad("bad-json", "ttl_seconds must be a number greater than 0"));
     };
     match carry_out(&node, Command::Grant { ttl }).await? {
         Outcome::Granted { lease } => {

@@ -1,11 +1,12 @@
 //! `/v1/kv`: lists keys, page by page.
 
-use raft_service::http::json::Parameters;
-use raft_service::http::{Consistency, HttpError, Json};
+use raft_service::http::{HttpError, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::request::Parameters;
 use super::{Node, error};
+use crate::connect::Consistency;
 use crate::output::entry_json;
 use crate::store::{Answer, Page, Query};
 
@@ -32,7 +33,7 @@ pub(super) async fn get(
     let limit = limit.unwrap_or(LIMIT_DEFAULT);
     if !(1..=LIMIT_MAX).contains(&limit) {
         let message = format!("limit is {limit}; expected a number from 1 to {LIMIT_MAX}");
-        return Err(HttpError::bad("bad-query", message));
+        return Err(error::bad("bad-query", message));
     }
     match node.caller.query_with(Query::Scan { prefix, after, limit }, consistency.into()).await? {
         Answer::Page(page) => Ok(Json(page_json(&page))),

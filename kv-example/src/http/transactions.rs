@@ -3,14 +3,14 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use raft_service::http::HttpError;
-use raft_service::http::json::{self, NoParameters, Parameters, json_response};
+use raft_service::http::{HttpError, Json};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::entry::value_of;
+use super::request::{NoParameters, Parameters};
 use super::write::carry_out;
-use super::{Node, error};
+use super::{Node, error, json_response};
 use crate::limits::TRANSACTION_PARTS_MAX;
 use crate::output::quoted;
 use crate::store::{
@@ -63,10 +63,9 @@ pub(super) async fn post(
     body: Body,
 ) -> Result<Response, HttpError> {
     let transaction = {
-        let read =
-            node.caller.context().read_body(&headers, body, node.transaction_bytes_max()).await?;
-        transaction(json::parse(&read.bytes)?)
-            .map_err(|problem| HttpError::bad("bad-json", problem))?
+        let read = node.caller.read_body(&headers, body, node.transaction_bytes_max()).await?;
+        let Json(asked) = Json::from_bytes(&read.bytes)?;
+        transaction(asked).map_err(|problem| error::bad("bad-json", problem))?
     };
     match carry_out(&node, Command::Transact(transaction)).await? {
         Outcome::Committed { revision } => {

@@ -13,16 +13,13 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::response::sse::Event as Sse;
 use futures::stream::{self, StreamExt};
-use raft_service::http::HttpError;
-use raft_service::http::events::{self, KEEP_ALIVE, LAST_EVENT_ID};
-use raft_service::http::head::only;
-use raft_service::http::json::Parameters;
 use raft_service::http::limits::WRITE_TIMEOUT;
-use raft_service::http::memory_budget::Reservation;
+use raft_service::http::{HttpError, Reservation, StreamPermit};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::OwnedSemaphorePermit;
 
+use super::events::{self, KEEP_ALIVE, LAST_EVENT_ID};
+use super::request::{Parameters, only};
 use super::{Node, error};
 use crate::output::entry_json;
 use crate::store::{Answer, Change, Changes, Cursor, Event, Query, Revision};
@@ -146,7 +143,7 @@ struct Watch {
     sent: Cursor,
     /// The memory that is reserved for the latest events until the client has read all of them.
     reservation: Option<Reservation>,
-    _permit: OwnedSemaphorePermit,
+    _permit: StreamPermit,
 }
 
 impl Watch {
@@ -157,7 +154,7 @@ impl Watch {
         prefix: String,
         from: Option<Cursor>,
     ) -> Result<(Vec<Item>, Watch), NoWatch> {
-        let permit = node.caller.context().open_stream()?;
+        let permit = node.caller.open_stream()?;
         let from = match from {
             Some(from) => from,
             None => Cursor::from(node.revision().await?.next()),
@@ -169,7 +166,7 @@ impl Watch {
         }
     }
 
-    fn new(node: Node, prefix: String, from: Cursor, permit: OwnedSemaphorePermit) -> Watch {
+    fn new(node: Node, prefix: String, from: Cursor, permit: StreamPermit) -> Watch {
         let next = Cursor::after_watched(from.revision, from.skip);
         Watch { node, prefix, next, sent: from, reservation: None, _permit: permit }
     }
@@ -187,29 +184,24 @@ impl Watch {
             // The memory that was reserved is too small for the new changes, so it is released for
             // other requests.
             self.reservation = None;
-            if let Ok(reservation) = self.node.caller.context().responses().take(bytes) {
+            if let Ok(reservation) = self.node.caller.reserve(bytes) {
                 self.reservation = Some(reservation);
                 return Ok(changes);
             }
             drop(changes);
             // Other responses use the memory. The node disconnects clients that do not read within
             // this time, which releases their memory.
-            let reservation = tokio::time::timeout(
-                WRITE_TIMEOUT,
-                self.node.caller.context().responses().wait_for(bytes),
-            );
-            self.reservation = Some(reservation.await.map_err(|_| HttpError::no_memory())??);
+            self.reservation = Some(self.node.caller.reserve_within(bytes, WRITE_TIMEOUT).await?);
         }
     }
 
     async fn ask_the_store(&self, wait: Duration) -> Result<Changes, HttpError> {
         let query = Query::Changes { prefix: self.prefix.clone(), from: self.next };
-        match self.node.caller.raft().query_when_ready(query, wait).await {
-            Ok(Answer::Changes(changes)) => Ok(changes),
-            Ok(Answer::Value(_) | Answer::Page(_) | Answer::Lease(_) | Answer::About(_)) => {
+        match self.node.caller.query_when_ready(query, wait).await? {
+            Answer::Changes(changes) => Ok(changes),
+            Answer::Value(_) | Answer::Page(_) | Answer::Lease(_) | Answer::About(_) => {
                 Err(error::wrong_kind())
             }
-            Err(error) => Err(self.node.caller.context().read_error(error).await),
         }
     }
 
@@ -295,7 +287,7 @@ pub(super) fn place(text: &str, name: &str) -> Result<Cursor, HttpError> {
         None => {
             let message =
                 format!("{name} must be a revision, or the id of an event (revision.skip)");
-            Err(HttpError::bad("bad-query", message))
+            Err(error::bad("bad-query", message))
         }
     }
 }

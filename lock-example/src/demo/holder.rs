@@ -32,9 +32,13 @@ impl Holder {
         let program = std::env::current_exe().map_err(Failure::environment)?;
         let mut command = Command::new(program);
         // Do not pass on options from the environment: they belong to another cluster.
-        for name in raft_service::parts::variables() {
-            command.env_remove(name);
+        for (variable, _) in std::env::vars_os() {
+            if variable.as_encoded_bytes().starts_with(b"RAFT_") {
+                command.env_remove(variable);
+            }
         }
+        // Only this process may report to systemd.
+        command.env_remove("NOTIFY_SOCKET");
         let mut child = command
             .args(["hold", "--cluster", cluster, "--name", name, "--file"])
             .arg(file)

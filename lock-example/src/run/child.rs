@@ -71,7 +71,7 @@ pub(super) fn start(command: &[OsString], variables: &[(&str, &str)]) -> Result<
         let program = program.to_string_lossy();
         NotStarted {
             code,
-            problem: format!("cannot start {}: {error}", raft_rsm::Quoted(&program)),
+            problem: format!("cannot start {}: {error}", raft_service::stdio::quoted(&program)),
         }
     })
 }

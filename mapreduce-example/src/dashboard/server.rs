@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use axum::Router;
+use raft_service::NodeSettings;
 use raft_service::http::{self, Options, StartError};
-use raft_service::parts::Settings;
 
 use crate::failure::Failure;
 use crate::stdio::tell;
@@ -24,7 +24,7 @@ pub(crate) enum Readers {
 
 /// Adapts the HTTP settings of the command `coordinator`. Only `--http-tokens` turns HTTPS on,
 /// because earlier releases serve the page without it even if the node has a certificate.
-pub(crate) fn configure(settings: &mut Settings) -> Readers {
+pub(crate) fn configure(settings: &mut NodeSettings) -> Readers {
     let Some(http) = &mut settings.http else { return Readers::All };
     settings.is_http_plain = http.tokens.is_none();
     if settings.is_http_plain {

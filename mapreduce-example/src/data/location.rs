@@ -18,11 +18,11 @@ use object_store::{
     CopyMode, CopyOptions, GetOptions, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     ObjectStoreExt, ObjectStoreScheme, PutMode, PutOptions, PutPayload,
 };
-#[cfg(feature = "cloud")]
-use raft_service::object_stores::open;
 use url::Url;
 
 use super::object::{ObjectLimits, copy, is_same};
+#[cfg(feature = "cloud")]
+use super::object_stores::open;
 use super::wait::wait_while;
 use crate::task::{Stop, TaskError};
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_rsm::Quoted;
+use raft_service::stdio::quoted;
 
 use super::Job;
 use crate::data::{DataError, Stores, sample_lines};
@@ -61,7 +61,7 @@ pub struct Sample {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JobError {
     /// No job is registered under this name.
-    #[error("there is no job {}: the jobs are {known}", Quoted(.name))]
+    #[error("there is no job {}: the jobs are {known}", quoted(.name))]
     UnknownJob {
         /// The unknown name.
         name: String,
@@ -69,7 +69,7 @@ pub enum JobError {
         known: String,
     },
     /// The job has no argument of this name.
-    #[error("the job {job} has no argument {}: {known}", Quoted(.name))]
+    #[error("the job {job} has no argument {}: {known}", quoted(.name))]
     UnknownArgument {
         /// The name of the job.
         job: &'static str,

@@ -55,7 +55,7 @@ pub(super) fn kind() -> Kind {
     Kind::new("grep", about, |arguments| {
         let pattern = arguments.get("pattern").map_or("", String::as_str);
         Grep::new(pattern)
-            .map_err(|error| format!("pattern {}: {error}", raft_rsm::Quoted(pattern)))
+            .map_err(|error| format!("pattern {}: {error}", crate::stdio::quoted(pattern)))
     })
     .with_argument(pattern)
 }

@@ -35,7 +35,9 @@ pub(super) fn kind() -> Kind {
     Kind::new("top-n", about, |arguments| {
         let text = arguments.get("n").map_or("", String::as_str);
         let n = text.parse().ok().and_then(TopN::new);
-        n.ok_or_else(|| format!("n is a number from 1 to {N_MAX}, not {}", raft_rsm::Quoted(text)))
+        n.ok_or_else(|| {
+            format!("n is a number from 1 to {N_MAX}, not {}", crate::stdio::quoted(text))
+        })
     })
     .with_argument(n)
     .with_reducers_max(1)

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raft_rsm::Cluster;
-use raft_service::addresses::free_ports;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -320,9 +320,13 @@ impl Children {
     fn begin(&mut self, role: Role, is_first: bool) -> Result<(), Failure> {
         let mut command = Command::new(&self.program);
         // Do not pass on options from the environment: they belong to another cluster.
-        for name in raft_service::parts::variables() {
-            command.env_remove(name);
+        for (variable, _) in std::env::vars_os() {
+            if variable.as_encoded_bytes().starts_with(b"RAFT_") {
+                command.env_remove(variable);
+            }
         }
+        // Only this process may report to systemd.
+        command.env_remove("NOTIFY_SOCKET");
         let cluster = self.cluster.to_string();
         match role {
             Role::Coordinator(id) => {
@@ -411,4 +415,22 @@ fn is_worker(role: &Role) -> bool {
         Role::Worker(_) => true,
         Role::Coordinator(_) => false,
     }
+}
+
+/// Returns a cluster of nodes 1 to `nodes`, on free ports of the loopback
+/// interface. Another process can still take such a port before a node does.
+fn free_ports(nodes: u64) -> Result<Cluster, Failure> {
+    let cannot = |error: std::io::Error| {
+        Failure::environment(format!("cannot listen on the loopback interface: {error}"))
+    };
+    // All listeners are open at the same time, so that their ports differ.
+    let listeners = (0..nodes)
+        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+        .collect::<std::io::Result<Vec<_>>>()
+        .map_err(cannot)?;
+    let mut members = Vec::new();
+    for (id, listener) in (1..).zip(&listeners) {
+        members.push(format!("{id}={}", listener.local_addr().map_err(cannot)?));
+    }
+    members.join(",").parse().map_err(Failure::environment)
 }

@@ -10,8 +10,6 @@ mod full_disk;
 mod hangs;
 mod operator;
 mod runs;
-#[cfg(feature = "cloud")]
-mod slow_buckets;
 mod staged;
 mod stored;
 mod tls;

@@ -17,8 +17,12 @@ use super::error::HttpError;
 use super::limits::{BODY_PAUSE_MAX, transfer_time_max};
 use super::memory_budget::{Budget, Reservation};
 
-/// The body of a request, and the memory reserved for it.
-pub struct Read {
+/// The body of a request, from [`Caller::read_body`](super::Caller::read_body). It counts against the
+/// server's memory for request bodies until this value is dropped.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct RequestBody {
+    /// The whole body.
     pub bytes: Bytes,
     _reservation: Option<Reservation>,
 }
@@ -33,7 +37,7 @@ pub(super) async fn read(
     headers: &HeaderMap,
     body: Body,
     bytes_max: usize,
-) -> Result<Read, HttpError> {
+) -> Result<RequestBody, HttpError> {
     let too_large = || {
         let message = format!("the body is larger than the limit of {bytes_max} bytes");
         HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "body-too-large", message)
@@ -63,7 +67,7 @@ pub(super) async fn read(
         }
         bytes.extend_from_slice(&part);
     }
-    Ok(Read { bytes: bytes.into(), _reservation: reservation })
+    Ok(RequestBody { bytes: bytes.into(), _reservation: reservation })
 }
 
 fn unread(error: &axum::Error) -> HttpError {

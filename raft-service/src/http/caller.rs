@@ -3,13 +3,20 @@
 use std::any::{Any, type_name};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::FromRequestParts;
+use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use raft_rsm::{Access, Consistency, Principal, Raft, StateMachine};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
 
+use super::body::RequestBody;
 use super::context::Context;
 use super::error::HttpError;
+use super::memory_budget::Reservation;
 
 /// The client of a request, and its access to the replica. A handler takes it as an argument.
 ///
@@ -102,11 +109,87 @@ impl<M: StateMachine> Caller<M> {
         Err(self.context.read_error(error).await)
     }
 
+    /// Answers a query when the state machine is ready for it, or after `wait`, as
+    /// [`Raft::query_when_ready`] does.
+    ///
+    /// # Errors
+    /// This node cannot answer now.
+    pub async fn query_when_ready(
+        &self,
+        query: M::Query,
+        wait: Duration,
+    ) -> Result<M::Answer, HttpError> {
+        let error = match self.raft.query_when_ready(query, wait).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        Err(self.context.read_error(error).await)
+    }
+
+    /// Reads a request body of at most `bytes_max` bytes. Unlike the extractors of axum, this method keeps
+    /// to the server's limit on the memory of all bodies together.
+    ///
+    /// # Errors
+    /// The body is too large (`413`), too slow (`408`) or incomplete (`400`), or other bodies use the
+    /// memory (`503`).
+    pub async fn read_body(
+        &self,
+        headers: &HeaderMap,
+        body: Body,
+        bytes_max: usize,
+    ) -> Result<RequestBody, HttpError> {
+        let read = self.context.read_body(headers, body, bytes_max).await;
+        read.map_err(|error| self.context.with_effect(error))
+    }
+
+    /// Reserves `bytes` of the server's memory for responses. Without a reservation, many clients that read
+    /// large responses slowly could use up the memory of the node. A request for more than the limit of
+    /// the server reserves all of it.
+    ///
+    /// # Errors
+    /// `503` with the code `busy`, if other responses use the memory.
+    pub fn reserve(&self, bytes: usize) -> Result<Reservation, HttpError> {
+        self.context.responses().take(bytes).map_err(|error| self.context.with_effect(error))
+    }
+
+    /// Like [`Caller::reserve`], but waits up to `wait` for other responses to release the memory. Drop
+    /// the data of the response before you wait, and fetch it again afterwards.
+    ///
+    /// # Errors
+    /// `503` with the code `busy`, if the time is over.
+    pub async fn reserve_within(
+        &self,
+        bytes: usize,
+        wait: Duration,
+    ) -> Result<Reservation, HttpError> {
+        let reserved = timeout(wait, self.context.responses().wait_for(bytes)).await;
+        let reserved = reserved.unwrap_or_else(|_| Err(HttpError::no_memory()));
+        reserved.map_err(|error| self.context.with_effect(error))
+    }
+
+    /// Counts the response as an open stream. Keep the permit in the stream. A connection with a stream is
+    /// never idle, so without this limit, streams could take all connections of the server.
+    ///
+    /// # Errors
+    /// `503` with the code `busy`, if [too many](super::limits::STREAMS_MAX) streams are open.
+    pub fn open_stream(&self) -> Result<StreamPermit, HttpError> {
+        let permit = self.context.open_stream().map_err(|error| self.context.with_effect(error))?;
+        Ok(StreamPermit { _permit: permit })
+    }
+
     #[doc(hidden)]
     #[must_use]
     pub fn context(&self) -> &Arc<Context> {
         &self.context
     }
+}
+
+/// The permit for one open stream, from [`Caller::open_stream`].
+#[derive(Debug)]
+#[must_use = "the stream no longer counts as open when this value is dropped"]
+#[non_exhaustive]
+pub struct StreamPermit {
+    _permit: OwnedSemaphorePermit,
 }
 
 impl<M: StateMachine, S: Sync> FromRequestParts<S> for Caller<M> {

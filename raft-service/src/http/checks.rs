@@ -130,7 +130,7 @@ fn rule(node: &Node, route: &str, method: &Method) -> Rule {
         "/healthz" | "/readyz" | "/leaderz" => Rule::Probe,
         "/" => Rule::Page,
         "/cluster" | "/cluster/" if node.extras.front_page.is_some() => Rule::Page,
-        _ if node.extras.event_source == Some(route) => Rule::EventSource,
+        _ if node.extras.event_sources.contains(&route) => Rule::EventSource,
         _ => Rule::Role(Access::Read),
     }
 }

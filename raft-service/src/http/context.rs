@@ -72,7 +72,7 @@ impl Context {
         headers: &HeaderMap,
         body: Body,
         bytes_max: usize,
-    ) -> Result<body::Read, HttpError> {
+    ) -> Result<body::RequestBody, HttpError> {
         body::read(&self.node.bodies, headers, body, bytes_max).await
     }
 

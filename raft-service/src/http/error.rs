@@ -1,7 +1,7 @@
 //! The common form of all error responses.
 
 use axum::http::header::{ETAG, RETRY_AFTER, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use raft_rsm::{NodeId, ProposeError, QueryError, Remembered, Status};
 use serde_json::{Map, Value, json};
@@ -22,7 +22,8 @@ pub struct HttpError {
     may_take_effect: bool,
     /// The value of `Retry-After`: the same request may succeed after this many seconds.
     retry_after_seconds: Option<u64>,
-    etag: Option<Box<HeaderValue>>,
+    /// Further headers of the response. The box keeps the error small.
+    headers: Option<Box<HeaderMap>>,
     more: Map<String, Value>,
 }
 
@@ -35,7 +36,7 @@ impl HttpError {
             message: message.to_string(),
             may_take_effect: false,
             retry_after_seconds: None,
-            etag: None,
+            headers: None,
             more: Map::new(),
         }
     }
@@ -46,8 +47,8 @@ impl HttpError {
         HttpError::new(StatusCode::BAD_REQUEST, code, message)
     }
 
-    /// Creates an error for a request that may succeed later or at another node.
-    #[doc(hidden)]
+    /// Creates an error for a request that has no effect, and may succeed later or at another node. It has
+    /// the status `503` and the header `Retry-After`.
     pub fn unavailable(code: &'static str, message: impl ToString) -> HttpError {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         HttpError { retry_after_seconds: Some(1), ..HttpError::new(status, code, message) }
@@ -73,8 +74,8 @@ impl HttpError {
         HttpError::unavailable("busy", "too many large requests or responses are in progress")
     }
 
-    /// Returns whether the same request may succeed later.
-    #[doc(hidden)]
+    /// Returns whether the same request may succeed later, which the statuses `503` and `504` mean.
+    #[must_use]
     pub fn is_temporary(&self) -> bool {
         matches!(self.status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT)
     }
@@ -98,11 +99,21 @@ impl HttpError {
         self
     }
 
+    /// Sets a header of the response, such as `ETag` or `Retry-After`.
+    #[must_use]
+    pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> HttpError {
+        self.headers.get_or_insert_default().insert(name, value);
+        self
+    }
+
     /// Sets the entity tag of the current value.
     #[doc(hidden)]
     #[must_use]
     pub fn with_etag(self, etag: Option<HeaderValue>) -> HttpError {
-        HttpError { etag: etag.map(Box::new), ..self }
+        match etag {
+            Some(etag) => self.with_header(ETAG, etag),
+            None => self,
+        }
     }
 
     pub(super) fn no_leader(status: &Status) -> HttpError {
@@ -228,8 +239,8 @@ impl IntoResponse for HttpError {
         if self.status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        if let Some(etag) = self.etag {
-            headers.insert(ETAG, *etag);
+        if let Some(more) = self.headers {
+            headers.extend(*more);
         }
         response
     }

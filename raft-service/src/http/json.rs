@@ -40,6 +40,17 @@ const MESSAGE_END_CHARS: usize = 400;
 #[derive(Clone, Copy, Debug)]
 pub struct Json<T>(pub T);
 
+impl<T: DeserializeOwned> Json<T> {
+    /// Parses JSON as the extractor does, for a body from [`Caller::read_body`](super::Caller::read_body).
+    /// The size of the decoded value is limited, but does not count against the memory of all bodies.
+    ///
+    /// # Errors
+    /// `400` with the code `bad-json`, or `413` if the value would take too much memory.
+    pub fn from_bytes(text: &[u8]) -> Result<Json<T>, HttpError> {
+        parse(text).map(Json)
+    }
+}
+
 impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
     type Rejection = HttpError;
 
@@ -54,7 +65,7 @@ pub(super) async fn read(
     context: &Context,
     request: Request,
     bytes_max: usize,
-) -> Result<body::Read, HttpError> {
+) -> Result<body::RequestBody, HttpError> {
     let (parts, body) = request.into_parts();
     context.read_body(&parts.headers, body, bytes_max.min(context.node.json_bytes_max)).await
 }

@@ -1,4 +1,4 @@
-//! The limits of the server.
+//! The limits of the server. `docs/http.md` in the repository says what a client gets beyond each of them.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(super) const BODIES_BYTES_MAX: u32 = 64 * 1024 * 1024;
 /// The maximum memory for all responses and events that are being sent, in bytes.
 pub(super) const RESPONSES_BYTES_MAX: u32 = 64 * 1024 * 1024;
 
-/// The maximum number of open subscriptions. Each holds a connection and a waiting query. A low
+/// The maximum number of open streams, such as subscriptions. Each holds a connection. A low
 /// limit on open files lowers this number.
 pub const STREAMS_MAX: usize = 256;
 

@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
+use axum::response::Response;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::HttpError;
+use super::held::holding;
 
 /// A budget of memory, shared by all request bodies or by all responses.
 pub struct Budget {
@@ -13,7 +15,11 @@ pub struct Budget {
     bytes_max: u32,
 }
 
-/// Reserved memory. Dropping this releases the memory.
+/// A share of the server's memory for responses, from [`Caller::reserve`](super::Caller::reserve).
+/// Dropping this value releases the share.
+#[derive(Debug)]
+#[must_use = "the memory is released when this value is dropped"]
+#[non_exhaustive]
 pub struct Reservation(OwnedSemaphorePermit);
 
 impl Budget {
@@ -48,8 +54,15 @@ impl Budget {
 }
 
 impl Reservation {
+    /// Returns the number of reserved bytes.
+    #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.num_permits()
+    }
+
+    /// Returns `response`, which now keeps this reservation until its body is sent or dropped.
+    pub fn attach(self, response: Response) -> Response {
+        holding(response, self)
     }
 
     /// Merges `more` into this reservation. Both must be from the same budget.

@@ -85,15 +85,64 @@ impl<M: StateMachine> Routes<M> {
         Routes { program: Some((program.to_owned(), version.to_owned())), ..self }
     }
 
+    /// Renames the metrics of the server. They are called `{prefix}_http_...`, and the number of open
+    /// streams is `{prefix}_http_{streams}`. Default: `raft` and `subscriptions`.
+    pub fn metric_names(mut self, prefix: &'static str, streams: &'static str) -> Routes<M> {
+        self.extras.metric_prefix = prefix;
+        self.extras.streams = streams;
+        self
+    }
+
+    /// Lets `GET` requests to `route` send their bearer token as the parameter `access_token`, because the
+    /// `EventSource` of a browser cannot set a header. `route` is a path as the router has it. Use this only
+    /// for streams, because proxies write URLs to their logs.
+    pub fn event_source(mut self, route: &'static str) -> Routes<M> {
+        self.extras.event_sources.push(route);
+        self
+    }
+
+    /// Lets the web pages of [other origins](super::Options::origins) read these headers of responses.
+    pub fn expose_headers(mut self, names: impl IntoIterator<Item = HeaderName>) -> Routes<M> {
+        self.extras.exposed_headers.extend(names);
+        self
+    }
+
+    /// Lets the error `not-leader` name the HTTP address of the leader, which Raft does not know. `find` gets
+    /// the id of the leader, the status of this node, and the id of the cluster. The request waits for it.
+    pub fn leader_address<F>(
+        mut self,
+        find: impl Fn(NodeId, Status, Option<ClusterId>) -> F + Send + Sync + 'static,
+    ) -> Routes<M>
+    where
+        F: Future<Output = Option<String>> + Send + 'static,
+    {
+        self.extras.http_address_of =
+            Some(Box::new(move |leader, status, cluster| find(leader, status, cluster).boxed()));
+        self
+    }
+
+    /// Serves a live page of your own at `/` and `/v1/status`. The page of the cluster moves to `/cluster`.
+    pub fn front_page(mut self, page: Page) -> Routes<M> {
+        self.extras.front_page = Some(page);
+        self
+    }
+
     #[doc(hidden)]
-    pub fn extras(self, extras: Extras) -> Routes<M> {
+    pub fn extras(self, mut extras: Extras) -> Routes<M> {
+        extras.event_sources.extend(extras.event_source);
         Routes { extras, ..self }
     }
 
-    /// Lets the requests with this method and route bypass the router, which must have the same
-    /// handler for them. `route` is a fixed path, or a prefix and a wildcard. The wildcard must match
-    /// no other route. The request lacks the extensions that extractors such as `Path` need.
-    #[doc(hidden)]
+    /// Lets the requests with this method and route bypass the router, which allocates and copies a lot for
+    /// each request. Use this for your most frequent requests. They pass the same checks as all others.
+    ///
+    /// Add the same handler with [`Routes::merge`] too, because the server does not always take the
+    /// shortcut. `route` is a fixed path, or a prefix and a wildcard, such as `/items/{*name}`. The wildcard
+    /// must match no other route. The request lacks the extensions that extractors such as `Path` and
+    /// [`Json`](super::Json) need, and layers of your router do not see it.
+    ///
+    /// # Panics
+    /// The server panics at its start if `route` has a parameter other than the wildcard.
     pub fn shortcut<F>(
         mut self,
         method: Method,
@@ -133,15 +182,17 @@ impl<M: StateMachine> fmt::Debug for Routes<M> {
     }
 }
 
-/// The settings with which the examples keep the interfaces of their earlier releases.
+/// The settings of [`Routes`] other than its handlers. The examples of release 0.1.2 set the fields directly.
 #[doc(hidden)]
 pub struct Extras {
     /// The first word in the names of the server's metrics.
     pub metric_prefix: &'static str,
     /// The word for streams of events, in a metric and in an error.
     pub streams: &'static str,
-    /// A route of the user that takes a token as the parameter `access_token`.
+    /// A route that [`Routes::extras`] adds to `event_sources`.
     pub event_source: Option<&'static str>,
+    /// The routes of the user that take a token as the parameter `access_token`.
+    pub event_sources: Vec<&'static str>,
     /// Further headers of responses that the pages of other origins may read.
     pub exposed_headers: Vec<HeaderName>,
     /// Finds the HTTP address of the leader, for the error `not-leader`.
@@ -162,6 +213,7 @@ impl Default for Extras {
             metric_prefix: "raft",
             streams: "subscriptions",
             event_source: None,
+            event_sources: Vec::new(),
             exposed_headers: Vec::new(),
             http_address_of: None,
             front_page: None,

@@ -62,6 +62,9 @@ pub struct Options {
     /// The maximum number of open connections. Beyond it, the connection that has been idle for
     /// longest is closed. Default: 1024.
     pub connections_max: usize,
+    /// Whether the server closes a new connection beyond [`Options::connections_max`] at once, instead of an
+    /// idle one. Default: `false`.
+    pub keeps_first_connections: bool,
     /// The origins whose web pages may use the node, besides the node's own. Default: none.
     pub origins: Vec<Origin>,
     /// Further host names of the node. By default, the server checks the header `Host` only for
@@ -92,6 +95,7 @@ impl Options {
             listen: listen.into(),
             advertise: None,
             connections_max: CONNECTIONS_MAX,
+            keeps_first_connections: false,
             origins: Vec::new(),
             hosts: Vec::new(),
             tls: None,
@@ -112,13 +116,9 @@ impl Options {
         }
     }
 
-    fn port(
-        &self,
-        policy: Policy,
-        budget: ConnectionBudget,
-        guard: Guard,
-        tls: Option<&TlsStatus>,
-    ) -> Port {
+    fn port(&self, budget: ConnectionBudget, guard: Guard, tls: Option<&TlsStatus>) -> Port {
+        let policy =
+            if self.keeps_first_connections { Policy::FirstCome } else { Policy::ReplaceIdle };
         let fit = budget.connections_max();
         let wanted = self.connections_max.max(1);
         if fit < wanted {
@@ -264,15 +264,14 @@ impl Server {
     }
 
     fn serve_replica(self, replica: Box<dyn Replica>, page: Page, routes: Bound) -> Serving {
-        let Server { listener, budget, guard, options, .. } = self;
+        let Server { listener, budget, guard, mut options, .. } = self;
         let fit = budget.connections_max();
         // A stream is never idle. So streams must leave some connections to other requests.
         let streams_max = STREAMS_MAX.min(fit / 2);
         page.limit_streams(fit / 4);
         let Bound { router, shortcuts, added_metrics, program, extras } = routes;
-        let policy =
-            if extras.keeps_first_connections { Policy::FirstCome } else { Policy::ReplaceIdle };
-        let port = options.port(policy, budget, guard, replica.status().tls.as_ref());
+        options.keeps_first_connections |= extras.keeps_first_connections;
+        let port = options.port(budget, guard, replica.status().tls.as_ref());
         let connections = Arc::clone(&port.connections);
         let node = Arc::new(Node {
             port,
@@ -306,7 +305,7 @@ impl Server {
         let Server { listener, budget, guard, options, .. } = self;
         let page = Page::of_host(host);
         page.limit_streams(budget.connections_max() / 4);
-        let port = options.port(Policy::ReplaceIdle, budget, guard, tls);
+        let port = options.port(budget, guard, tls);
         let connections = Arc::clone(&port.connections);
         let (stop, stopping) = watch::channel(false);
         let router = host::router(&Arc::new(Served { host: host.clone(), port, page, program }));
@@ -316,8 +315,11 @@ impl Server {
     }
 
     /// Serves only `router`, for a program that shows a page but has no replica. The server checks no
-    /// role, and checks the header `Host` of all clients. It runs until the runtime ends.
-    #[doc(hidden)]
+    /// role, and checks the header `Host` of all clients. It closes a new connection beyond
+    /// [`Options::connections_max`] at once, and runs until the runtime ends.
+    ///
+    /// # Panics
+    /// The caller is not on a tokio runtime.
     pub fn serve_page(self, router: Router) {
         let Server { listener, budget, guard, options, .. } = self;
         let origins = Arc::new(options.origins());

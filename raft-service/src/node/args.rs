@@ -9,7 +9,7 @@ use raft_rsm::transport::Tls;
 use raft_rsm::{Begin, Cluster, NodeId, Options};
 
 use super::own_id::{self, PLACEHOLDER, host_names, with_id};
-use super::settings::{CONNECTIONS_MAX, Settings, set_idempotency_keys_max};
+use super::settings::{CONNECTIONS_MAX, NodeSettings, set_idempotency_keys_max};
 use super::starting::StartArgs;
 use crate::addresses::{self, host, members};
 use crate::client::{open_tls, refuse_client_certificate, tls_folder};
@@ -206,11 +206,15 @@ impl NodeArgs {
         Ok(with_id(&self.data, self.id()?))
     }
 
-    /// Checks the options. `change` sets the defaults of the program.
-    #[doc(hidden)]
-    pub fn settings(self, change: impl FnOnce(&mut Options)) -> Result<Settings, Failure> {
+    /// Checks the options, reads the certificate, and returns the settings for a
+    /// [`NodeProcess`](crate::NodeProcess). `change` sets the program's defaults for the replica, which
+    /// the command line overrides.
+    ///
+    /// # Errors
+    /// The id of the node is unknown, the options contradict each other, or the certificate cannot be used.
+    pub fn settings(self, change: impl FnOnce(&mut Options)) -> Result<NodeSettings, Failure> {
         let id = self.id()?;
-        let mut settings = Settings::new(id, self.cluster.clone(), with_id(&self.data, id));
+        let mut settings = NodeSettings::new(id, self.cluster.clone(), with_id(&self.data, id));
         change(&mut settings.options);
         self.override_options(&mut settings.options);
         let core = &settings.options.core;
@@ -328,7 +332,7 @@ mod tests {
 
     use super::*;
 
-    fn settings(options: &str, change: fn(&mut Options)) -> Settings {
+    fn settings(options: &str, change: fn(&mut Options)) -> NodeSettings {
         let line = format!("node --cluster 1=a:1,2=b:1 --data d{{id}} {options}");
         let matches =
             NodeArgs::augment_args(Command::new("node")).get_matches_from(line.split(' '));

@@ -9,8 +9,8 @@ use raft_rsm::host::{HostOptions, HostStatus};
 use raft_rsm::{ClusterId, with_causes};
 use serde_json::json;
 
-use super::process::{Process, warn_of_plain_http};
-use super::settings::{SNAPSHOT_LOG_BYTES, Settings};
+use super::process::{NodeProcess, warn_of_plain_http};
+use super::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
 use super::systemd::notify;
 use crate::NodeArgs;
 use crate::command_line::named;
@@ -83,9 +83,9 @@ pub(crate) async fn run(
     if let Some(groups_max) = matches.get_one("groups_max") {
         options = options.groups_max(*groups_max);
     }
-    let Some(process) = Process::prepare(settings).await? else { return Ok(()) };
+    let Some(process) = NodeProcess::prepare(settings).await? else { return Ok(()) };
     let http = process.http_address();
-    let Process { settings, mut signals, server } = process;
+    let NodeProcess { settings, mut signals, server } = process;
     let host = tokio::select! {
         host = options.serve() => host.map_err(|error| Failure::environment(with_causes(&error)))?,
         _ = signals.next() => return Ok(()),
@@ -125,8 +125,8 @@ fn refuse_options_of_nodes(matches: &ArgMatches) -> Result<(), Failure> {
     Ok(())
 }
 
-fn options(settings: &Settings) -> Result<HostOptions, Failure> {
-    let Settings { id, cluster, listen, data, start, tls, connections_max, .. } = settings;
+fn options(settings: &NodeSettings) -> Result<HostOptions, Failure> {
+    let NodeSettings { id, cluster, listen, data, start, tls, connections_max, .. } = settings;
     let cluster_id = start.cluster_id.ok_or_else(|| {
         Failure::environment(format!(
             "--cluster-id is missing; use the id of the other hosts, or for a new cluster a random one, such as {}",
@@ -160,7 +160,7 @@ fn options(settings: &Settings) -> Result<HostOptions, Failure> {
     Ok(listen.iter().fold(options, HostOptions::listen))
 }
 
-fn say_ready(settings: &Settings, status: &HostStatus, http: Option<SocketAddr>) {
+fn say_ready(settings: &NodeSettings, status: &HostStatus, http: Option<SocketAddr>) {
     let id = status.id;
     let address = settings.listen.as_ref().unwrap_or(&status.address);
     let replicas = counted(status.replicas, "replica");

@@ -1,5 +1,6 @@
 //! The life of a node's process: log, signals, HTTP port, readiness and stop.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use raft_rsm::{Begin, Client, ConnectOptions, Raft, StateMachine, Status, StopRe
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::settings::Settings;
+use super::settings::NodeSettings;
 use super::signals::{Signals, reload_at_hangup};
 use super::starting::takes_part;
 use super::systemd::notify;
@@ -24,18 +25,38 @@ const QUESTION_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// Starts work that runs beside the replica.
 pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
 
-/// A process that is ready to start its replica. A state machine that needs the HTTP address of its
-/// node can be created at this point.
-pub struct Process {
-    pub(super) settings: Settings,
+/// The process of a node, after it has bound its HTTP port and before it starts its replica.
+///
+/// [`Node::run`](crate::Node::run) takes both steps at once. Use this type if your state machine or your
+/// routes need the address of the node or a client of the other nodes, or if your settings do not come
+/// from a command line.
+///
+/// ```no_run
+/// # use raft_service::raft_rsm::StateMachine;
+/// use raft_service::http::Routes;
+/// use raft_service::{Failure, NodeArgs, NodeProcess};
+///
+/// # async fn run<M: StateMachine>(args: NodeArgs, machine_at: fn(Option<String>) -> M) -> Result<(), Failure> {
+/// let Some(process) = NodeProcess::prepare(args.settings(|_| {})?).await? else { return Ok(()) };
+/// let machine = machine_at(process.http_advertised());
+/// let client = process.client();
+/// process.run(machine, client, Routes::new(), |_raft| async {}).await
+/// # }
+/// ```
+#[non_exhaustive]
+pub struct NodeProcess {
+    pub(super) settings: NodeSettings,
     pub(super) signals: Signals,
     pub(super) server: Option<Server>,
 }
 
-impl Process {
-    /// Sets up the log and the signals, and binds the HTTP port. Returns `None` if a signal stops
-    /// the process meanwhile.
-    pub async fn prepare(settings: Settings) -> Result<Option<Process>, Failure> {
+impl NodeProcess {
+    /// Sets up the log and the signals, raises the limit on open files, and binds the HTTP port. Returns
+    /// `None` if a signal stops the process meanwhile. A log that the program has set up already stays.
+    ///
+    /// # Errors
+    /// The process cannot listen for signals, or the HTTP server cannot start.
+    pub async fn prepare(settings: NodeSettings) -> Result<Option<NodeProcess>, Failure> {
         match settings.logs_json {
             true => log_as_json("info"),
             false => log_to_stderr("info"),
@@ -48,7 +69,7 @@ impl Process {
             .map_err(|error| Failure::environment(format!("cannot listen for signals: {error}")))?;
         let mut server = None;
         if let Some(mut http) = settings.http.clone() {
-            let Settings { id, cluster, listen, advertise, data, tls, start, options, .. } =
+            let NodeSettings { id, cluster, listen, advertise, data, tls, start, options, .. } =
                 &settings;
             http.tls = tls.clone().filter(|_| !settings.is_http_plain);
             http.data = Some(data.clone());
@@ -61,7 +82,7 @@ impl Process {
                 _ = signals.next() => return Ok(None),
             }
         }
-        Ok(Some(Process { settings, signals, server }))
+        Ok(Some(NodeProcess { settings, signals, server }))
     }
 
     /// Returns the address at which clients reach the HTTP server, if it is known.
@@ -70,31 +91,51 @@ impl Process {
         self.server.as_ref().and_then(Server::advertised)
     }
 
-    /// Returns the address to which the HTTP port is bound.
+    /// Returns the address to which the HTTP port is bound, or `None` for a node without HTTP.
     #[must_use]
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.server.as_ref().map(Server::address)
     }
 
-    /// Returns a client with which the HTTP server asks the other nodes.
+    /// Returns a client of the other nodes, with the certificate of this node. Its time limit is short,
+    /// because it is meant for questions that an HTTP request waits for.
     #[must_use]
     pub fn client<M: StateMachine>(&self) -> Client<M> {
-        let Settings { cluster, tls, options, .. } = &self.settings;
+        let NodeSettings { cluster, tls, options, .. } = &self.settings;
         let timeout = QUESTION_TIMEOUT_MIN.max(options.core.election_timeout / 2);
         for_each_node(on_current_runtime(ConnectOptions::new(cluster).tls(tls.clone())), timeout)
             .connect()
     }
 
-    /// Runs the node until a signal stops it, or until it stops by itself.
-    pub async fn run<M: StateMachine>(
+    /// Starts the replica, serves `routes`, and runs until SIGTERM or SIGINT stops the node, or until the
+    /// replica stops. The live page uses `client` to ask the other nodes: see [`NodeProcess::client`].
+    ///
+    /// `work` runs beside the replica, whether the node leads or not, and its future is dropped when the
+    /// node stops. It may end earlier, and it may stop the node with [`Raft::shutdown`]. Call
+    /// [`stdio::finish`](crate::stdio::finish) before the process ends.
+    ///
+    /// # Errors
+    /// The node cannot start, it has stopped after an error, or `work` has panicked.
+    pub async fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
         self,
         machine: M,
-        routes: Routes<M>,
         client: Client<M>,
+        routes: Routes<M>,
+        work: impl FnOnce(Raft<M>) -> F + Send + 'static,
+    ) -> Result<(), Failure> {
+        let task: Task<M> = Box::new(|raft| Box::pin(work(raft)));
+        self.run_tasks(machine, client, routes, vec![task]).await
+    }
+
+    pub(crate) async fn run_tasks<M: StateMachine>(
+        self,
+        machine: M,
+        client: Client<M>,
+        routes: Routes<M>,
         tasks: Vec<Task<M>>,
     ) -> Result<(), Failure> {
         let http = self.http_address();
-        let Process { settings, mut signals, server } = self;
+        let NodeProcess { settings, mut signals, server } = self;
         let raft = settings.start(machine).await?;
         if let Some(folder) = &settings.tls_folder {
             tracing::info!(folder = %folder.display(), "uses the certificate in this folder");
@@ -138,14 +179,20 @@ impl Process {
     }
 }
 
+impl fmt::Debug for NodeProcess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeProcess").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
 /// Prints the line `ready: ...`, and tells the operator how to add a node that joins.
 fn say_ready(
-    settings: &Settings,
+    settings: &NodeSettings,
     status: &Status,
     bound: Option<SocketAddr>,
     http: Option<SocketAddr>,
 ) -> Result<(), Failure> {
-    let Settings { id, cluster, tls, .. } = settings;
+    let NodeSettings { id, cluster, tls, .. } = settings;
     let address = settings.address()?;
     let mut ready = match (bound, address.parse::<SocketAddr>()) {
         (Some(bound), Ok(_)) => format!("ready: node {id} listens on {bound}"),
@@ -183,7 +230,7 @@ fn say_ready(
 
 /// `bound` is the Raft port, and `address` the HTTP port.
 pub(super) fn warn_of_plain_http(
-    settings: &Settings,
+    settings: &NodeSettings,
     bound: Option<SocketAddr>,
     address: SocketAddr,
 ) {

@@ -17,7 +17,7 @@ use crate::{http, streams};
 /// The default growth of the log between two snapshots, in bytes.
 pub const SNAPSHOT_LOG_BYTES: u64 = 16 * MIB;
 
-/// The default of [`Settings::connections_max`]. It can be this high because a node raises the limit
+/// The default of [`NodeSettings::connections_max`]. It can be this high because a node raises the limit
 /// on open files.
 pub(super) const CONNECTIONS_MAX: usize = 16 * 1024;
 
@@ -35,30 +35,50 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = MIB..=64 * MIB;
 
 const MIB: u64 = 1024 * 1024;
 
-/// The settings of a node. [`crate::NodeArgs`] describes them.
+/// The settings of a node, for [`NodeProcess`](crate::NodeProcess) or [`NodeSettings::start`].
+///
+/// [`NodeArgs::settings`](crate::NodeArgs::settings) takes them from a command line. A program with
+/// a configuration of its own begins with [`NodeSettings::new`], and sets the fields.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the fields are the options of the command line")]
-pub struct Settings {
+pub struct NodeSettings {
+    /// The id of the node. It must equal the id in [`NodeSettings::options`].
     pub id: NodeId,
-    pub cluster: Cluster,
+    /// The nodes and their addresses. At the first start of a cluster, these must be all members.
+    pub(crate) cluster: Cluster,
+    /// The address on which the node listens, `HOST:PORT`. Default: `None`, which means its address in
+    /// the cluster.
     pub listen: Option<String>,
+    /// The address at which the other nodes reach the node. Default: `None`, which means the address on
+    /// which it listens.
     pub advertise: Option<String>,
-    pub data: PathBuf,
+    pub(crate) data: PathBuf,
+    /// Whether the node begins a cluster, joins one, or restarts. It has no effect with `--auto`.
+    /// Default: [`Begin::Again`].
     pub begin: Begin,
     pub(crate) start: StartArgs,
+    /// The certificate of the node, for Raft and for HTTP. Default: `None`, so every program that can
+    /// connect has all rights.
     pub tls: Option<Tls>,
     pub(crate) tls_folder: Option<PathBuf>,
+    /// The options of the replica. Default: those that `node --help` shows.
     pub options: Options,
+    /// The maximum number of open connections of clients, without those of HTTP. Default: 16384.
     pub connections_max: usize,
+    /// The options of the HTTP server. The node replaces their fields `tls`, `data` and
+    /// `command_bytes_max` with its own values. Default: `None`, which means no HTTP.
     pub http: Option<http::Options>,
+    /// Whether each line of the log is a JSON object. Default: `false`.
     pub logs_json: bool,
-    pub prints_json: bool,
+    /// Whether the line `ready: ...` is a JSON object.
+    pub(crate) prints_json: bool,
     /// Whether the node reports its state to systemd. Only a node from a command line does.
-    pub notifies_systemd: bool,
-    /// Whether HTTP stays without TLS and roles, although the node has a certificate.
+    pub(crate) notifies_systemd: bool,
+    /// Whether HTTP stays without TLS and roles, although the node has a certificate. Every program
+    /// that reaches the HTTP port can then use all of its routes. Default: `false`.
     pub is_http_plain: bool,
-    /// Replaces the line `ready: ...`.
+    /// A line that the node prints in place of `ready: ...`. The program must then itself warn of an
+    /// HTTP port without TLS. Default: `None`.
     pub ready_line: Option<String>,
 }
 
@@ -67,14 +87,14 @@ pub(super) fn set_idempotency_keys_max(options: &mut Options, keys: u64) {
     options.name_bytes_max = keys.saturating_mul(IDEMPOTENCY_KEY_BYTES_MAX);
 }
 
-impl Settings {
+impl NodeSettings {
     /// Returns the default settings of a node that restarts with the data directory `data`.
     #[must_use]
-    pub fn new(id: NodeId, cluster: Cluster, data: PathBuf) -> Settings {
+    pub fn new(id: NodeId, cluster: Cluster, data: PathBuf) -> NodeSettings {
         let mut options = Options::new(id);
         options.snapshot_log_bytes = SNAPSHOT_LOG_BYTES;
         set_idempotency_keys_max(&mut options, IDEMPOTENCY_KEYS_MAX);
-        Settings {
+        NodeSettings {
             id,
             cluster,
             listen: None,
@@ -96,13 +116,18 @@ impl Settings {
     }
 
     /// Opens the disk and the port of the node, and starts its replica on the tokio runtime of the
-    /// caller.
+    /// caller. This is for a node inside another program, such as a test: it serves no HTTP, and leaves
+    /// the log and the signals alone.
+    ///
+    /// # Errors
+    /// An address of the node is unknown, the data directory does not match the settings, or the port is
+    /// not available.
     pub async fn start<M: StateMachine>(&self, machine: M) -> Result<Raft<M>, Failure> {
         self.serve_options()?.serve(machine).await.map_err(|error| self.start_failure(&error))
     }
 
     fn serve_options(&self) -> Result<ServeOptions, Failure> {
-        let Settings { id, cluster, listen, advertise, data, begin, start, options, .. } = self;
+        let NodeSettings { id, cluster, listen, advertise, data, begin, start, options, .. } = self;
         self.address()?;
         if *begin == Begin::Join || (start.auto && cluster.address(*id).is_none()) {
             // Fail before the data directory is created if the node has no address at which other
@@ -169,8 +194,11 @@ impl Settings {
     }
 
     /// Returns the address on which the node listens.
+    ///
+    /// # Errors
+    /// The node is not in the cluster, and the settings give it no other address.
     pub fn address(&self) -> Result<&str, Failure> {
-        let Settings { id, cluster, listen, advertise, .. } = self;
+        let NodeSettings { id, cluster, listen, advertise, .. } = self;
         // On streams, the application listens.
         let (option, given) = match streams::current() {
             Some(_) => ("--advertise", advertise),

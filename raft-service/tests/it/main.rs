@@ -7,4 +7,7 @@ mod hosts;
 mod http;
 mod processes;
 mod program;
+mod public_interface;
 mod remedies;
+#[cfg(feature = "cloud")]
+mod slow_buckets;

@@ -95,3 +95,12 @@ async fn upload_to_a_silent_store_ends() {
     let (uploaded, _stream) = tokio::join!(upload, serve);
     uploaded.expect("the upload ends").unwrap_err();
 }
+
+/// The function `open` is not public, because its types would tie the interface of this crate to one
+/// version of `object_store`. So MapReduce has a copy, which the tests above cover only while it is equal.
+#[test]
+fn copy_in_mapreduce_has_the_same_time_limits() {
+    let read = |file| std::fs::read_to_string(format!("{}/{file}", env!("CARGO_MANIFEST_DIR")));
+    let copy = read("../mapreduce-example/src/data/object_stores.rs").unwrap();
+    assert_eq!(copy.replace("pub(super) ", "pub "), read("src/object_stores.rs").unwrap());
+}

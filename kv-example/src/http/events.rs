@@ -1,0 +1,41 @@
+//! The form of a stream of server-sent events.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::http::header::ACCEPT;
+use axum::http::{HeaderMap, HeaderName};
+use axum::response::sse::{Event, Sse};
+use axum::response::{IntoResponse, Response};
+use futures::stream::{self, BoxStream, StreamExt};
+use raft_service::http::HttpError;
+
+pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+
+/// The interval at which the node sends a comment line while there are no events. Clients ignore
+/// its content. The comment shows that the node is running and can reach the other nodes.
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// How long an `EventSource` waits before it reconnects after a temporary error.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Without this header, nginx holds the events back until its buffer is full.
+const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
+
+/// Returns whether the request may come from an `EventSource`, which accepts only one media type.
+pub(super) fn is_event_source(headers: &HeaderMap) -> bool {
+    headers.get(ACCEPT).is_some_and(|accept| accept == "text/event-stream")
+}
+
+pub(super) fn response(events: BoxStream<'static, Event>) -> Response {
+    (UNBUFFERED, Sse::new(events.map(Ok::<_, Infallible>))).into_response()
+}
+
+/// Refuses a stream. An `EventSource` reconnects when a stream ends, but gives up after any status
+/// other than 200. So it gets a temporary error as a stream that ends at once.
+pub(super) fn refuse(headers: &HeaderMap, error: HttpError) -> Result<Response, HttpError> {
+    match is_event_source(headers) && error.is_temporary() {
+        true => Ok(response(stream::iter([Event::default().retry(RETRY).comment("")]).boxed())),
+        false => Err(error),
+    }
+}
