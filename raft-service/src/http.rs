@@ -63,14 +63,13 @@
 // | `error`, `json`, `events` | the forms of errors, of JSON and of streams |
 // | `machine`, `subscriptions` | the handlers of commands, queries and subscriptions |
 // | `probes`, `metrics`, `status` | report the state of the node |
-// | `host` | the routes of a host of many groups |
 //
 // The hidden modules are visible only because the examples of release 0.1.2 use them.
 
 #[doc(hidden)]
 pub mod body;
 mod caller;
-mod checks;
+pub(crate) mod checks;
 mod connections;
 #[doc(hidden)]
 pub mod context;
@@ -78,12 +77,11 @@ mod dispatch;
 mod error;
 #[doc(hidden)]
 pub mod events;
-mod guard;
+pub(crate) mod guard;
 #[doc(hidden)]
 pub mod head;
 #[doc(hidden)]
 pub mod held;
-mod host;
 #[doc(hidden)]
 pub mod json;
 pub mod limits;
@@ -92,13 +90,13 @@ mod listener;
 mod machine;
 #[doc(hidden)]
 pub mod memory_budget;
-mod metrics;
-mod origins;
-mod probes;
-mod routes;
+pub(crate) mod metrics;
+pub(crate) mod origins;
+pub(crate) mod probes;
+pub(crate) mod routes;
 mod server;
 mod slow_client;
-mod status;
+pub(crate) mod status;
 mod subscriptions;
 #[doc(hidden)]
 pub mod tokens;

@@ -153,6 +153,7 @@ mod failure;
 pub mod fuzz;
 #[cfg(any(doc, doctest))]
 pub mod guide;
+mod host;
 pub mod http;
 mod json;
 mod machine_commands;

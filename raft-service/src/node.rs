@@ -7,16 +7,14 @@
 //! | `settings` | the checked settings, and the start of the replica |
 //! | `process` | the life of the process, from the log and the signals to the stop |
 //! | `signals`, `systemd` | the operating system's side of that |
-//! | `host` | the same process for a host of many groups |
 
 pub(crate) mod args;
-pub(crate) mod host;
 pub(crate) mod own_id;
 pub(crate) mod process;
 pub(crate) mod settings;
 pub(crate) mod signals;
 pub(crate) mod starting;
-mod systemd;
+pub(crate) mod systemd;
 
 use std::fmt;
 

@@ -10,16 +10,14 @@
 //! | `group_list`, `backup_set` | the groups on a command line, and a directory with their backups |
 //! | `bucket`, `upload` | backups in object stores |
 //! | `certs`, `token` | create credentials |
-//! | `hosts` | show and change hosts of many groups |
 
 mod add;
-mod backup;
-mod backup_set;
+pub(crate) mod backup;
+pub(crate) mod backup_set;
 #[cfg_attr(not(feature = "cloud"), path = "operator/no_bucket.rs")]
 mod bucket;
 mod certs;
-mod group_list;
-pub(crate) mod hosts;
+pub(crate) mod group_list;
 mod inspect;
 mod leave;
 mod members;
@@ -29,7 +27,7 @@ mod stopped_host;
 mod token;
 #[cfg(any(test, feature = "cloud"))]
 mod upload;
-mod view;
+pub(crate) mod view;
 
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use raft_rsm::{Addresses, Cluster};

@@ -14,10 +14,10 @@ use raft_rsm::host::HostOptions;
 
 use crate::command_line::{matches, named, program};
 use crate::failure::Failure;
+use crate::host::commands::HostCommand;
+use crate::host::process;
 use crate::machine_commands::MachineCommand;
-use crate::node::host;
 use crate::operator::DatabaseTools;
-use crate::operator::hosts::HostCommand;
 use crate::output::print_json_error;
 use crate::stdio::{finish, usage};
 use crate::{Node, NodeArgs, OperatorCommand};
@@ -194,10 +194,10 @@ impl Service {
         let start = |matches: &ArgMatches, program: &Command| {
             let matches = matches.subcommand_matches("host").unwrap_or(matches).clone();
             let version = program.get_version().map(|it| (program.get_name().into(), it.into()));
-            Ok(host::run(matches, configure, version).boxed_local())
+            Ok(process::run(matches, configure, version).boxed_local())
         };
         let host = Group {
-            commands: vec![host::command()],
+            commands: vec![process::command()],
             start: Box::new(start),
             has_json_errors: true,
         };

@@ -27,18 +27,18 @@ use super::{head, json, machine, subscriptions};
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 
 /// The state of an HTTP port, whether it belongs to a node or to a host.
-pub(super) struct Port {
+pub(crate) struct Port {
     pub(super) connections: Arc<Connections>,
-    pub(super) metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<Metrics>,
     /// Whether the port also serves plain HTTP although it has TLS.
     pub(super) accepts_plain: bool,
     /// The origins whose web pages may use the port.
-    pub(super) origins: Origins,
+    pub(crate) origins: Origins,
 }
 
 impl Port {
     /// Returns the client of a valid request, if it had to identify itself.
-    pub(super) fn admit(
+    pub(crate) fn admit(
         &self,
         peer: &Peer,
         request: &Request,
@@ -52,17 +52,17 @@ impl Port {
 }
 
 /// The pattern of the route that a request matches, such as `/items/{item}`.
-pub(super) enum RouteName {
+pub(crate) enum RouteName {
     Fixed(&'static str),
     Matched(MatchedPath),
 }
 
 impl RouteName {
-    pub(super) fn of(request: &Request) -> RouteName {
+    pub(crate) fn of(request: &Request) -> RouteName {
         request.extensions().get().cloned().map_or(RouteName::Fixed("other"), RouteName::Matched)
     }
 
-    pub(super) fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         match self {
             RouteName::Fixed(name) => name,
             RouteName::Matched(path) => path.as_str(),
@@ -106,7 +106,7 @@ pub(super) fn checked<F: Future<Output = Response> + Unpin>(
 }
 
 /// Adds the headers that every response has, and counts the request.
-pub(super) fn finish(
+pub(crate) fn finish(
     mut response: Response,
     in_flight: InFlight,
     route: &RouteName,

@@ -22,7 +22,7 @@ use super::tokens::{Tokens, hash};
 
 /// The requirement that a route has for its clients, if the node has TLS.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Rule {
+pub(crate) enum Rule {
     /// A probe needs no role, and also works without TLS and under any host name.
     Probe,
     /// The live page needs no role, because it contains no data. It asks its user for a token.
@@ -61,7 +61,7 @@ struct Refusals {
 
 /// The client of one connection.
 #[derive(Default)]
-pub(super) struct Peer {
+pub(crate) struct Peer {
     pub(super) from: Option<SocketAddr>,
     pub(super) is_tls: bool,
     chain: Vec<CertificateDer<'static>>,

@@ -35,7 +35,7 @@ pub(super) type AddMetrics = Box<dyn Fn(Exporter) -> BoxFuture<'static, Exporter
 
 /// The request metrics of the HTTP server.
 #[derive(Default)]
-pub(super) struct Metrics {
+pub(crate) struct Metrics {
     /// The requests that were answered, by route.
     answered: Mutex<BTreeMap<String, Answered>>,
     in_flight: AtomicU64,
@@ -54,7 +54,7 @@ struct Answered {
 }
 
 /// A request that is not answered yet.
-pub(super) struct InFlight {
+pub(crate) struct InFlight {
     metrics: Arc<Metrics>,
     method: &'static str,
     begun: Instant,
@@ -71,7 +71,7 @@ impl Metrics {
 }
 
 impl InFlight {
-    pub(super) fn begin(metrics: &Arc<Metrics>, method: &Method) -> InFlight {
+    pub(crate) fn begin(metrics: &Arc<Metrics>, method: &Method) -> InFlight {
         let method = match method.as_str() {
             "GET" => "GET",
             "HEAD" => "HEAD",
@@ -141,7 +141,7 @@ fn of_http(text: &mut Exporter, node: &Node) {
 }
 
 /// Adds the metrics that the servers of nodes and of hosts share.
-pub(super) fn of_port(text: &mut Exporter, port: &Port, prefix: &str) {
+pub(crate) fn of_port(text: &mut Exporter, port: &Port, prefix: &str) {
     let name = |name: &str| format!("{prefix}_http_{name}");
     let routes = port.metrics.answered().clone();
     let counts = routes.iter().flat_map(|(route, answered)| {

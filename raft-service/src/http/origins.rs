@@ -58,7 +58,7 @@ impl FromStr for Origin {
 
 /// The origins whose pages may use the node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Origins {
+pub(crate) struct Origins {
     /// The origins besides those of the node itself.
     pub(super) allowed: Vec<Origin>,
     /// The host names of the node, besides `localhost` and IP addresses.
@@ -128,7 +128,7 @@ impl Origins {
 
     /// Adds CORS headers to the responses of `router`, and answers preflight requests. A page may
     /// read the usual headers of a response, and those in `exposed`.
-    pub(super) fn admit_to(&self, router: Router, exposed: &[HeaderName]) -> Router {
+    pub(crate) fn admit_to(&self, router: Router, exposed: &[HeaderName]) -> Router {
         if self.allowed.is_empty() {
             return router;
         }
@@ -169,7 +169,7 @@ fn is_from_page(headers: &HeaderMap) -> bool {
 /// But Node.js sends that header too. Node.js is recognized by `Sec-Fetch-Mode` without
 /// `Sec-Fetch-Site`. A browser never sends this combination, and a page cannot set these two
 /// headers.
-pub(super) fn is_browser(headers: &HeaderMap) -> bool {
+pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     is_from_page(headers)
         || (agent.starts_with("Mozilla/") && !agent.contains("PowerShell"))

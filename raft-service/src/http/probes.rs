@@ -19,7 +19,7 @@ use super::server::Node;
 const READY_WITHIN: Duration = Duration::from_secs(1);
 
 /// Succeeds as long as the process runs.
-pub(super) async fn healthz() -> Response {
+pub(crate) async fn healthz() -> Response {
     json_response(StatusCode::OK, &json!({ "healthy": true }))
 }
 

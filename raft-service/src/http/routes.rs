@@ -249,13 +249,13 @@ pub(super) fn router(node: &Arc<Node>, more: Router) -> Router {
     node.port.origins.admit_to(router, &node.extras.exposed_headers)
 }
 
-pub(super) async fn no_route(request: Request) -> HttpError {
+pub(crate) async fn no_route(request: Request) -> HttpError {
     let message = format!("there is nothing at {}", request.uri().path());
     HttpError::new(StatusCode::NOT_FOUND, "no-route", message)
 }
 
 /// Refuses a method that the route does not support. The router adds the header `Allow`.
-pub(super) async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpError> {
+pub(crate) async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpError> {
     if method == Method::OPTIONS {
         return Ok(StatusCode::NO_CONTENT);
     }

@@ -34,7 +34,6 @@ use super::checks::Port;
 use super::connections::{Connections, Policy};
 use super::dispatch::Dispatcher;
 use super::guard::Guard;
-use super::host::{self, Served};
 use super::limits::{
     BODIES_BYTES_MAX, CONNECTIONS_MAX, RESPONSES_BYTES_MAX, STOP_TIMEOUT, STREAMS_MAX,
     json_bytes_max,
@@ -45,6 +44,7 @@ use super::metrics::AddMetrics;
 use super::origins::{Origin, Origins};
 use super::routes::{self, Bound, Extras, Routes};
 use crate::addresses::{host_of, is_wildcard_address};
+use crate::host::http::{self as host, Served};
 
 /// How long a starting node waits for its previous process to release the port. The kernel needs
 /// some milliseconds to end a killed process, and longer if the process has much memory.

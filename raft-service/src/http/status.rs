@@ -31,12 +31,12 @@ pub(super) async fn status(
     }
 }
 
-pub(super) fn wants_events(headers: &HeaderMap) -> bool {
+pub(crate) fn wants_events(headers: &HeaderMap) -> bool {
     let accepted = headers.get(ACCEPT).and_then(|types| types.to_str().ok()?.split(',').next());
     accepted.is_some_and(|first| first.trim().eq_ignore_ascii_case("text/event-stream"))
 }
 
-pub(super) fn events(page: &Page) -> Result<Response, HttpError> {
+pub(crate) fn events(page: &Page) -> Result<Response, HttpError> {
     page.events()
         .ok_or_else(|| HttpError::unavailable("busy", "too many pages are open; close one"))
 }

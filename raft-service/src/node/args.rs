@@ -96,7 +96,7 @@ pub struct NodeArgs {
     /// too short, the nodes keep electing new leaders. If it is long, clients wait longer for a new
     /// leader after a failure. Use the same value on all nodes [default: 500]
     #[arg(long, value_name = "MS", value_parser = milliseconds)]
-    pub(super) election_timeout_ms: Option<Duration>,
+    pub(crate) election_timeout_ms: Option<Duration>,
     /// Send heartbeats at this interval while this node leads. Choose at least the longest round
     /// trip between two nodes, and at most half of --election-timeout-ms [default: a fifth of
     /// --election-timeout-ms]
@@ -270,7 +270,7 @@ impl NodeArgs {
         }
     }
 
-    pub(super) fn override_options(&self, options: &mut Options) {
+    pub(crate) fn override_options(&self, options: &mut Options) {
         let core = &mut options.core;
         if let Some(timeout) = self.election_timeout_ms {
             core.election_timeout = timeout;

@@ -45,9 +45,9 @@ pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
 /// ```
 #[non_exhaustive]
 pub struct NodeProcess {
-    pub(super) settings: NodeSettings,
-    pub(super) signals: Signals,
-    pub(super) server: Option<Server>,
+    pub(crate) settings: NodeSettings,
+    pub(crate) signals: Signals,
+    pub(crate) server: Option<Server>,
 }
 
 impl NodeProcess {
@@ -229,7 +229,7 @@ fn say_ready(
 }
 
 /// `bound` is the Raft port, and `address` the HTTP port.
-pub(super) fn warn_of_plain_http(
+pub(crate) fn warn_of_plain_http(
     settings: &NodeSettings,
     bound: Option<SocketAddr>,
     address: SocketAddr,

@@ -20,11 +20,11 @@ pub(crate) struct StartArgs {
     /// Set it once the cluster exists, so that the nodes do not create an empty cluster after the
     /// loss of all disks
     #[arg(long, value_name = "HEX", conflicts_with = "init")]
-    pub(super) cluster_id: Option<ClusterId>,
+    pub(crate) cluster_id: Option<ClusterId>,
     /// Wait for answers from all other members before this node votes. Use this if the directory may
     /// be an old copy
     #[arg(long)]
-    pub(super) verify_start: bool,
+    pub(crate) verify_start: bool,
 }
 
 impl StartArgs {

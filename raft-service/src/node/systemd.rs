@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io;
 
 /// Sends `state` to the socket in `NOTIFY_SOCKET`, if there is one. Never waits.
-pub(super) fn notify(state: &'static str) {
+pub(crate) fn notify(state: &'static str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
         return;
     };

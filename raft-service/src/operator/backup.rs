@@ -92,7 +92,7 @@ pub(crate) struct DatabaseTools {
 pub(super) const NO_PLAIN_FILES: &str = "this program cannot convert between a backup and a plain database file; \
                                          use that of a service on raft-sqlite, made with `Service::new`";
 
-pub(super) const NOT_VERIFIED: &str = "this program cannot verify the database in the backup; test the backup with a \
+pub(crate) const NOT_VERIFIED: &str = "this program cannot verify the database in the backup; test the backup with a \
                             restore, or back up a running node";
 
 pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> Result<(), Failure> {
@@ -182,7 +182,7 @@ pub(super) async fn convert(
 }
 
 /// Uploads a backup if `to` is an object store, and prints the result of the command.
-pub(super) async fn conclude(
+pub(crate) async fn conclude(
     mut copy: Inspection,
     to: &Path,
     bucket: Option<(Bucket, TempDir)>,
@@ -233,7 +233,7 @@ async fn over_network(
 }
 
 /// Copies the data of `node` into `dir`, with a progress bar.
-pub(super) async fn download(
+pub(crate) async fn download(
     client: &Client,
     node: NodeId,
     dir: &Path,
@@ -259,7 +259,7 @@ pub(super) async fn download(
 
 /// If `place` is a URL, returns its object store and a private temporary directory. The backup is
 /// stored in that directory during the transfer.
-pub(super) fn bucket_at(place: &Path) -> Result<Option<(Bucket, TempDir)>, Failure> {
+pub(crate) fn bucket_at(place: &Path) -> Result<Option<(Bucket, TempDir)>, Failure> {
     let Some(url) = place.to_str().filter(|place| place.contains("://")) else { return Ok(None) };
     let staged = staging_in(&std::env::temp_dir())?;
     Bucket::open(url).map(|bucket| Some((bucket, staged)))

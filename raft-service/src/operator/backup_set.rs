@@ -15,10 +15,10 @@ use crate::failure::Failure;
 
 const INDEX: &str = "groups";
 
-pub(super) struct BackupSet(PathBuf);
+pub(crate) struct BackupSet(PathBuf);
 
 impl BackupSet {
-    pub(super) fn at(dir: &Path) -> Result<BackupSet, Failure> {
+    pub(crate) fn at(dir: &Path) -> Result<BackupSet, Failure> {
         if dir.to_string_lossy().contains("://") {
             return Err(Failure::environment(format!(
                 "{}: the backups of several groups need a local directory; copy it to or from the object store \
@@ -30,7 +30,7 @@ impl BackupSet {
     }
 
     /// Like [`BackupSet::at`], for a directory that is absent, empty, or has an interrupted backup.
-    pub(super) fn begin(dir: &Path) -> Result<BackupSet, Failure> {
+    pub(crate) fn begin(dir: &Path) -> Result<BackupSet, Failure> {
         let set = BackupSet::at(dir)?;
         let names = match std::fs::read_dir(dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(set),
@@ -49,17 +49,17 @@ impl BackupSet {
         Ok(set)
     }
 
-    pub(super) fn folder(&self, id: GroupId) -> PathBuf {
+    pub(crate) fn folder(&self, id: GroupId) -> PathBuf {
         self.0.join(id.to_string())
     }
 
     /// Returns whether an interrupted command has completed the backup of this group. This function blocks.
-    pub(super) fn has(&self, cluster: ClusterId, id: GroupId) -> bool {
+    pub(crate) fn has(&self, cluster: ClusterId, id: GroupId) -> bool {
         let found = Inspection::of(&self.folder(id)).ok().filter(|it| it.damage.is_none());
         found.and_then(|it| it.group).is_some_and(|it| it.cluster == cluster && it.id == id)
     }
 
-    pub(super) fn complete(&self, groups: &[GroupId]) -> Result<(), Failure> {
+    pub(crate) fn complete(&self, groups: &[GroupId]) -> Result<(), Failure> {
         let text = String::from_iter(groups.iter().map(|id| format!("{id}\n")));
         let write = || {
             std::fs::create_dir_all(&self.0)?;
@@ -73,7 +73,7 @@ impl BackupSet {
     }
 
     /// Returns the groups of a complete set.
-    pub(super) fn groups(&self) -> Result<Vec<GroupId>, Failure> {
+    pub(crate) fn groups(&self) -> Result<Vec<GroupId>, Failure> {
         let path = self.0.join(INDEX);
         let text = std::fs::read_to_string(&path).map_err(|error| {
             Failure::environment(format!(

@@ -34,7 +34,7 @@ const RANGE_BYTES: usize = 8 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The place of a backup in an object store.
-pub(super) struct Bucket {
+pub(crate) struct Bucket {
     url: String,
     store: Box<dyn ObjectStore>,
     prefix: Key,
@@ -45,7 +45,7 @@ pub(super) struct Bucket {
 impl Bucket {
     /// Opens the object store at `url`. The address of the server and the credentials come from
     /// environment variables.
-    pub(super) fn open(url: &str) -> Result<Bucket, Failure> {
+    pub(crate) fn open(url: &str) -> Result<Bucket, Failure> {
         let settings = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
             .filter(|(name, _)| {
@@ -58,11 +58,11 @@ impl Bucket {
         Ok(Bucket { url: url.to_owned(), store, prefix, local })
     }
 
-    pub(super) async fn upload(&self, dir: &Path) -> Result<(), Failure> {
+    pub(crate) async fn upload(&self, dir: &Path) -> Result<(), Failure> {
         self.upload_files(dir).await.map_err(failed(&self.url))
     }
 
-    pub(super) async fn download(&self, dir: &Path) -> Result<(), Failure> {
+    pub(crate) async fn download(&self, dir: &Path) -> Result<(), Failure> {
         self.download_files(dir).await.map_err(failed(&self.url))
     }
 

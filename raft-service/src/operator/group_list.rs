@@ -7,18 +7,18 @@ use raft_rsm::host::GroupId;
 /// The most groups that one command line can name.
 const NAMED_MAX: usize = 1_000_000;
 
-pub(super) const GROUPS_HELP: &str = "The ids of the groups, such as 7 or 1-100,250";
+pub(crate) const GROUPS_HELP: &str = "The ids of the groups, such as 7 or 1-100,250";
 
 #[derive(Clone, Debug)]
-pub(super) struct GroupList {
+pub(crate) struct GroupList {
     /// In ascending order.
-    pub(super) ids: Vec<GroupId>,
+    pub(crate) ids: Vec<GroupId>,
     /// The only group, if the text is a plain number. A script that builds a range gets the same kind of
     /// result for `7-7` as for `7-8`.
-    pub(super) single: Option<GroupId>,
+    pub(crate) single: Option<GroupId>,
 }
 
-pub(super) fn groups(text: &str) -> Result<GroupList, String> {
+pub(crate) fn groups(text: &str) -> Result<GroupList, String> {
     let mut ranges = Vec::new();
     let mut count = 0_usize;
     for part in text.split(',') {

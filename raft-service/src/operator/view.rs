@@ -168,7 +168,7 @@ pub(super) fn addresses(members: &Configuration) -> Option<Cluster> {
 
 /// Formats the last entry of a log for a table. The term comes first, since logs are compared by
 /// term before index.
-pub(super) fn log_end_cell(id: EntryId) -> String {
+pub(crate) fn log_end_cell(id: EntryId) -> String {
     format!("term {}, index {}", id.term, id.index)
 }
 

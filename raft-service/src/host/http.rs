@@ -14,28 +14,28 @@ use raft_rsm::Access;
 use raft_rsm::host::Host;
 use serde_json::json;
 
-use super::checks::{Port, RouteName, finish};
-use super::error::HttpError;
-use super::guard::{Peer, Rule};
-use super::json::{NoParameters, Parameters, json_response};
-use super::metrics::{InFlight, of_port};
-use super::origins::is_browser;
-use super::probes::healthz;
-use super::routes::{no_method, no_route};
-use super::status::{events, wants_events};
+use crate::http::HttpError;
+use crate::http::checks::{Port, RouteName, finish};
+use crate::http::guard::{Peer, Rule};
+use crate::http::json::{NoParameters, Parameters, json_response};
+use crate::http::metrics::{InFlight, of_port};
+use crate::http::origins::is_browser;
+use crate::http::probes::healthz;
+use crate::http::routes::{no_method, no_route};
+use crate::http::status::{events, wants_events};
 
 /// The state that all requests share.
-pub(super) struct Served {
-    pub(super) host: Host,
-    pub(super) port: Port,
-    pub(super) page: Page,
+pub(crate) struct Served {
+    pub(crate) host: Host,
+    pub(crate) port: Port,
+    pub(crate) page: Page,
     /// The name and the version of the program.
-    pub(super) program: Option<(String, String)>,
+    pub(crate) program: Option<(String, String)>,
 }
 
 type Shared = State<Arc<Served>>;
 
-pub(super) fn router(served: &Arc<Served>) -> Router {
+pub(crate) fn router(served: &Arc<Served>) -> Router {
     let router = Router::new()
         .route("/", get(async |served: Shared| served.page.html()))
         .route("/v1/status", get(status))

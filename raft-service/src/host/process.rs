@@ -9,12 +9,12 @@ use raft_rsm::host::{HostOptions, HostStatus};
 use raft_rsm::{ClusterId, with_causes};
 use serde_json::json;
 
-use super::process::{NodeProcess, warn_of_plain_http};
-use super::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
-use super::systemd::notify;
 use crate::NodeArgs;
 use crate::command_line::named;
 use crate::failure::Failure;
+use crate::node::process::{NodeProcess, warn_of_plain_http};
+use crate::node::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
+use crate::node::systemd::notify;
 use crate::stdio::say;
 
 /// The options of a node that a host refuses. They are hidden, so no variable and no file sets them.
