@@ -69,7 +69,8 @@ fn parse_any_list(text: &str) -> Result<Addresses, String> {
     }
 }
 
-/// Parses the address at which others reach a node. With streams, it may be any text.
+/// Parses the address at which other nodes reach a node. After `use_streams`, the application interprets
+/// the address, so it need not have the form `HOST:PORT`.
 pub(crate) fn of_node(text: &str) -> Result<String, String> {
     if streams::current().is_none() {
         return reachable(text);

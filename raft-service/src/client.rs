@@ -114,8 +114,10 @@ impl Trust {
     }
 }
 
-/// Returns the folder of `--tls`, or else that of the variable. So a program that does not use
-/// [`crate::parse`] cannot lose its TLS unnoticed.
+/// Returns the folder of the option `--tls`, or else the folder in `RAFT_TLS`.
+///
+/// [`crate::parse`] already copies the variable into the option. This function also reads the variable,
+/// because a program with another parser would otherwise ignore it, and silently run without TLS.
 pub(crate) fn tls_folder(option: Option<&Path>) -> Option<PathBuf> {
     let variable = || std::env::var_os(VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     option.map(Path::to_owned).or_else(variable)
@@ -130,16 +132,19 @@ fn is_from_variable(dir: &Path) -> bool {
     tls_folder(None).as_deref() == Some(dir)
 }
 
-/// Fails if a node has inherited the certificate of a client through the variable, as in the shell of
-/// an operator. `tls` was read from `dir`. A folder of `--tls` is the node's own, so the node starts,
-/// logs the problem, and waits for new files.
+/// Fails if `RAFT_TLS` gives a node the certificate of a client. This happens when a node is started from
+/// an operator's shell, and inherits the variable. `tls` was read from `dir`.
+///
+/// A folder that comes from `--tls` is not checked, because the user has chosen it for this node. If its
+/// certificate is wrong, the node starts, logs the problem, and waits for new files.
 pub(crate) fn refuse_client_certificate(tls: &Tls, dir: &Path, id: NodeId) -> Result<(), Failure> {
     if !is_from_variable(dir) {
         return Ok(());
     }
     let chain = CertificateDer::pem_file_iter(dir.join("tls.crt")).into_iter().flatten();
     match tls.authenticate(&chain.map_while(Result::ok).collect::<Vec<_>>()) {
-        // The library names a node `node ID`. The name of a client is part of a URI, so it has no space.
+        // `authenticate` gives a node's certificate the name `node ID`. No client has such a name, because
+        // a client's name is part of a URI, and so contains no space.
         Ok(client) if !client.name.starts_with("node ") => Err(Failure::environment(format!(
             "{VARIABLE}: {} has the certificate of the client {:?}, which the other nodes refuse; set --tls to the folder of node {id}, such as certs/node{id}",
             dir.display(),
@@ -157,9 +162,11 @@ pub(crate) fn on_current_runtime(mut options: ConnectOptions) -> ConnectOptions 
     crate::streams::current().into_iter().fold(options, ConnectOptions::streams)
 }
 
-/// Sets the time limit of a command. The client waits up to a tenth of it for each node. The wait
-/// grows with `timeout` so that users on a slow network can raise both: a write through a new
-/// connection takes four round trips, and a large command must arrive within one call.
+/// Sets the time limit of a command to `timeout`, and derives the time limit of each call to a node.
+///
+/// A call gets at least a tenth of `timeout`, so a user on a slow network can raise both limits with one
+/// option. A fixed limit could be too short there: a write through a new connection takes four round trips,
+/// and a large command must arrive within one call.
 pub(crate) fn for_command(options: ConnectOptions, timeout: Duration) -> ConnectOptions {
     options.deadline(timeout).call_timeout(call_timeout(timeout))
 }

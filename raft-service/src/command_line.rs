@@ -71,7 +71,8 @@ pub(crate) fn matches(command: Command, args: Vec<OsString>) -> Result<ArgMatche
     Err(print(&script).map_or_else(Failure::report, |()| ExitCode::SUCCESS))
 }
 
-/// Refuses `-` for a directory. The user expects a standard stream, but would get a folder with this name.
+/// Refuses `-` as the value of an argument that takes a directory. A user who writes `-` means stdin or
+/// stdout, but the command would use a directory named `-`.
 fn refuse_dash(command: &Command, matches: &ArgMatches) -> Result<(), clap::Error> {
     for arg in command.get_arguments() {
         let mut names = arg.get_value_names().into_iter().flatten();
@@ -127,8 +128,9 @@ fn settings(
     Ok((path, settings.map_err(|problem| clap::Error::raw(ErrorKind::ValueValidation, problem))?))
 }
 
-/// Inserts the settings right after the name of the subcommand. At the end of the line, they could
-/// become a value or the arguments of another program.
+/// Inserts the settings into `args`, right after the name of the subcommand. If they were appended instead,
+/// they could be parsed as the value of the last option, or as arguments of a program that the subcommand
+/// runs.
 fn insert(
     mut command: &Command,
     mut args: Vec<OsString>,
@@ -170,8 +172,9 @@ pub(crate) fn named(text: &str) -> String {
     text.replace("{program}", program())
 }
 
-/// Returns the variables that a program removes from the environment of a child process that belongs
-/// to another cluster: those that set options, and the one with which a node reports to systemd.
+/// Returns the names of the environment variables that set options, and `NOTIFY_SOCKET`, through which a
+/// node reports to systemd. Remove these variables from the environment of a child process that belongs to
+/// another cluster.
 pub fn variables() -> impl Iterator<Item = OsString> {
     let is_option =
         |name: &OsString| name.as_encoded_bytes().starts_with(sources::PREFIX.as_bytes());

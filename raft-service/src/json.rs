@@ -11,7 +11,9 @@ use raft_rsm::{Budget, Exceeded, Quoted};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// JSON is longer than the same value in postcard. Its length raises the limit on memory by at most this much.
+/// A decoded value may take a fixed amount of memory plus the length of its encoding. JSON is longer than
+/// postcard for the same value, and so would get a higher limit. Therefore at most this many bytes of a
+/// JSON text count.
 const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
@@ -19,9 +21,10 @@ static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
 /// Lets this process refuse JSON with a field that its type does not have, at any depth. This holds for all
 /// routes, for [`Json`](crate::http::Json), and for the commands `propose`, `query` and `subscribe`.
 ///
-/// Call this function if a dropped field would change what a command does. Suppose that a client writes `verison`
-/// for an optional `version`. By default, the node only logs that name, and applies the command without its
-/// condition. On the other hand, an older node then refuses the fields of a newer client.
+/// Call this function if a dropped field would change what a command does. Suppose that a client writes
+/// `verison` for an optional `version`. By default, the node only logs the unknown name, and applies the
+/// command without its condition. The drawback of this function is that an older node also refuses the
+/// fields that a newer client has added.
 pub fn refuse_unknown_fields() {
     REFUSES_UNKNOWN_FIELDS.store(true, Ordering::Relaxed);
 }

@@ -109,7 +109,8 @@ async fn subscribe<M: StateMachine>(request: Request, count: Option<u64>) -> Res
                 left -= 1;
                 has_answered = true;
             }
-            // Without any answer, the list is more likely wrong than the cluster down.
+            // Keep trying only if the subscription has had an answer. Before the first answer, a wrong
+            // `--cluster` is a more likely cause of the error than an outage.
             Err(error) if error.ends_stream() || !has_answered => {
                 return Err(Failure::environment(error));
             }

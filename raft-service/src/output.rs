@@ -66,7 +66,7 @@ pub(crate) fn write(bytes: &[u8]) -> io::Result<()> {
 /// Prints the error of a command with `--json`, unless the command has printed a result.
 pub(crate) fn print_json_error(failure: &Failure) {
     if !HAS_PRINTED.load(Ordering::Relaxed) {
-        // The error also appears on stderr.
+        // Ignore a failure to print, because the error also appears on stderr.
         let _ = print_line(&failure.to_json().to_string());
     }
 }

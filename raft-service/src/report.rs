@@ -20,7 +20,7 @@ pub fn warnings(status: &Status) -> Vec<String> {
         Trouble::MachineHangs | Trouble::Repairing | Trouble::Diverged => {
             Some(format!("node {id} {trouble}"))
         }
-        // The role and the leader in the status show the others.
+        // These troubles need no warning, because the role and the leader in the status already show them.
         Trouble::Stopped | Trouble::Removed | Trouble::Waits | Trouble::NoLeader => None,
     };
     forgetful

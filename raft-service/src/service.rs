@@ -97,7 +97,8 @@ pub struct Service {
 struct Group {
     commands: Vec<Command>,
     start: Start,
-    /// Whether `--json` also applies to errors. The output of the program's own commands is unknown.
+    /// Whether `--json` also prints errors as JSON. False for the commands that the program adds, because
+    /// this crate does not know their output format.
     has_json_errors: bool,
 }
 
@@ -111,7 +112,8 @@ struct NoArgs {}
 impl Service {
     /// Returns the program whose command `node` runs `node`.
     pub fn new<M: StateMachine>(node: Node<M>) -> Service {
-        // A program runs only one command, which takes the node.
+        // Two closures need the node, so they share it in a `Cell`. A process runs only one command, so at
+        // most one of them takes the node.
         let node = Rc::new(Cell::new(Some(node)));
         let for_backup = Rc::clone(&node);
         Service::of(

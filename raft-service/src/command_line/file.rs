@@ -49,7 +49,9 @@ impl File {
             format!("{place}: {}; expected TOML, such as timeout = \"5s\"", error.message())
         })?;
         let mut file = File::default();
-        // The program of the node checks the keys that only it can know.
+        // A program without nodes, such as `raftctl`, may read the file of a node. That file may have keys
+        // that only the node's own program knows. So skip unknown keys here, and leave their check to that
+        // program.
         let skips_unknown = lacks_nodes(program) && is_of_node(table.get_ref(), program);
         file.add(table.get_ref(), program, &[], skips_unknown, &place)?;
         Ok(file)
@@ -132,7 +134,8 @@ impl File {
     }
 }
 
-/// Returns whether a program runs no nodes, like `raftctl`. It still accepts the file of a node.
+/// Returns whether a program has no subcommand that runs a node, like `raftctl`. Such a program still
+/// accepts the configuration file of a node.
 fn lacks_nodes(program: &Command) -> bool {
     program.has_subcommands() && !program.get_subcommands().any(is_node)
 }
@@ -140,7 +143,8 @@ fn lacks_nodes(program: &Command) -> bool {
 /// Returns whether a file has an option that only a node takes, or the table of a node.
 fn is_of_node(file: &DeTable<'_>, program: &Command) -> bool {
     let mut of_node = shared_keys(&NodeArgs::augment_args(Command::new("node")), &[]);
-    // Other commands have these options too.
+    // Leave out the options that other commands have too, because they do not show that the file belongs to
+    // a node.
     of_node.retain(|name| !COMMON.contains(&&**name) && name != "json");
     let has_key = |table: &DeTable<'_>| {
         table.keys().any(|key| of_node.contains(&key.get_ref().replace('_', "-")))

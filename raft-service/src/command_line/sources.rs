@@ -1,7 +1,8 @@
 //! Decides which variable and which key of the file set an option.
 //!
-//! One environment and one file serve a node and the commands on its machine. So a general name
-//! such as `RAFT_ID` must not reach `remove --id`, where it would mean something else.
+//! A node and the commands on its machine share one environment and one file. So a variable with a general
+//! name must not apply to every command. For example, `RAFT_ID` is the id of the local node, and must not
+//! set `remove --id`, which is the node to remove.
 
 use std::error::Error;
 use std::ffi::{OsStr, OsString};
@@ -32,7 +33,8 @@ const AS_IN_NODE: [(&str, &str); 6] = [
     ("inspect", "data"),
 ];
 
-/// The options that confirm a single act. A variable or a file would repeat the act at each run.
+/// The options that only the command line can set, because each confirms a one-time action. In a variable
+/// or a file, such an option would repeat the action at each run.
 pub(super) const ONLY_FLAGS: [&str; 6] = ["init", "join", "rejoin", "yes", "force", "accept-loss"];
 
 /// Returns the value of an environment variable.
@@ -162,7 +164,8 @@ pub(super) fn settings(
             continue;
         }
         let variable = variable(name, scope, path);
-        // As for the node itself, its table overrides the top of the file.
+        // A key in the command's own table comes first. For the options in `AS_IN_NODE`, the node's table
+        // comes next. Both override a key at the top of the file.
         let mut key = file.find(name, Scope::Command, path);
         if key.is_none() && AS_IN_NODE.contains(&(command.get_name(), name)) {
             key = file.find_of_node(name)?;
@@ -180,18 +183,20 @@ pub(super) fn settings(
     Ok(settings)
 }
 
-/// Returns other flags with which an option is not taken from the environment or the file.
+/// Returns the flags that override `option`. If one of them is on the command line, `option` is not taken
+/// from the environment or the file.
 fn overridden_by(command: &Command, option: &str) -> &'static [&'static str] {
     match (command.get_name(), option) {
         (_, "auto") => &["init", "join", "rejoin"],
-        // The list would add certificates for nodes, also for those that were revoked and deleted.
+        // With `--cluster`, `certs` creates a certificate for each listed node. An inherited list would
+        // therefore also bring back the nodes whose certificates were revoked and deleted.
         ("certs", "cluster") => &["renew", "revoke", "client"],
         _ => &[],
     }
 }
 
-/// Splits the variable of a node's repeatable option at its commas. The values of other commands
-/// may contain commas.
+/// Splits the value of a variable at its commas, if the variable sets a repeatable option of a node. The
+/// options of other commands are not split, because one of their values may contain commas.
 fn split(value: OsString, arg: &Arg, scope: Scope) -> Vec<OsString> {
     match (value.to_str(), arg.get_action(), scope) {
         (Some(text), ArgAction::Append, Scope::Program) => {

@@ -124,8 +124,9 @@ impl Common {
         }
     }
 
-    /// Like [`Common::survey`], but also fails unless the hosts belong to one cluster and the `needed`
-    /// ones answer. So a mistake shows at once, and not after the time limit of each group.
+    /// Like [`Common::survey`], but also fails unless all hosts belong to one cluster and the hosts in
+    /// `needed` answer. Without this check, a command for many groups would run into its time limit once
+    /// for each group.
     async fn connect(&self, needed: &[NodeId]) -> Result<(HostClient, Survey), Failure> {
         let (client, survey) = self.survey().await?;
         let problem = |host| match survey.0.get(host) {

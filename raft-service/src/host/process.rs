@@ -17,7 +17,8 @@ use crate::node::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
 use crate::node::systemd::notify;
 use crate::stdio::say;
 
-/// The options of a node that a host refuses. They are hidden, so no variable and no file sets them.
+/// The options of a node that a host refuses, each with the reason. They are hidden in the command `host`,
+/// so only the command line can set them, and not a variable or a file.
 const ONLY_FOR_NODES: [(&[&str], &str); 4] = [
     (&["auto", "init", "join", "rejoin"], "each start has the same command"),
     (&["advertise"], "the others reach a host at its address in --cluster"),
@@ -153,7 +154,7 @@ fn options(settings: &NodeSettings) -> Result<HostOptions, Failure> {
             limits.handshakes_max = limits.handshakes_max.max(connections_max / 8);
         });
     let options = match crate::streams::current() {
-        // The application's streams need its runtime.
+        // With streams, use the current tokio runtime, because the application's streams depend on it.
         Some(streams) => options.streams(streams).tokio(tokio::runtime::Handle::current()),
         None => options,
     };

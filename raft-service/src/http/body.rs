@@ -82,8 +82,8 @@ fn unread(error: &axum::Error) -> HttpError {
 #[error("the body arrives too slowly")]
 struct TooSlow;
 
-/// Returns a body that fails if its client sends too slowly. The limit is part of the body, so that
-/// it also holds for the extractors of axum in a user's route.
+/// Wraps a body so that reading fails if the client sends too slowly. The time limit is in the body, and
+/// not in [`read`], so that it also applies when a user's route reads the body with an extractor of axum.
 pub(super) fn with_time_limit<B>(body: B) -> Body
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
@@ -94,7 +94,8 @@ where
     Body::new(Timed { body: Some(body), begun: None, bytes: 0, give_up: None })
 }
 
-/// A body with a time limit. Most bodies arrive with their head, and never need a timer.
+/// A body with a time limit. The timer is created only when the reader has to wait, because most bodies
+/// arrive together with the head of their request.
 struct Timed<B> {
     /// `None` after the time limit has passed.
     body: Option<B>,

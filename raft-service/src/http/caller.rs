@@ -66,7 +66,8 @@ impl<M: StateMachine> Caller<M> {
     pub async fn propose(&self, command: M::Command) -> Result<M::Response, HttpError> {
         let key = self.context.idempotency_key()?;
         let forwarding = self.raft.forwarding().for_client(self.principal().cloned());
-        // `ProposeError` does not tell a missing right from a command that is not admitted.
+        // Check the client's rights before proposing. `ProposeError` reports a missing right like any other
+        // command that is not admitted, but HTTP has a separate error for a missing right.
         forwarding.authorize(&command).map_err(|message| self.context.forbidden(&message))?;
         if !forwarding.knows_leader() {
             self.context.wait_for_leader().await?;

@@ -73,7 +73,8 @@ impl RouteName {
 /// Checks the head, the origin and the role of a request, and calls `handle` if they are right.
 /// Counts the request, and forbids caching of the response.
 ///
-/// This is no `async fn`, because its future would then have to store the request.
+/// This function is not an `async fn`, because the future of an `async fn` would have to store the request,
+/// and so be larger.
 pub(super) fn checked<F: Future<Output = Response> + Unpin>(
     node: &Arc<Node>,
     peer: Arc<Peer>,

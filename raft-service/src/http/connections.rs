@@ -190,7 +190,8 @@ impl Connections {
     fn refuse(&self, stream: TcpStream) {
         let error = HttpError::unavailable("busy", "too many connections are open");
         let Ok(mut stream) = stream.into_std() else { return };
-        // The response fits into the empty buffer of the socket, so this does not wait.
+        // This write does not block, because the socket's send buffer is still empty and the response fits
+        // into it.
         let _ = std::io::Write::write(&mut stream, &error.on_the_wire());
         let counted = self.budget.count();
         let lingering = REFUSED_OPEN_MAX - self.refused_open.available_permits();
@@ -317,7 +318,8 @@ impl CountedConnection {
             Some(ended) => ended,
             None => {
                 served.as_mut().graceful_shutdown();
-                // A stream of events does not end by itself while the replica runs.
+                // When the server stops, end the connection after `STOP_TIMEOUT` at the latest. Otherwise a
+                // stream of events would keep the connection open for as long as the replica runs.
                 let stopped = async {
                     let _ = stopping.wait_for(|stop| *stop).await;
                     tokio::time::sleep(STOP_TIMEOUT).await;

@@ -1,6 +1,7 @@
 //! The server's knowledge of one request. It does not depend on the type of the state machine.
 //!
-//! The large futures of rare cases are boxed, because they would enlarge the future of each request.
+//! The futures for rare cases are large, so they are boxed. Otherwise they would enlarge the future of
+//! every request.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

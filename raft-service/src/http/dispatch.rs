@@ -53,12 +53,14 @@ pub(super) struct Dispatcher {
 
 impl Dispatcher {
     pub(super) fn new(router: Router) -> Dispatcher {
-        // Without a state, the router would build the layers of a route again for each request.
+        // `with_state` makes the router build the layers of each route once, now. Without this call, the
+        // router would build them again for each request.
         Dispatcher { router: router.with_state(()), shortcuts: None }
     }
 
     pub(super) fn with_shortcuts(self, node: Arc<Node>, shortcuts: Vec<Shortcut>) -> Dispatcher {
-        // Only the router adds CORS headers.
+        // A shortcut bypasses the router, and only the router adds CORS headers. So use shortcuts only if
+        // no other origin is allowed.
         let is_possible = node.port.origins.allowed.is_empty();
         Dispatcher { shortcuts: is_possible.then_some((node, shortcuts)), ..self }
     }

@@ -58,7 +58,8 @@ impl HttpError {
     /// keys is full.
     fn idempotency_full(remembered: &Remembered) -> HttpError {
         let ends_in = remembered.oldest_name_ends_in.unwrap_or_default();
-        // The time is rounded up, because an earlier retry would fail.
+        // Round `Retry-After` up to whole seconds, because a retry before `ends_in` has passed would fail
+        // again.
         let seconds = (ends_in.as_secs() + u64::from(ends_in.subsec_nanos() > 0)).max(1);
         let message = format!(
             "the cluster remembers {} idempotency keys and has no room for another one; it forgets the oldest in {seconds} s; the options --idempotency-keys-max and --idempotency-key-age of the nodes set how many it remembers, and for how long",
@@ -129,8 +130,9 @@ impl HttpError {
         HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
     }
 
-    /// Returns the error for a request at which the code of the service has panicked. Its status is below 500,
-    /// because proxies and clients would otherwise repeat the request at the next node.
+    /// Returns the error for a request that has made the code of the service panic. The status is below
+    /// 500, because proxies and clients repeat a request at the next node after a 5xx status, and that node
+    /// would panic too.
     pub(super) fn failed(message: impl ToString) -> HttpError {
         HttpError::new(StatusCode::UNPROCESSABLE_ENTITY, "failed", message)
     }

@@ -209,7 +209,8 @@ impl Guard {
     }
 }
 
-/// Says why a handshake has failed. The texts of rustls can consist of hundreds of numbers.
+/// Returns a short reason for a failed handshake. The error text of rustls is not used directly, because it
+/// can contain hundreds of numbers.
 fn explain(error: &std::io::Error) -> String {
     let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     of_tls.map_or_else(|| error.to_string(), |error| TlsError::from(error).to_string())

@@ -141,7 +141,8 @@ pub(super) fn to_json(value: &impl Serialize) -> serde_json::Result<String> {
     })
 }
 
-/// Marks the response of a [`Json`] for [`finish`]. It holds the size of a large body, or the error.
+/// An extension that marks the response of a [`Json`] as needing [`finish`]. It holds the size of a large
+/// body, or the error from serializing the value.
 #[derive(Clone)]
 struct Unfinished(Result<usize, HttpError>);
 
@@ -158,8 +159,9 @@ fn unfinished(json: serde_json::Result<Vec<u8>>) -> Response {
     response
 }
 
-/// Completes the response of a [`Json`] with the knowledge of its request: the memory budget, and
-/// whether a command has taken effect.
+/// Completes the response of a [`Json`] with the steps that need the request's `context`. A large body gets
+/// its share of the memory budget, and an error reports whether a command of the request may have taken
+/// effect.
 pub(super) fn finish(mut response: Response, context: &Context) -> Response {
     let error = match response.extensions_mut().remove() {
         None => return response,

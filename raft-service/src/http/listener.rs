@@ -1,4 +1,5 @@
-//! The port of the server. It moves when its host name gets another address, as the node's own port does.
+//! The listening socket of the server. If the server's host name resolves to a new address, the server
+//! binds that address instead, as the node does for its Raft port.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -12,7 +13,8 @@ use tokio::time::sleep;
 
 const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
 
-/// Completes with a socket on the next address of the name. The wrapper keeps the server `UnwindSafe`.
+/// A future that completes with a new socket when the host name has resolved to another address.
+/// `AssertUnwindSafe` keeps the server `UnwindSafe`.
 type Moved = AssertUnwindSafe<Pin<Box<dyn Future<Output = TcpListener> + Send + Sync>>>;
 
 pub(super) struct Listener {
@@ -24,8 +26,10 @@ pub(super) struct Listener {
 
 impl Listener {
     pub(super) fn new(socket: TcpListener, name: String) -> Listener {
-        // The writes of a stream fit into the socket's buffer for a long time, so they do not reveal
-        // that the client has vanished. Accepted connections inherit the option.
+        // Set `TCP_USER_TIMEOUT`, so that the kernel closes a connection whose client no longer
+        // acknowledges data. A time limit on writes would not notice such a client for a long time, because
+        // the small writes of an event stream keep fitting into the socket's buffer. Accepted connections
+        // inherit the option.
         #[cfg(target_os = "linux")]
         if let Ok(millis) = u32::try_from(super::limits::WRITE_TIMEOUT.as_millis()) {
             let _ = rustix::net::sockopt::set_tcp_user_timeout(&socket, millis);
@@ -60,9 +64,10 @@ async fn bind_next_address(name: String, bound: SocketAddr) -> TcpListener {
     let is_loopback = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
     loop {
         sleep(LOOK_UP_AGAIN).await;
-        // A failed look-up says nothing about the address.
+        // Keep the current socket after a failed look-up, which does not show that the address has changed.
         let Ok(found) = lookup_host(&name).await else { continue };
-        // A port on a loopback address must not open itself to other machines, nor the reverse.
+        // Never move from a loopback address to an external address, which would expose the port to other
+        // machines. Never move in the other direction either.
         let found = found.filter(|address| is_loopback(address) == is_loopback(&bound));
         let found = Vec::from_iter(found.map(|it| SocketAddr::new(it.ip(), bound.port())));
         if found.is_empty() || found.iter().any(|address| address.ip() == bound.ip()) {

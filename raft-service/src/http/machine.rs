@@ -16,8 +16,8 @@ use super::json::{self, Json, NoParameters, parameters};
 use super::routes::Routes;
 use super::subscriptions::{self, subscribe};
 
-/// The limit of a query as JSON. A query may wait for long, and its text does not count against the memory
-/// budget meanwhile.
+/// The maximum size of a query as JSON. The limit is low because a query may wait for a long time, and the
+/// request body no longer counts against the memory budget during that wait.
 const QUERY_BYTES_MAX: usize = 64 * 1024;
 
 const COMMANDS: &str = "/v1/commands";

@@ -20,8 +20,8 @@ use super::server::Node;
 /// only the other metrics, because operators need them most while a node is overloaded.
 const ADD_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The panics of the user's code in the HTTP servers of this process. JSON is parsed and written without
-/// knowledge of its server.
+/// The number of panics of the user's code in all HTTP servers of this process. The counter is global,
+/// because the functions that parse and write JSON do not know which server calls them.
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
 /// Logs and counts a panic in `what`.

@@ -100,8 +100,9 @@ impl Origins {
             );
             return Err(HttpError::new(StatusCode::FORBIDDEN, "unknown-origin", message));
         }
-        // Require JSON for a POST. A browser sends a JSON body to another origin only after a
-        // preflight request, as it does for PUT and DELETE.
+        // Require JSON for a POST from a page. A browser sends a POST of a form to any origin without
+        // asking. But before a POST of JSON, as before a PUT or a DELETE, the browser asks the node for
+        // permission with a CORS preflight request.
         let is_json = || {
             let media_type = text(CONTENT_TYPE).and_then(|value| value.split(';').next());
             media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))

@@ -28,8 +28,9 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     let status = node.replica.status();
     let leader = leader_if_taking_part(&status)
         .inspect_err(|_| node.caught_up_in_term.store(0, Ordering::Relaxed))?;
-    // Only a linearizable query shows that a follower has the leader's entries. It costs a round of
-    // heartbeats, so later probes under the same leader check only the state machine.
+    // Only a linearizable query proves that a follower has caught up with the leader. But such a query
+    // costs a heartbeat round. So after one success in a term, later probes use a stale query, which checks
+    // only that the state machine answers.
     let (consistency, problem) = if node.replica.leads()
         || node.caught_up_in_term.load(Ordering::Relaxed) == status.term.0
     {
@@ -64,7 +65,8 @@ pub(super) async fn leaderz(State(node): State<Arc<Node>>) -> Result<Response, H
     if node.replica.leads() {
         return Ok(json_response(StatusCode::OK, &json!({ "leader": status.id.0 })));
     }
-    // A probe needs no role, so it must not learn the addresses that TLS protects.
+    // With TLS, do not name the leader or its address. Any client may send a probe, even without a role,
+    // and such a client must not learn the addresses of the nodes.
     if status.tls.is_some() {
         return Err(HttpError::unavailable("not-leader", "this node is not the leader"));
     }

@@ -229,7 +229,8 @@ pub(super) fn router(node: &Arc<Node>, more: Router) -> Router {
             Router::new().route("/", get(status::page)).route("/v1/status", get(status::status))
         }
         Some(front) => (front.router().nest("/cluster", node.page.router()))
-            // A proxy that serves only this page under a prefix requests it with a slash.
+            // Also accept a final slash. A proxy that maps a prefix of its own to this page requests
+            // `/cluster/`.
             .route("/cluster/", get(status::page))
             .route("/cluster/metrics", get(metrics::get)),
     };

@@ -266,7 +266,8 @@ impl Server {
     fn serve_replica(self, replica: Box<dyn Replica>, page: Page, routes: Bound) -> Serving {
         let Server { listener, budget, guard, mut options, .. } = self;
         let fit = budget.connections_max();
-        // A stream is never idle. So streams must leave some connections to other requests.
+        // A connection with a stream is never idle, so the server cannot close it to make room. Limit the
+        // streams, so that connections remain for other requests.
         let streams_max = STREAMS_MAX.min(fit / 2);
         page.limit_streams(fit / 4);
         let Bound { router, shortcuts, added_metrics, program, extras } = routes;
@@ -365,7 +366,8 @@ impl Serving {
 /// The state that all requests share.
 pub(super) struct Node {
     pub(super) replica: Box<dyn Replica>,
-    /// The term in which a probe for readiness found this node caught up. No leader has the term 0.
+    /// The term in which `/readyz` last found this node caught up with the leader. 0 means none, because no
+    /// leader has the term 0.
     pub(super) caught_up_in_term: AtomicU64,
     pub(super) page: Page,
     pub(super) added_metrics: Vec<AddMetrics>,
@@ -387,8 +389,8 @@ pub(super) struct Node {
     pub(super) data: Option<PathBuf>,
 }
 
-/// A [`Raft`] of any state machine. With it, the server is compiled once, and not again for each
-/// state machine.
+/// A [`Raft`] with the type of its state machine erased. The server uses this trait instead of a type
+/// parameter, so that it is compiled only once, and not for each state machine.
 pub(super) trait Replica: Any + Send + Sync {
     fn status(&self) -> Status;
     fn status_changes(&self) -> StatusChanges;

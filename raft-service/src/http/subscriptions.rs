@@ -1,7 +1,8 @@
 //! `/v1/subscriptions`: sends the answers to a query as server-sent events.
 //!
-//! The id of an event is the index of its answer, which means the same on every node. The status of the
-//! response leaves the node before the first answer exists, so a later error is the event `failed`.
+//! The id of an event is the log index of its answer, so a client can resume from that id at any node. The
+//! node sends the HTTP status before the first answer exists. It therefore reports a later error as an
+//! event with the name `failed`.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -56,7 +57,8 @@ pub(super) async fn subscribe<M: StateMachine>(
         .subscribe(&query)
         .after(after)
         .map(|update| update.map(|update| (update.index, to_json(&update.answer))));
-    // The subscription itself would wait for a leader until its time is up.
+    // End the stream as soon as the cluster removes this node. The subscription alone would keep waiting
+    // for a leader until its time limit.
     let removals = caller.raft().status_changes().filter(|status| ready(status.is_removed()));
     let reason = || "the cluster has removed this node".to_owned();
     let removals = removals.map(move |_| Err(SubscriptionError::Interrupted { reason: reason() }));
@@ -64,7 +66,8 @@ pub(super) async fn subscribe<M: StateMachine>(
         .or_else(|error| events::refuse(&headers, error))
 }
 
-/// An `EventSource` reconnects to its first URL, so this header takes precedence over `after`.
+/// Parses the header `Last-Event-ID`. It takes precedence over the parameter `after`, because an
+/// `EventSource` reconnects with its original URL, in which `after` is outdated.
 fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, HttpError> {
     let id = only(headers, &LAST_EVENT_ID)?.filter(|id| !id.is_empty());
     let parse = |id| str::from_utf8(id).ok().and_then(|id| id.parse().ok());
@@ -73,7 +76,8 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, HttpError> {
 }
 
 fn respond(context: &Arc<Context>, answers: Answers) -> Result<Response, HttpError> {
-    // Refuse at once, so that a client behind a proxy soon reaches another node.
+    // Without a leader, refuse the request instead of waiting, so that a client behind a proxy soon reaches
+    // another node.
     let status = context.node.replica.status();
     if status.leader.is_none() {
         return Err(HttpError::no_leader(&status));
@@ -94,7 +98,8 @@ fn respond(context: &Arc<Context>, answers: Answers) -> Result<Response, HttpErr
 struct Open {
     context: Arc<Context>,
     answers: Answers,
-    /// The memory of the latest event. hyper asks for the next event when it has sent most of this one.
+    /// The memory that is reserved for the latest event. It is released when hyper asks for the next event,
+    /// because hyper has sent most of the latest event by then.
     reservation: Option<Reservation>,
     _permit: OwnedSemaphorePermit,
 }
@@ -128,13 +133,16 @@ fn error_of(error: SubscriptionError) -> HttpError {
     }
 }
 
-/// Returns the last event of a stream. Its name is not `error`, which an `EventSource` uses itself.
+/// Returns the event `failed`, which ends a stream after an error. The event is not called `error`, because
+/// an `EventSource` uses that name for its own connection errors.
 fn failed(error: &HttpError) -> Event {
     let event = Event::default().event("failed").data(error.to_json().to_string());
-    // With this id, an `EventSource` resumes with the current answer.
+    // After an unknown id, reset the id to 0, so that an `EventSource` reconnects and gets the current
+    // answer.
     match error.code() {
         UNKNOWN_ID => event.id("0"),
-        // A browser would otherwise take a query that panics from one node to the next.
+        // The query has panicked, so delay the reconnection for a long time. Otherwise the browser would
+        // send the same query to one node after another.
         "failed" => event.retry(RETRY_AFTER_PANIC),
         _ => event,
     }

@@ -55,7 +55,8 @@ pub fn add(path: &Path, owner: &Principal, prefix: &str) -> Result<String, Strin
     let token = format!("{prefix}_{}", hex(&random.expose()));
     let open_line = if read(path)?.ends_with(|last| last != '\n') { "\n" } else { "" };
     let line = format!("{open_line}{} {} sha256:{}\n", owner.access, owner.name, hash(&token));
-    // A node accepts no token from a file beyond the limit.
+    // Nodes reject all tokens of a file that exceeds `FILE_BYTES_MAX`, so do not let the file grow beyond
+    // that size.
     if file.metadata().map_err(failed)?.len() + line.len() as u64 > FILE_BYTES_MAX as u64 {
         let path = path.display();
         return Err(format!(

@@ -11,7 +11,9 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor}
 pub(super) fn check(text: &[u8]) -> serde_json::Result<()> {
     match serde_json::from_slice::<Checked>(text) {
         Err(error) if error.is_data() => Err(error),
-        // A field that the type skips may be too deep for this check, or have too large a number.
+        // Ignore all other errors, because the text has already been parsed into its type. That parse skips
+        // unknown fields, whereas this check reads them, and can fail at deep nesting or at a very large
+        // number.
         Ok(Checked) | Err(_) => Ok(()),
     }
 }
@@ -50,7 +52,7 @@ impl<'de> Visitor<'de> for Checked {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Checked, A::Error> {
-        // The keys themselves would take several times the memory of the text.
+        // Store only hashes. A set of the keys would take several times as much memory as the JSON text.
         let mut hashes = HashSet::new();
         let hasher = RandomState::new();
         while let Some(key) = entries.next_key::<String>()? {

@@ -256,7 +256,9 @@ impl NodeArgs {
         match folder {
             Some(dir) => {
                 let tls = open_tls(dir)?;
-                // A node without peers, or one that accepts plain connections, may still be of use.
+                // The other nodes refuse a client's certificate, so fail early if this node has one. Skip
+                // the check if the node has no peers or accepts plain connections, because it may then be
+                // useful in spite of the certificate.
                 let has_peers = self.cluster.addresses().any(|(other, _)| other != id);
                 if has_peers && !self.tls_accept_plain {
                     refuse_client_certificate(&tls, dir, id)?;

@@ -22,8 +22,11 @@ pub(super) fn of_hosts(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     hosts.iter().find_map(|host| listed(host, cluster).or_else(|| by_ordinal(host, cluster)))
 }
 
-/// Returns the member that runs on this machine. Its address must have the name of this machine: an ordinal
-/// as in `db-1` is only a guess. The name alone does not suffice either, because each namespace may have a pod `kv-0`.
+/// Returns the member that runs on this machine. The member's address must meet two conditions:
+///
+/// First, it must contain one of the names in `hosts`. Unlike [`of_hosts`], this function does not derive
+/// an id from an ordinal as in `db-1`, because that is only a guess. Second, it must resolve to an IP
+/// address of this machine, because several Kubernetes namespaces may each have a pod `kv-0`.
 pub(crate) fn local_member(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     let is_local = |id: &NodeId| {
         let found =
@@ -53,7 +56,7 @@ fn by_ordinal(host: &str, cluster: &Cluster) -> Option<NodeId> {
 
 fn split_ordinal(host: &str) -> Option<(&str, u64)> {
     let (stem, ordinal) = host.split('.').next()?.rsplit_once('-')?;
-    // A name such as `ip-10-0-0-1` is an address.
+    // A name such as `ip-10-0-0-1` encodes an IP address, so its last number is not an ordinal.
     let is_address = stem.rsplit('-').take(3).all(|part| part.parse::<u8>().is_ok());
     Some((stem, ordinal.parse().ok().filter(|_| !is_address)?))
 }

@@ -234,7 +234,8 @@ pub(crate) fn warn_of_plain_http(
     bound: Option<SocketAddr>,
     address: SocketAddr,
 ) {
-    // If the node has a Raft port that other machines reach, the transport has already logged this warning.
+    // Warn only if the node has no Raft port that other machines can reach. For such a port, the transport
+    // has already logged the same warning.
     let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
     let has_public_port = crate::streams::current().is_none() && !bound.is_some_and(is_local);
     if settings.tls.is_none() && !has_public_port && !is_local(address) {

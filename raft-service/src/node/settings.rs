@@ -163,7 +163,8 @@ impl NodeSettings {
 
     fn start_failure(&self, error: &ServeError) -> Failure {
         let mut text = with_causes(error);
-        // A recovery needs the identity too.
+        // Advise a replacement or `recover` for a damaged file. The file `identity` is an exception,
+        // because `recover` needs that file too.
         if let ServeError::Storage(StorageError::Damaged { path, .. }) = error
             && !path.ends_with("identity")
         {
@@ -199,7 +200,8 @@ impl NodeSettings {
     /// The node is not in the cluster, and the settings give it no other address.
     pub fn address(&self) -> Result<&str, Failure> {
         let NodeSettings { id, cluster, listen, advertise, .. } = self;
-        // On streams, the application listens.
+        // After `use_streams`, the application accepts the connections, and the node has no `--listen`. Use
+        // the advertised address then.
         let (option, given) = match streams::current() {
             Some(_) => ("--advertise", advertise),
             None => ("--listen", listen),

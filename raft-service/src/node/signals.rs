@@ -45,7 +45,8 @@ pub(crate) struct Signals {
 impl Signals {
     pub(crate) fn new() -> io::Result<Signals> {
         use tokio::signal::unix::{SignalKind, signal};
-        // With a handler, a write beyond `ulimit -f` fails with an error that names the limit.
+        // Install a handler for SIGXFSZ, which would otherwise kill the process at a write beyond
+        // `ulimit -f`. With a handler, the write fails with an error that names the limit.
         drop(signal(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()))?);
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,

@@ -24,8 +24,8 @@ use crate::units::seconds;
 /// The time limit for a node to identify itself. A node that takes longer counts as unreachable.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long `--all` waits for a member that does not answer. The member may have been started a
-/// moment ago, with other data.
+/// How long `--all` waits at its end for a member that does not answer. The member may be restarting with a
+/// new data directory, in which case it does not count as a member yet.
 const SILENT_MEMBER_WAIT: Duration = Duration::from_secs(3);
 
 /// The id of each listed node, and the answer from its address.
@@ -78,7 +78,7 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
         Adding { client, list: &target.cluster, all, learner, ends_at: Instant::now() + timeout };
     let Some(id) = id.map(NodeId) else {
         let configuration = adding.all().await?;
-        // The progress on stderr precedes the result.
+        // Flush the progress messages on stderr, so that they appear before the result.
         finish();
         return print_members("all listed nodes are members", &configuration, json);
     };
@@ -118,7 +118,9 @@ impl Adding<'_> {
             self.wait_for_start(id, address).await?;
             let added = self.one(id, address).await;
             if added.is_err() {
-                // A node of another cluster may have started meanwhile. That error has more advice.
+                // The cause may be that a node of another cluster has started at a listed address
+                // meanwhile. `ask` detects this, and its error gives better advice than the error in
+                // `added`.
                 let _ = self.ask(listed).await?;
             }
             configuration = added?;
@@ -130,8 +132,9 @@ impl Adding<'_> {
     /// Asks the listed nodes for their identities, and the cluster for its members. Fails if the nodes
     /// belong to different clusters.
     async fn ask(&self, listed: &Cluster) -> Result<(Answers, Result<View, Failure>), Failure> {
-        // A silent node must not use up all the time. The last question may exceed the time limit,
-        // so that a change that was completed just in time is no failure.
+        // Allow at least `IDENTIFY_TIMEOUT`, even beyond the time limit of the command. Otherwise the final
+        // check would fail after a change that was completed just in time. Each `identify` gets at most a
+        // quarter of the time, so that a silent node cannot use it all.
         let left = left(self.ends_at).max(IDENTIFY_TIMEOUT);
         let connector = self.client.connector();
         let time_limit = IDENTIFY_TIMEOUT.min(left / 4);
@@ -257,8 +260,9 @@ impl Adding<'_> {
     }
 }
 
-/// Fails if the nodes that answer belong to different clusters. A client would silently use the
-/// cluster with the most nodes, which is the old one after a restore.
+/// Fails if the nodes that answer belong to different clusters. Without this check, the client would
+/// silently choose the cluster with the most nodes. After a restore, that is the old cluster and not the
+/// restored one.
 fn check_one_cluster(answers: &Answers) -> Result<(), Failure> {
     let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
     for (id, answer) in answers {

@@ -106,7 +106,7 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
         }
         return stopped_host::backup(&host, args.group.as_ref(), to, args.json).await;
     }
-    // A plain file and an object store both get the backup from a temporary directory.
+    // If the target is a plain file or an object store, write the backup to a temporary directory first.
     let plain = args.plain.then(|| prepare_export(to, tools.as_ref())).transpose()?;
     let bucket = bucket_at(to)?;
     let for_bucket = bucket.as_ref().map(|(_, staged)| staged);
@@ -115,8 +115,8 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
     let is_verified = tools.is_some();
     let back_up =
         tools.map_or_else(|| Box::new(Inspection::back_up) as VerifiedCopy, |it| it.back_up);
-    // Both functions ask the nodes for their status before the copy begins. Otherwise the entries that are
-    // committed during the copy would make the backup look outdated.
+    // `from_directory` and `over_network` ask the nodes for their status before they copy. If they asked
+    // afterwards, the entries that were committed during the copy would make the backup look outdated.
     let (copy, Answers { statuses, tls_refusal }) = match (&args.data, &args.cluster) {
         (Some(data), _) => from_directory(args, data, dir, back_up).await?,
         (None, Some(list)) => over_network(args, list, dir).await?,
@@ -304,8 +304,8 @@ async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
             return Answers { statuses: Vec::new(), tls_refusal };
         }
     };
-    // Another cluster may listen at these addresses. Incarnations are random, so such a cluster
-    // shares none with the data directory.
+    // Another cluster may listen at these addresses, so use only the nodes whose configuration shares an
+    // incarnation with the data directory. Incarnations are random, so another cluster shares none.
     let is_related = |status: &Status| {
         let theirs = status.configuration.members();
         let is_shared = |own: &&Member| {

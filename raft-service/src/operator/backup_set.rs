@@ -53,7 +53,8 @@ impl BackupSet {
         self.0.join(id.to_string())
     }
 
-    /// Returns whether an interrupted command has completed the backup of this group. This function blocks.
+    /// Returns whether the directory already has an intact backup of this group, from an earlier run that
+    /// was interrupted. This function blocks.
     pub(crate) fn has(&self, cluster: ClusterId, id: GroupId) -> bool {
         let found = Inspection::of(&self.folder(id)).ok().filter(|it| it.damage.is_none());
         found.and_then(|it| it.group).is_some_and(|it| it.cluster == cluster && it.id == id)

@@ -25,10 +25,11 @@ use crate::stdio::tell;
 const IDENTITY: &str = "identity";
 /// Only the backup of a machine with a database has this folder. It may have subfolders and empty files.
 const STATE: &str = "state";
-/// The folders of each backup. Their empty files, such as the lock, do not belong to it.
+/// The folders that every backup has, where `""` is the top folder. Empty files in these folders, such as
+/// the lock file, are not part of the backup.
 const FOLDERS: [&str; 3] = ["log", "snapshots", ""];
-/// How many bytes one request downloads. `object_store` resumes a broken download only in the first
-/// three minutes of its request.
+/// How many bytes one request downloads. A file is downloaded in ranges, because `object_store` resumes a
+/// broken download only in the first three minutes of a request.
 const RANGE_BYTES: usize = 8 << 20;
 /// The least time between two lines of progress, if stderr is not a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -81,8 +82,8 @@ impl Bucket {
             }
         }
         if let Some(local) = &self.local {
-            // The object store creates files that all users can read. So give the directory the
-            // private permissions of `dir`.
+            // In a local folder, `object_store` creates files that all users can read. To protect them,
+            // give the target folder the private permissions of `dir`.
             fs::create_dir_all(local).await?;
             fs::set_permissions(local, fs::metadata(dir).await?.permissions()).await?;
         }
@@ -113,7 +114,8 @@ impl Bucket {
             if path.is_dir() {
                 for entry in std::fs::read_dir(&path)? {
                     let name = entry?.file_name();
-                    // Unlike `from`, `parse` encodes no character, so a download gets the same name.
+                    // `PathPart::from` would percent-encode special characters. `parse` keeps them, so a
+                    // download restores the file under its original name.
                     let text = name.to_string_lossy();
                     let part = PathPart::parse(&text).map_err(io::Error::other)?;
                     let below = key.parts().chain([part]).collect();

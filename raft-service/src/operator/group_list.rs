@@ -13,8 +13,8 @@ pub(crate) const GROUPS_HELP: &str = "The ids of the groups, such as 7 or 1-100,
 pub(crate) struct GroupList {
     /// In ascending order.
     pub(crate) ids: Vec<GroupId>,
-    /// The only group, if the text is a plain number. A script that builds a range gets the same kind of
-    /// result for `7-7` as for `7-8`.
+    /// The group, if the text is a plain number. `None` for a range, even for `7-7`, so that a script that
+    /// builds a range gets the same kind of result for `7-7` as for `7-8`.
     pub(crate) single: Option<GroupId>,
 }
 

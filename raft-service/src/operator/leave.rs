@@ -51,7 +51,9 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     let hosts = host_names();
     let own = |cluster: &Cluster| {
         let listed = |own: &String| cluster.addresses().find(|(_, address)| address == own);
-        // A node may listen on another address than its listed one, but it advertises only its own.
+        // If `--advertise` is given but not listed, this node is not in the list, so do not search by host
+        // name. An unlisted `--listen` proves nothing, because a node may listen on another address than
+        // its listed one.
         let by_host = || local_member(&hosts, cluster).filter(|_| advertise.is_none());
         advertise.iter().chain(&listen).find_map(listed).map(|(id, _)| id).or_else(by_host)
     };

@@ -98,7 +98,8 @@ pub(super) async fn restore(args: RestoreArgs, plain: Option<PlainFiles>) -> Res
         true => Some(import(&from, &data, plain).await?),
         false => None,
     };
-    // The directory is marked first, because the download and the check can take long.
+    // Mark the data directory as incomplete first, so that no node can start on it during the download and
+    // the check, which can take long.
     let restore = Restore::begin(&data).map_err(Failure::caused)?;
     let (dir, fetched) = match &bucket {
         Some((bucket, staged)) => (staged.path(), bucket.download(staged.path()).await),

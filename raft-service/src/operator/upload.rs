@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::stdio::tell;
 
-/// The size of the parts of an upload, which is the least that S3 allows. A broken connection loses
-/// a whole part, and progress shows only between parts.
+/// The size of each part of a multipart upload. This is the minimum that S3 allows. Small parts are better,
+/// because a broken connection loses a whole part, and progress is reported only after each part.
 const PART_BYTES: u64 = 5 << 20;
 /// The greatest number of parts that S3 allows for an object. Very large files get larger parts.
 const PARTS_MAX: u64 = 10_000;
@@ -48,7 +48,8 @@ impl Upload<'_> {
     pub(super) async fn run(&self, items: &[Item]) -> Outcome<()> {
         for (at, item) in items.iter().enumerate() {
             if let Err(error) = self.send_file(item).await {
-                // The failed item may have arrived although its answer has not.
+                // Delete the failed item too. The store may have received it, and only the response may
+                // have been lost.
                 match self.delete_unless_complete(&items[..=at], &items[items.len() - 1]).await {
                     Err(error) if at > 0 => tell(&format!(
                         "warning: cannot delete the uploaded files: {error}; delete the incomplete backup yourself"
@@ -61,8 +62,9 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Deletes `items`, unless the store holds `last`. Another run may have found the same place
-    /// empty, and completed a backup with the same keys.
+    /// Deletes `items`, unless the store holds `last`, which marks a complete backup. In that case a
+    /// concurrent run may have written a complete backup under the same keys, and the deletion would
+    /// destroy that backup.
     async fn delete_unless_complete(&self, items: &[Item], last: &Item) -> Outcome<()> {
         let mut is_complete = false;
         clean_up(self.store.head(&last.key).map_ok(|_| is_complete = true)).await?;
@@ -87,7 +89,8 @@ impl Upload<'_> {
             (self.progress)(*bytes);
             return Ok(());
         }
-        // Wait for this answer even after a signal, because an abort needs the name of the upload.
+        // Even after a signal, wait for the response to `put_multipart`. It contains the id of the upload,
+        // without which the upload cannot be aborted.
         let begun = self.store.put_multipart(key).err_into();
         let mut upload = self.until_signal(CLEANUP_TIMEOUT, begun).await?;
         self.complete_or_abort(&mut *upload, file, *bytes).await

@@ -80,7 +80,8 @@ async fn one(id: GroupId, BackupArgs { to, host, common, .. }: &BackupArgs) -> R
 
 async fn several(BackupArgs { groups, to, host, common, .. }: &BackupArgs) -> Result<(), Failure> {
     let set = Arc::new(BackupSet::begin(to)?);
-    // A silent host may have the only replica of a group.
+    // A backup of all groups needs an answer from every host. A host that does not answer may have the only
+    // replica of a group, and the backup would then lack that group.
     let needed = match groups {
         Some(_) => Vec::from_iter(*host),
         None => common.cluster.addresses().map(|(id, _)| id).collect(),

@@ -36,7 +36,8 @@ pub(super) async fn create(CreateArgs { groups, new, common }: CreateArgs) -> Re
     let client = new.connect(&common).await?;
     let create = async |id| {
         client.create_named(id, &new.machine, &new.on).await?;
-        // The wait limits the number of elections at a time. Too many of them overload the hosts.
+        // Wait until the new group has a leader. Only a limited number of groups are created at a time, so
+        // this wait also limits the number of concurrent elections, which could overload the hosts.
         with_leader(&client, id, &common).await.map(drop)
     };
     Progress::new("created").each(&common, &groups.ids, create).await
@@ -107,7 +108,7 @@ pub(super) async fn repair(common: Common) -> Result<(), Failure> {
     let (client, survey) = common.connect(&[]).await?;
     let mut groups = summaries(&client, &survey).await?;
     groups.retain(|_, it| it.needs_repair(&survey));
-    // Only the leader is sure to know the current voters.
+    // Wait for a leader and use its list of voters, because the list of another replica may be outdated.
     let repair =
         async |id| client.place(id, &with_leader(&client, id, &common).await?.voters()).await;
     Progress::new("repaired").each(&common, &Vec::from_iter(groups.into_keys()), repair).await
@@ -141,7 +142,8 @@ pub(super) async fn destroy(args: DestroyArgs) -> Result<(), Failure> {
     let listed = Vec::from_iter(common.cluster.addresses().map(|(id, _)| id));
     let (client, _) = common.connect(&listed).await?;
     let destroy = async |id| {
-        // An unknown id is an error. Otherwise a mistyped id could never be used.
+        // Refuse to destroy an unknown group. The hosts never accept a destroyed id again, so a typing
+        // error would otherwise make an unused id unusable forever.
         let voters = match Group::of(&client, id).await {
             Err(GroupError::Destroyed(_)) => Vec::new(),
             group => group?.voters(),

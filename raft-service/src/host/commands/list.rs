@@ -32,7 +32,8 @@ pub(crate) struct ListArgs {
 /// A short form of the statuses of a group's replicas.
 #[derive(Default)]
 pub(super) struct Summary {
-    /// Orders the replicas. The next three fields come from the greatest one.
+    /// The rank of the most up-to-date replica so far: its term, whether it leads, and its last entry.
+    /// `machine`, `leader` and `voters` come from this replica.
     freshness: (Term, bool, EntryId),
     machine: String,
     leader: Option<NodeId>,
@@ -104,7 +105,8 @@ pub(super) async fn list(ListArgs { attention, host, common }: ListArgs) -> Resu
         .map(|(id, it)| (id, it.attention(&survey), it))
         .filter(|(_, text, _)| text.is_some() || !attention);
     if common.json {
-        // As text, the objects take far less memory.
+        // Convert each group to text at once. An array of `serde_json::Value`s for all groups would take
+        // far more memory.
         let objects = groups.map(|(id, text, Summary { machine, leader, voters, .. })| {
             json!({ "group": id, "machine": machine, "leader": leader, "voters": voters, "attention": text }).to_string()
         });

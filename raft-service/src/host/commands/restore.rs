@@ -62,7 +62,8 @@ pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
 }
 
 impl RestoreArgs {
-    /// Verifies a backup. Returns the group that it becomes, and its label.
+    /// Verifies the backup in `dir`. Returns the machine and the hosts of the group to create, and the
+    /// backup label.
     async fn plan(
         &self,
         dir: &Path,
@@ -131,7 +132,7 @@ async fn several(args: &RestoreArgs) -> Result<(), Failure> {
     let set = BackupSet::at(&args.from)?;
     let groups = args.groups.as_ref().map_or_else(|| set.groups(), |list| Ok(list.ids.clone()))?;
     let (client, survey) = args.common.connect(&args.on).await?;
-    // A wrong backup or option shows before the first group exists.
+    // Verify all backups first, so that a wrong backup or option is reported before any group is created.
     let verified = Cell::new(0);
     let plan_all = async {
         let mut plans = BTreeMap::new();
@@ -166,7 +167,8 @@ fn check_label(label: &GroupLabel, id: GroupId, survey: &Survey) -> Result<(), F
             label.id
         )));
     }
-    // An old host would join the new ones, and its groups would serve beside the restored ones.
+    // The new hosts need another cluster id than the backups have. With the same id, a surviving host of
+    // the old cluster could join them, and its old groups would serve requests beside the restored groups.
     if survey.statuses().any(|status| status.cluster == label.cluster) {
         return Err(Failure::refused(format!(
             "the backups come from cluster {}, and these hosts have the same id; start empty hosts with a new \
@@ -185,7 +187,8 @@ async fn continue_restore(
     backup: &Path,
     kept: &Cell<usize>,
 ) -> Result<(), GroupError> {
-    // The hosts share the work, and a repeated command chooses the same host.
+    // Choose the host that receives the backup by the group id. This spreads the groups over the hosts, and
+    // a repeated command chooses the same host again.
     let first = on.iter().cycle().nth(usize::from(id.0.to_le_bytes()[0]));
     let first = *first.ok_or_else(|| GroupError::Refused("--on names no host".to_owned()))?;
     match Group::of(client, id).await {

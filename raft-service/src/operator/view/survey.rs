@@ -71,8 +71,9 @@ impl Survey {
             let has_answered = answer.2.is_ok();
             answers.push(answer);
             if has_answered {
-                // Fetch the statuses now, while the remaining addresses may still answer. Otherwise
-                // a silent address would delay them.
+                // Fetch the statuses as soon as one node has answered, concurrently with the remaining
+                // `identify` calls. Waiting for all these calls first would let one silent address delay
+                // the statuses.
                 let (rest, all): (Vec<_>, _) = join(asked.collect(), ask_all(&client)).await;
                 answers.extend(rest);
                 statuses = Some(all);
@@ -101,7 +102,8 @@ impl Survey {
         found.sort_by_key(|(id, ..)| *id);
         let statuses = match statuses {
             Some(Ok(statuses)) => statuses,
-            // The nodes of a list without ids belong to several clusters.
+            // `ask_all` has failed: `--cluster` has no ids, and its nodes belong to several clusters. Show
+            // this error for each node.
             Some(Err(error)) => found.iter().map(|(id, ..)| (*id, Err(error.clone()))).collect(),
             None => failed,
         };
