@@ -100,7 +100,8 @@ pub(crate) fn routes(
         })
 }
 
-/// Returns a short JSON response. Unlike a `Json`, it is never refused for lack of memory.
+/// Returns a short JSON response. Unlike a `Json` response, it does not count against the memory budget,
+/// and so is never refused.
 fn json_response(status: StatusCode, json: &Value) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], format!("{json}\n")).into_response()
 }

@@ -85,7 +85,8 @@ pub(crate) fn tune<M: StateMachine>(options: &mut raft_rsm::Options, limits: Lim
     // commands of every kind.
     options.core.limits.command_bytes_max = limits.command_bytes_max();
     if TypeId::of::<M>() == TypeId::of::<Store>() {
-        // This is safe because the store promises no order among concurrent writes.
+        // Let short commands overtake large ones. This is safe because the store promises no order among
+        // concurrent writes.
         options.large_command_bytes = Some(128 * 1024);
     }
 }
@@ -116,7 +117,8 @@ pub(crate) async fn serve(settings: NodeSettings, limits: Limits) -> Result<(), 
 /// have been created.
 pub async fn start<M: StateMachine>(options: &Options, machine: M) -> Result<Raft<M>, Failure> {
     let mut settings = options.settings::<M>();
-    // Unlike `run`, this function does not raise the limit on open files.
+    // Use the library's lower limit on connections, because this function, unlike `run`, does not raise the
+    // limit on open files.
     settings.connections_max = TcpLimits::default().connections_max;
     settings.start(machine).await
 }

@@ -85,8 +85,8 @@ struct State {
     hidden: Option<HiddenChanges>,
 }
 
-/// A key of up to 23 bytes is stored in place, so a search in the map follows no pointer to compare it.
-/// The map and the history share a longer key.
+/// The type of a key. `SmolStr` stores up to 23 bytes inline, so a search in the map compares short keys
+/// without following a pointer. A longer key is on the heap, where the map and the history share it.
 type Key = smol_str::SmolStr;
 
 /// The values are behind an `Arc` for two reasons. The map and the history share each value. And
@@ -326,8 +326,9 @@ impl Store {
     }
 
     /// Discards the history up to a recovery at revision `at`, so that all earlier watches fail.
-    /// Older programs skip this step. They still agree with this program, because no response to a
-    /// command depends on the history.
+    ///
+    /// Older releases skip this step. Their nodes still do not diverge from this one, because no response
+    /// to a command depends on the history.
     fn forget_changes_until(&mut self, at: Revision) {
         self.history = History::since(at);
         if let Some(hidden) = &mut self.state.hidden {
@@ -433,8 +434,9 @@ impl StateMachine for Store {
 
     fn advance(&mut self, context: &Context) {
         let at = Revision(context.index.0);
-        // Detect a recovery by the jump in revisions. A snapshot does not record the recovery if an
-        // older program or version 1 of the state machine wrote it.
+        // Detect a recovery by the jump in revisions. The restored snapshot is not enough for this, because
+        // a snapshot from an older release or from version 1 of the state machine does not record the
+        // recovery.
         if at.0.saturating_sub(self.history.span().1.0) >= RECOVERY_SKIPS {
             self.forget_changes_until(Revision(at.0 - 1));
         }

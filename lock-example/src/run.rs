@@ -66,7 +66,8 @@ pub(crate) struct Outcome {
     pub(crate) code: u8,
     /// `None` if the lock was not acquired.
     pub(crate) token: Option<Token>,
-    /// Whether the lock was lost. The code does not tell, because the command may exit with [`LOST`].
+    /// Whether the lock was lost. The exit code does not show this, because the command itself may exit
+    /// with [`LOST`].
     pub(crate) is_lost: bool,
 }
 
@@ -101,7 +102,8 @@ pub(crate) async fn outcome(locks: &FencedLock, options: &Options) -> Outcome {
     Outcome { code, token, is_lost: ending.is_lost }
 }
 
-/// Acquires the lock. If `wait` is zero, the store still gets [`REQUEST_WITHIN`] to answer.
+/// Acquires the lock. If `wait` is zero, this function does not wait for another holder, but still waits up
+/// to [`REQUEST_WITHIN`] for the store's answers.
 async fn acquire(locks: &FencedLock, options: &Options) -> Result<Guard, AcquireError> {
     let Options { name, ttl, wait, .. } = options;
     match wait.is_zero() {
@@ -246,8 +248,9 @@ impl Ending {
 
     /// Stops the command and this process until a shell continues them.
     ///
-    /// This process cannot renew the lease while it is stopped. So it resumes by itself before the
-    /// lease expires, and ends the command while it still holds the lock.
+    /// This process cannot renew the lease while it is stopped. If no shell continues it in time, it
+    /// therefore resumes by itself before the lease expires, and ends the command while the lock is still
+    /// held.
     async fn suspend(&mut self, guard: &Guard, signals: &mut Signals, child: &mut Child) {
         child.stop().await;
         let since = Instant::now();

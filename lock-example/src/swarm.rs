@@ -213,9 +213,11 @@ impl Locks {
                 process.executor.resume(process.id);
             }
             waited.await;
-            // There is no await between this check and the write, so no simulated time passes
-            // between them. `held` is therefore still right at the time of the write.
-            // An evicted client has a lease time to notice that another client holds the lock.
+            // There is no await between this check and the write, so no simulated time passes between them.
+            // `held` is therefore still right at the time of the write.
+            //
+            // A client that may have been evicted does not count as a holder. It may need a whole lease
+            // time to notice the eviction, while another client already holds the lock.
             let held = guard.is_held() && !self.evictions.has_aimed_at(guard.lease());
             let accepted = self.fences().entry(lock).or_default().admit(token).is_ok();
             Ended::Answered(Answer::Written { accepted, held })

@@ -48,8 +48,9 @@ Exit codes:
   1  the job failed or was cancelled, the coordinator refused the request, or a task hangs in this worker
   2  the command line is invalid, or a file, a port or a majority of the coordinator nodes is unavailable";
 
-/// The longest wait of a command for one node. With a long `--timeout`, a command outlasts an outage
-/// of the coordinator, but it must still skip a single silent node soon.
+/// How long a command waits at most for one node. A user sets a long `--timeout` so that a command survives
+/// an outage of the whole coordinator. Even then, the command must soon move on from a single node that
+/// does not answer.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// The parsed command line.

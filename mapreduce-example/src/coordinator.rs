@@ -126,8 +126,8 @@ impl StateMachine for Coordinator {
 
     fn apply(&mut self, context: &Context, command: Command) -> Response {
         let state = &mut self.state;
-        // A node has already called `advance` with this context, so this call changes nothing
-        // there. It is for tests that call only `apply`.
+        // On a node, `advance` has already run with this context, so this call changes nothing. The call is
+        // for tests that call only `apply`.
         state.advance(context.index.0, context.time);
         match command {
             Command::Submit { token, spec } => state.submit(token, spec),

@@ -104,7 +104,8 @@ impl Executor for DataExecutor {
     async fn execute(&self, work: Work, stop: Arc<dyn Stop>) -> Result<Counts, TaskError> {
         let carried_out = catch_panic(|| self.carry_out(&work, &stop))
             .unwrap_or_else(|panic| Err(TaskError::Failed(panic)));
-        // A stop cancels a request to a bucket, and that request then returns an error.
+        // When the attempt is told to stop, a running request to a bucket is cancelled and returns an
+        // error. Report this as a stop, and not as a failure of the task.
         if matches!(carried_out, Err(TaskError::Failed(_))) && stop.is_stopped() {
             return Err(TaskError::Stopped);
         }

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use crate::coordinator::ClerkError;
 
 /// The error of a command: a message of one line that says what failed, where, and what to do.
-// This is no re-export, because a program may implement a trait both for this type and for the
-// `Failure` of `kv-example`.
+// This type wraps `raft_service::Failure` instead of re-exporting it. A program may implement one trait
+// both for this type and for the `Failure` of `kv-example`, which compiles only while they are different
+// types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure(raft_service::Failure);
 

@@ -49,8 +49,8 @@ pub struct CoordinatorOptions {
 /// Returns an error if the node cannot start, or if it stopped by itself.
 pub async fn coordinate(options: CoordinatorOptions) -> Result<(), Failure> {
     let CoordinatorOptions { id, cluster, data, begin, with_parent } = options;
-    // This function is part of another program, so it leaves the log, the limit on open files and
-    // systemd to that program.
+    // This function runs inside another program. So it does not set up logging, raise the limit on open
+    // files or notify systemd, and leaves these steps to that program.
     let told_to_stop = told_to_stop(with_parent)?;
     let place = data.display().to_string();
     let failure = |problem| Failure::environment(format!("{place}: {problem}"));
@@ -77,13 +77,14 @@ pub(crate) async fn node(settings: NodeSettings) -> Result<(), Failure> {
     serve(process, std::future::pending()).await
 }
 
-/// Runs the command `coordinator`. It keeps the signals, the output and the plain HTTP port of
-/// earlier releases.
+/// Runs the command `coordinator`. For compatibility, the command handles signals, prints its output and
+/// serves plain HTTP as earlier releases do.
 pub(crate) async fn coordinator(
     mut settings: NodeSettings,
     with_parent: bool,
 ) -> Result<(), Failure> {
-    // All nodes of a `run` start and stop together, so for a moment they cannot reach each other.
+    // Under the command `run`, hide the warnings about links. All nodes start and stop together there, so
+    // it is normal that they cannot reach each other for a moment.
     let filter = if with_parent { "warn,raft_rsm::transport::net::link=error" } else { "warn" };
     log_to_stderr(filter, settings.logs_json);
     let mut told_to_stop = Box::pin(told_to_stop(with_parent)?);
@@ -124,7 +125,7 @@ async fn serve(
     let has_page = process.http_address().is_some();
     let work = move |raft: Raft<Coordinator>| async move {
         if has_page {
-            // The page has a detached task, so that its panic does not stop the node.
+            // Update the page in a detached task, so that a panic in that task does not stop the node.
             tokio::spawn(dashboard.follow(raft.clone()));
         }
         told_to_stop.await;

@@ -192,7 +192,8 @@ pub(crate) async fn run_with_page(
         () = children.wait_for_workers(EXIT_TIMEOUT) => None,
     };
     children.stop(EXIT_TIMEOUT).await;
-    // A slow second attempt of a task may have written files after the results were published.
+    // Remove the intermediate files once more. A slow second attempt at a task may have written new ones
+    // after the results were published.
     abandon(spec.clone()).await;
     let merged = match signal {
         Some(signal) => Err(unmerged(signal, &spec)),

@@ -40,8 +40,9 @@ pub struct JobSpec {
 impl JobSpec {
     /// Describes a task for an error message: the name of its job and, for a map task, its split.
     ///
-    /// The coordinator stores this text, so all releases must compute the same one. Therefore the
-    /// URL keeps its stamp.
+    /// The coordinator stores this text in its replicated state, so all releases must compute the same
+    /// text. Older releases know no stamps and show the URL unchanged, so this function must not remove the
+    /// stamp either.
     pub(crate) fn place(&self, task: TaskId) -> String {
         let split = match task {
             TaskId::Map(number) => {

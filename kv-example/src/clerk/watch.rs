@@ -113,9 +113,9 @@ impl Watch {
         Ok(self.received.drain(..).collect())
     }
 
-    /// Returns the position at which another watch can continue. This position is after all
-    /// received events. So the other watch also skips the events that the caller has not yet taken
-    /// from this watch.
+    /// Returns the position at which another watch can continue. The position is after all events that this
+    /// watch has received from the nodes, including buffered events that the caller has not taken yet. A
+    /// watch that continues there does not return these buffered events.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         self.next
@@ -135,8 +135,8 @@ impl Watch {
                 Changes::Events { events, next } => break (events, next),
                 Changes::Compacted { oldest } => oldest,
             };
-            // After a recovery of the cluster, no node has the earlier events. So the watch does
-            // not wait for unreachable nodes.
+            // A jump of `RECOVERY_SKIPS` revisions means that the cluster was recovered. No node has the
+            // events from before a recovery, so fail at once instead of asking all nodes.
             if oldest.0.saturating_sub(self.next.revision.0) >= RECOVERY_SKIPS {
                 return Err(WatchError::Compacted { oldest });
             }

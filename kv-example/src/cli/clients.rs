@@ -238,8 +238,11 @@ pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
     print_result(json, &object, summary(&imported, &survey, begin.elapsed()))
 }
 
-/// Surveys a text, and returns it for the second pass. Anything but a regular file, such as a pipe,
-/// is copied to a temporary file during the survey. So the copy ends at the first exceeded limit.
+/// Reads a text once to compute its `Survey`, and returns a reader for the second pass.
+///
+/// Only a regular file can be read twice. Any other input, such as a pipe, is therefore copied to a
+/// temporary file. The copy is made during the survey and not before it, so that copying stops as soon as
+/// the text exceeds a limit.
 fn open_text(path: &Path) -> Result<(BufReader<Hashed<File>>, Survey), Failure> {
     let cannot =
         |error: io::Error| Failure::environment(format!("cannot read {}: {error}", path.display()));
@@ -266,7 +269,8 @@ fn open_text(path: &Path) -> Result<(BufReader<Hashed<File>>, Survey), Failure> 
     Ok((BufReader::new(Hashed::new(file, Some(hash))), survey))
 }
 
-/// A reader that hashes its bytes. It fails at their end if another hash is expected.
+/// A reader that hashes the bytes that it reads. If `expected` is set and the final hash differs, the read
+/// at the end of the input fails.
 struct Hashed<R> {
     source: R,
     hash: digest::Context,

@@ -31,8 +31,9 @@ pub(super) fn response(events: BoxStream<'static, Event>) -> Response {
     (UNBUFFERED, Sse::new(events.map(Ok::<_, Infallible>))).into_response()
 }
 
-/// Refuses a stream. An `EventSource` reconnects when a stream ends, but gives up after any status
-/// other than 200. So it gets a temporary error as a stream that ends at once.
+/// Refuses a request for a stream. If the error is temporary and the client is an `EventSource`, the
+/// response is not the error, but a stream with status 200 that ends at once. An `EventSource` reconnects
+/// when a stream ends, whereas any other status makes it give up.
 pub(super) fn refuse(headers: &HeaderMap, error: HttpError) -> Result<Response, HttpError> {
     match is_event_source(headers) && error.is_temporary() {
         true => Ok(response(stream::iter([Event::default().retry(RETRY).comment("")]).boxed())),

@@ -80,9 +80,10 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
     let value = read.bytes.clone();
     let lease = lease.map(LeaseId);
     let command = Command::Set { key: key.clone(), value, version, lease };
-    // This request may be a duplicate, which writes nothing. The current value may then belong to
-    // another client that has created the key again. So note the revision of the current value, to
-    // tell later whether this request has replaced it.
+    // The entity tag of the response comes from the key's value after the write. But a request with an
+    // idempotency key may be a duplicate, which writes nothing, and another client may have deleted and
+    // recreated the key since the original write. So note the revision of the value now. `is_own` accepts
+    // only a value with a later revision.
     let before = match may_be_duplicate {
         true => node.value_with_long_tag(&key).await?.map(|value| value.modified),
         false => None,

@@ -1,5 +1,5 @@
-//! Finds the HTTP address of the leader, for the clients of a follower that cannot forward their
-//! writes because the leader runs an earlier release.
+//! Finds the HTTP address of the leader. A follower cannot forward writes to a leader that runs an earlier
+//! release, so it gives this address to its clients instead.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +44,8 @@ impl Leader {
         if leader == status.id {
             return self.own_http.clone();
         }
-        // A node of another cluster may listen at an old address of the leader.
+        // Accept only nodes of this cluster, because a node of another cluster may listen at an old address
+        // of the leader.
         if let Some(cluster) = cluster {
             self.client.connector().stay_in(cluster);
         }

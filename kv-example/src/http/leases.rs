@@ -76,14 +76,15 @@ pub(super) async fn grant(
     }
 }
 
-/// Returns the link to a new lease. A proxy may have removed a prefix from the path, so its clients
-/// need a relative link. Other clients get the absolute path of the earlier releases, which they may
-/// append to the address of the node.
+/// Returns the `Location` of a new lease. A client behind a proxy gets a relative link, because the proxy
+/// may have removed a prefix from the path. Other clients get an absolute path, as in earlier releases,
+/// because they may append the link to the address of the node.
 fn location(lease: LeaseId, version: Version, headers: &HeaderMap) -> String {
     let is_of_proxy = |name: &HeaderName| {
         name == FORWARDED || name == VIA || name.as_str().starts_with("x-forwarded-")
     };
-    // By default, nginx adds no header, but uses HTTP/1.0.
+    // HTTP/1.0 also counts as a sign of a proxy. By default, nginx adds none of these headers, but forwards
+    // requests with HTTP/1.0.
     match version == Version::HTTP_10 || headers.keys().any(is_of_proxy) {
         true => format!("leases/{lease}"),
         false => format!("/v1/leases/{lease}"),

@@ -46,8 +46,8 @@ impl Node {
         key: &str,
     ) -> Result<Option<Versioned>, HttpError> {
         let get = || Query::Get { key: key.to_owned() };
-        // A follower may not have applied the latest writes, even those that it has forwarded. It has
-        // applied them once it has answered a linearizable query.
+        // On a follower, make a linearizable query first, which waits until the node has applied all
+        // committed writes. Otherwise the node could lack even a write that it has just forwarded.
         if self.caller.raft().leadership().is_none() {
             self.caller.query(get()).await?;
         }
@@ -85,8 +85,8 @@ pub(super) enum Precondition {
     NotModified,
 }
 
-/// Returns the headers of a read if it has conditions. A read without conditions frees its request
-/// before it waits.
+/// Returns the headers of a read if it has `If-Match` or `If-None-Match`. Otherwise returns an empty map,
+/// so that the memory of the request is freed before the read waits for its answer.
 pub(super) fn conditions(request: Request) -> HeaderMap {
     let headers = request.into_parts().0.headers;
     match headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {

@@ -4,8 +4,8 @@
 //! the events of watched keys in this revision, up to and including this event. A client that
 //! continues from the last id that it has seen, at any node, misses no event and gets none twice.
 //!
-//! An `EventSource` gives up after any status other than 200, so it learns of discarded history by
-//! an event.
+//! If the requested history has been discarded, the node reports this with the event `compacted`. An error
+//! status would not do, because an `EventSource` gives up after any status other than 200.
 
 use std::time::Duration;
 
@@ -189,8 +189,9 @@ impl Watch {
                 return Ok(changes);
             }
             drop(changes);
-            // Other responses use the memory. The node disconnects clients that do not read within
-            // this time, which releases their memory.
+            // Other responses use the memory, so wait up to `WRITE_TIMEOUT` for it. Within that time, the
+            // node disconnects the clients that do not read their responses, which releases the memory of
+            // these responses.
             self.reservation = Some(self.node.caller.reserve_within(bytes, WRITE_TIMEOUT).await?);
         }
     }

@@ -367,8 +367,8 @@ impl Cursor {
     /// count is so high.
     const OF_WATCHED_KEYS: u32 = 1 << 31;
 
-    /// Returns the position after the first `skip` events of watched keys in `revision`. Older
-    /// programs do not understand such a position, so use it only in queries to the local node.
+    /// Returns the position after the first `skip` events of watched keys in `revision`. Older releases do
+    /// not understand such a position, so use it only in queries to the local node.
     pub(crate) fn after_watched(revision: Revision, skip: u32) -> Cursor {
         Cursor { revision, skip: if skip > 0 { skip | Cursor::OF_WATCHED_KEYS } else { 0 } }
     }

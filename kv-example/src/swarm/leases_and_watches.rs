@@ -205,8 +205,9 @@ impl<M> Clerks<M> {
                 Ok(revision) => revision,
                 Err(ended) => return ended,
             };
-            // The only node that remembers the events may still be catching up. Then each request
-            // advances the watch by a few revisions.
+            // Count only the requests that make no progress. The only node that remembers the events may
+            // still be catching up, and the watch then needs many requests, each of which advances it by a
+            // few revisions.
             let mut stuck = 0;
             while stuck < STUCK_REQUESTS {
                 let before = watch.cursor();
@@ -242,8 +243,8 @@ impl<M> Clerks<M> {
         if from.revision >= oldest {
             self.wrong(format!("a watch was told that the events since {from:?} are forgotten, but those since revision {oldest} are remembered"));
         }
-        // Every node made its report at revision `now` or earlier. The check skips a node whose
-        // history ends before `now`, because that node may have restarted since its report. A
+        // Each node in `watch.forgot()` answered `Compacted` at revision `now` or earlier. Skip a node
+        // whose history ends before `now`, because that node may have restarted since its answer. A
         // restarted node applies the log again, and so regains events that it had discarded.
         let Ok(now) = member.brief.revision().await else { return };
         for node in watch.forgot() {

@@ -23,9 +23,9 @@ use crate::time::within;
 /// another one before the lease expires.
 const KEPT_ALIVE_TIMES: u32 = 3;
 
-/// The safety margin for clock drift is the lease time divided by this number. The holder stops
-/// relying on its lease by this margin before the lease ends in the store. So the holder notices
-/// the loss in time, even if its clock is up to 1 % slower than the clock of the store.
+/// The safety margin for clock drift is the lease time divided by this number. The holder treats its lease
+/// as lost one margin earlier than the store does. So the holder notices the loss in time, even if its
+/// clock is up to 1 % slower than the clock of the store.
 const CLOCK_DRIFT_PART: u32 = 100;
 
 /// After a failed renewal or revocation, the keeper waits before it tries again. The wait is the

@@ -30,9 +30,9 @@ pub(super) struct Queue {
     prefix: String,
     /// Whether this client has seen another client ahead of it since it joined the queue.
     has_seen_others: AtomicBool,
-    /// A lease, and the last key that its client has to read: the greatest of its own key and the
-    /// keys of the entries ahead of it. This bound stays valid, because a lease joins the queue
-    /// only once, and no entry can be added ahead of it.
+    /// This client's lease, and the key at which a read of the queue may stop. That key is the greatest
+    /// among the client's own key and the keys of the entries ahead of the client. The bound stays valid
+    /// for this lease, because a lease joins the queue only once, and new entries always join behind it.
     bound: Mutex<Option<(LeaseId, String)>>,
 }
 
@@ -170,8 +170,9 @@ fn entry_key(prefix: &str, lease: LeaseId) -> String {
     format!("{prefix}{:0LEASE_DIGITS$x}", lease.0)
 }
 
-/// Returns whether `key` is a queue entry of the lock: it is named after the lease to which it is
-/// tied, and was never overwritten. Another key, such as an imported one, could stay forever.
+/// Returns whether `key` is a queue entry of the lock. An entry is named after the lease to which it is
+/// tied, and was never overwritten. Other keys, such as imported ones, do not count, because they may never
+/// expire and would then block the lock forever.
 fn is_entry(prefix: &str, key: &str, value: &Versioned) -> bool {
     value.modified == value.created
         && value.lease.is_some_and(|lease| key == entry_key(prefix, lease))

@@ -46,7 +46,7 @@ pub(super) struct Evictions(Mutex<Record>);
 
 #[derive(Default)]
 struct Record {
-    /// The leases against which a request was sent. Such a request can take effect at any later time.
+    /// The leases for which an eviction request was sent. Such a request can take effect at any later time.
     aimed_at: BTreeSet<LeaseId>,
     holders: u64,
     waiters: u64,

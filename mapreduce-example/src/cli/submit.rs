@@ -47,7 +47,8 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
             "the output folder {name} is not empty; --force deletes its contents"
         )));
     }
-    // A job with more map tasks is refused below, so its stamps would be wasted.
+    // A job with more than `maps_max` map tasks is refused below. Pass this limit to `stamped_splits`, so
+    // that it does not read a huge file only to compute stamps that are never used.
     let maps_max = (limits::JOB_TASKS_MAX as u64).saturating_sub(reducers.into());
     let inputs = data::stamped_splits(&stores, &input, split_bytes, maps_max)
         .map_err(Failure::environment)?;
@@ -71,8 +72,9 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
     if is_too_large_with_stamps {
         spec.inputs.iter_mut().for_each(Split::remove_stamps);
     }
-    // The coordinator's text for this limit must not change, but its advice does not help if the
-    // job has many small files.
+    // Report an oversized specification here, with better advice than `limits::check` gives for a job with
+    // many small files. The text in `limits::check` cannot be improved, because it is part of a response,
+    // which must be the same in all releases.
     let bytes = limits::bytes(&spec);
     if bytes > limits::SPEC_BYTES_MAX && spec.inputs.len() as u64 <= maps_max {
         return Err(Failure::refused(format!(

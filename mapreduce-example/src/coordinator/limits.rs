@@ -20,9 +20,10 @@ pub const FAILED_REST: Duration = Duration::from_secs(1);
 /// other workers are busy. If no other worker is busy, [`FAILED_REST`] applies instead. All
 /// replicas must use the same value.
 ///
-/// The backoff lasts many leases, so that each live worker asks for tasks during it. But it must
-/// end, for two reasons. The other workers may stay busy forever. And while the failed task waits,
-/// no slow task of the job gets a second, concurrent attempt.
+/// The backoff lasts as long as ten leases, so that every live worker asks for tasks during the backoff,
+/// and can take the failed task. But the backoff must end, for two reasons. First, the other workers may
+/// stay busy forever. Second, no straggler of the job gets a second attempt while the failed task is
+/// pending.
 #[doc(alias = "backoff_max")]
 pub const FAILED_REST_MAX: Duration = Duration::from_secs(10 * LEASE.as_secs());
 
@@ -166,8 +167,8 @@ pub(crate) fn bytes(spec: &JobSpec) -> usize {
 /// Checks a command before it enters the log.
 pub(super) fn admit(command: &Command) -> Result<(), String> {
     let (running, reports) = match command {
-        // `apply` refuses an invalid job later. So every refusal of a job reaches the submitter as
-        // the same type of response.
+        // Admit even an invalid job, and let `apply` refuse it. The submitter then gets every refusal as
+        // the same type of response, and not some refusals as admission errors.
         Command::Submit { .. }
         | Command::Cancel { .. }
         | Command::Close

@@ -432,9 +432,9 @@ impl State {
         }
         if let Some(job) = self.jobs.get_mut(&job_id).map(Arc::make_mut) {
             job.maps.take_back(map, is_sure);
-            // Replace the first report with this one. The next report of a loss then counts as
-            // confirmed if it comes from another worker, and stays unconfirmed if it comes from
-            // this worker.
+            // The loss is confirmed, so replace the earlier report with this one. The next loss that a
+            // different worker reports then counts as confirmed at once. A further report from this worker
+            // alone stays unconfirmed.
             if is_sure && job.unconfirmed_loss.is_some() {
                 job.unconfirmed_loss = Some(report);
             }

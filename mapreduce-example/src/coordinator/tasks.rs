@@ -94,8 +94,8 @@ impl Task {
         }
     }
 
-    /// The time at which the backoff ends that `eligible` stands for. More workers may get the task
-    /// from then on.
+    /// Returns when the task's current backoff ends. `eligible` tells whether that is the short or the long
+    /// backoff. More workers may get the task from then on.
     fn backoff_until(&self, eligible: Eligible) -> Option<Duration> {
         let at = self.failed?.at;
         match eligible {

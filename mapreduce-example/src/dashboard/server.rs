@@ -22,13 +22,15 @@ pub(crate) enum Readers {
     WithRole,
 }
 
-/// Adapts the HTTP settings of the command `coordinator`. Only `--http-tokens` turns HTTPS on,
-/// because earlier releases serve the page without it even if the node has a certificate.
+/// Adapts the HTTP settings of the command `coordinator`. A certificate alone does not turn HTTPS on: that
+/// also needs `--http-tokens`. This keeps the behaviour of earlier releases, which serve the page over
+/// plain HTTP even if the node has a certificate.
 pub(crate) fn configure(settings: &mut NodeSettings) -> Readers {
     let Some(http) = &mut settings.http else { return Readers::All };
     settings.is_http_plain = http.tokens.is_none();
     if settings.is_http_plain {
-        // With any name in this list, the server checks the header `Host` of all clients.
+        // Add a name to `hosts`, because a non-empty list makes the server check the header `Host` of all
+        // clients, and not only of browsers.
         http.hosts.push("localhost".to_owned());
         return Readers::All;
     }

@@ -15,8 +15,9 @@ use super::run::{Run, Segment, catalogue};
 /// The greatest size of the cache, in bytes. A full cache is emptied, which also removes the
 /// catalogues of jobs that have ended.
 const BYTES_MAX: usize = 32 << 20;
-/// The maximum size of the cached segments of one job, in bytes. If a job has more, the cache holds
-/// a range of consecutive partitions, because the coordinator hands out reduce tasks in order.
+/// The maximum size of the cached segments of one job, in bytes. If a job's segments exceed it, the cache
+/// holds only a range of consecutive partitions. The next reduce tasks probably need this range, because
+/// the coordinator hands them out in order.
 const JOB_BYTES: usize = BYTES_MAX / 4;
 
 /// The output of one attempt at a map task.

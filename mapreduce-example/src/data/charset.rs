@@ -42,10 +42,10 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
         [0xFE, 0xFF, ..] => return Ok(Some(UTF_16BE)),
         _ => {}
     }
-    // Detect UTF-16 without a byte order mark by its zero bytes: each ASCII character, such as a
-    // space or a line end, has a zero as its first or second byte. Text in UTF-8 may also contain a
-    // few zeroes. So if the content could be UTF-8, require that most characters have a zero.
-    // Otherwise a few are enough.
+    // Detect UTF-16 without a byte order mark by its zero bytes: each ASCII character, such as a space or a
+    // line end, has a zero as its first or second byte. Text in UTF-8 may also contain a few zero bytes. So
+    // if the content could be UTF-8, require a zero byte in most characters. If it cannot be UTF-8, a few
+    // zero bytes are enough.
     let zeroes = |first: usize| head.iter().skip(first).step_by(2).filter(|byte| **byte == 0);
     let even = zeroes(0).count();
     let odd = zeroes(1).count();
@@ -101,7 +101,8 @@ pub(super) fn legacy(head: &[u8]) -> Result<Option<&'static Encoding>, String> {
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
     detector.feed(lines, true);
     let encoding = detector.guess(None, Utf8Detection::Deny);
-    // The detector does not know the encodings of DOS and old Macs.
+    // `EncodingDetector` does not know the encodings of DOS and old Macs. So if it guesses Windows-1252,
+    // check separately for the letters of these encodings.
     let letters = invalid.iter().filter(|byte| **byte >= 0xC0).count();
     if encoding == WINDOWS_1252 && letters_of_dos(lines) > letters.max(valid_chars).max(1) {
         return refused("an encoding of DOS (CP850) or of old Macs (MACINTOSH)", "CP850");

@@ -133,8 +133,9 @@ impl Member {
         if let Some(next) = Compression::of(&head) {
             return Ok(Some(Member::new(next, source)));
         }
-        // Tapes and some archivers pad a file with zeroes to a whole number of blocks. The program
-        // `zstd` refuses such a file. Zeroes before other bytes may be an overwritten member.
+        // Skip zero bytes after the last member, because tapes and some archivers pad a file to a whole
+        // number of blocks. Do not skip them for zstd, since the program `zstd` refuses such padding too.
+        // If other bytes follow the zero bytes, fail: a member may have been overwritten with zeroes.
         if compression != Compression::Zstd {
             skip_zeroes(&mut source)?;
         }

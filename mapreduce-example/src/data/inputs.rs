@@ -122,8 +122,8 @@ pub(crate) fn stamped_splits(
     Ok(splits)
 }
 
-/// Several small files share a split, but only as long as about this many splits remain. So all
-/// workers get tasks.
+/// Small files are combined into shared splits, but only so far that the job still has about this many
+/// splits. With fewer splits, some workers would get no task.
 const SPLITS_WANTED: u64 = 64;
 
 /// Estimates the cost of reading a file, in bytes: its size, plus a fixed amount for the time that

@@ -111,7 +111,8 @@ impl Layout {
         if !self.is_owned()? {
             return Ok(());
         }
-        // The local store first writes `owner#1`, which stays if the worker is killed during its claim.
+        // Also remove temporary files such as `owner#1`. The local store writes such a file before it
+        // creates `owner`, and the file stays if the worker is killed in between.
         let entries = self.all_intermediate().local_path().and_then(|it| it.read_dir().ok());
         for entry in entries.into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(&format!("{OWNER}#")) {

@@ -197,11 +197,13 @@ impl Location {
         call: impl Future<Output = object_store::Result<T>>,
         may_cancel: bool,
     ) -> object_store::Result<T> {
-        // Each call is a sign of life for the worker.
+        // Each call of `is_stopped` tells the worker that the attempt does not hang. So call it before and
+        // after the request, even though the result is not used there.
         let is_stopped = || self.watchdog.as_ref().is_some_and(|stop| stop.is_stopped());
         is_stopped();
-        // A request to a bucket may take long on a slow link, but it has time limits of its own. So
-        // it gives signs of life while it runs. A local request gives none, because it can hang.
+        // A request to a bucket may take long on a slow link, but it has its own time limits. So keep
+        // calling `is_stopped` while such a request runs. Do not call it during a local request, which has
+        // no time limit, so that the worker notices if the request hangs.
         let output = wait_while(call, || match !self.is_local && is_stopped() && may_cancel {
             true => Err(object_store::Error::Generic { store: "task", source: "stopped".into() }),
             false => Ok(()),
@@ -316,7 +318,7 @@ impl Location {
         };
         let replaced = || DataError::Damaged { place: self.name(), reason: "it was replaced" };
         let bytes = match self.wait(read) {
-            // Some stores ignore the condition.
+            // Compare the ETag here too, because some stores ignore `If-Match`.
             Ok((Some(found), _)) if e_tag.is_some_and(|e_tag| e_tag != found) => {
                 return Err(replaced());
             }
@@ -364,7 +366,8 @@ impl Location {
     }
 
     pub(crate) fn put_in_parts(&self) -> Result<Box<dyn MultipartUpload>, DataError> {
-        // Only the answer names the upload, and an abort needs this name.
+        // Never cancel this request. Its response contains the id of the upload, without which the upload
+        // cannot be aborted.
         self.wait_to_end(self.store.put_multipart(&self.path)).map_err(|error| self.failed(&error))
     }
 

@@ -38,8 +38,9 @@ struct Check {
     expected: u32,
     /// The offset of the next byte for the hasher.
     at: u64,
-    /// Not a CRC-32: a gzip file contains the CRC-32 of its text, so two files with different texts
-    /// can have the same CRC-32.
+    /// The checksum is XXH64 and not CRC-32. A gzip file contains the CRC-32 of its own text, which can
+    /// cancel out in a CRC-32 of the whole file. Two files with different texts would then have the same
+    /// checksum.
     hasher: XxHash64,
 }
 
@@ -115,7 +116,8 @@ impl Reader {
         let at = check.borrow().at;
         for range in ranges(at..self.end, CHECKSUM_READ_BYTES) {
             if let Err(error) = self.read(range) {
-                // The file may have been truncated, which explains the error better.
+                // Check whether the file was truncated. If so, report that, because it says more than the
+                // error of the read.
                 Reader::open(self.location.clone())?.require(self.end)?;
                 return Err(error);
             }

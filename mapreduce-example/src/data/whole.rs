@@ -83,8 +83,8 @@ impl Whole {
         Ok(whole)
     }
 
-    /// Whether a task can start to read in the middle of the file. This includes Windows-1252,
-    /// because each line can be converted separately.
+    /// Whether a task can start to read in the middle of the file. That is also possible for a file in
+    /// Windows-1252, because each line can be converted separately.
     pub(crate) fn is_divisible(&self) -> bool {
         self.compression.is_none()
             && !self.has_return_ends

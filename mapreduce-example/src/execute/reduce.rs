@@ -19,8 +19,9 @@ pub(super) fn reduce<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Co
     let is_cached = found.iter().any(|source| source.e_tag.is_some());
     let mut outcome = reduce_sources(job, task, found);
     if is_cached && matches!(outcome, Err(TaskError::LostMap(_))) {
-        // The output may not be lost: a second execution of the same map attempt may have replaced
-        // it. Try again without the cached catalogues.
+        // The map output may still exist. A second execution of the same map attempt may have replaced the
+        // file, which makes the cached catalogue invalid. So try again without the cache before reporting a
+        // loss.
         outcome =
             sources(task, number, Lookup::Store).and_then(|found| reduce_sources(job, task, found));
     }
@@ -150,9 +151,9 @@ fn merge_into<J: Job>(
                 let more_bytes = encoded_bytes(&more)?;
                 if bytes + more_bytes > COMBINED_BYTES_MAX {
                     bytes = encoded_bytes(&value)?;
-                    // Also write out a value that exceeds half of the limit. Otherwise a few more
-                    // values would bring its estimate over the limit again, and each time the task
-                    // would have to encode the value to measure it, which is slow.
+                    // Also write out a value that exceeds half of the limit. If such a value were kept, a
+                    // few more values would bring the estimate `bytes` over the limit again. Each time, the
+                    // task would have to encode the value to measure its real size, which is slow.
                     if bytes > COMBINED_BYTES_MAX / 2 || bytes + more_bytes > COMBINED_BYTES_MAX {
                         writer.push(&key, &value)?;
                         value = more;

@@ -19,15 +19,16 @@ pub fn words(text: &[u8], mut found: impl FnMut(&str)) {
 }
 
 fn words_of(text: &str, found: &mut impl FnMut(&str)) {
-    // No word contains a space, and most parts between spaces are simple words.
+    // Split at spaces first, which is safe because no word contains one. Most parts then consist of ASCII
+    // letters only, and skip the slower Unicode rules.
     for part in text.split_ascii_whitespace() {
         if part.bytes().all(|byte| byte.is_ascii_alphabetic()) {
             found(part);
             continue;
         }
         for word in part.unicode_words() {
-            // Unicode's word boundaries can include spaces: one before an accent that has no
-            // letter, or a narrow space after a word.
+            // Trim the word, because `unicode_words` can include a space in it: a space before an accent
+            // that has no letter, or a narrow space after a word.
             let word = word.trim();
             if word.is_ascii() || is_nfc_quick(word.chars()) == IsNormalized::Yes {
                 found(word);

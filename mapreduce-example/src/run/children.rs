@@ -379,8 +379,9 @@ fn silent() -> String {
     format!("not ready in {} seconds", START_TIMEOUT.as_secs())
 }
 
-/// Forwards the stdout of a child to stderr. Otherwise the output of its jobs would fill the pipe
-/// and block the child. Reports for this process go to `reports` instead.
+/// Forwards the stdout of a child to stderr. If the pipe were not read, the output of the child's jobs
+/// would fill it and block the child. The lines that the child prints for its parent go to `reports`
+/// instead.
 async fn pass_on(mut stdout: BufReader<ChildStdout>, reports: watch::Sender<Reports>) {
     let mut stderr = tokio::io::stderr();
     let mut piece = Vec::new();

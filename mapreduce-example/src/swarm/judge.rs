@@ -55,9 +55,9 @@ pub fn judge(told: &[Told<Command>], store: &Store) -> Result<Verdict, String> {
                 Report::Finished(id, _) => {
                     reported.insert(*id);
                 }
-                // The coordinator remembers only the latest failure of a task, and a report of a
-                // lost output counts as a failure. So this report replaces an earlier failure, and
-                // the worker that failed then may get the task again.
+                // The coordinator remembers only the latest failure of a task, and a report of a lost
+                // output counts as a failure. So this report replaces an earlier failure, and the worker
+                // that had that earlier failure may get the task again.
                 Report::LostMap { attempt, .. } => {
                     failed.remove(&(attempt.job, attempt.task));
                     verdict.losses += 1;

@@ -17,9 +17,9 @@ use super::{Event, Ground, PAUSE, WorkerOptions};
 use crate::coordinator::{Answer, Coordinator, Query, Report, limits};
 use crate::task::{Attempt, AttemptId, Counts, Executor, Stop, TaskError, TaskId, Work};
 
-/// An attempt counts as hung after this many consecutive checks that find no progress. The checks
-/// are `hang_max / LOOKS` apart. The worker counts checks instead of measuring time, so that a
-/// suspension of the whole process causes no false alarm.
+/// An attempt counts as hung after this many consecutive checks that find no progress. The checks are
+/// `hang_max / HANG_CHECKS` apart. The worker counts checks instead of measuring time, so that a suspension
+/// of the whole process causes no false alarm.
 const HANG_CHECKS: u32 = 10;
 
 const NO_THREAD: &str = "the worker has no thread for this attempt";

@@ -92,7 +92,8 @@ impl Child {
     /// end the processes that it started, so this function tells them to end.
     pub(in crate::run) fn was_signalled(&mut self) -> bool {
         let signal = self.status.and_then(WaitStatus::terminating_signal);
-        // After Ctrl-C, the processes have received a signal from the terminal already.
+        // Do not send SIGTERM after SIGINT or SIGQUIT. These signals usually come from a key such as
+        // Ctrl-C, for which the terminal has already signalled all processes of the command.
         let keys = [Number::INT, Number::QUIT].map(Number::as_raw);
         if signal.is_some_and(|signal| !keys.contains(&signal)) {
             self.terminate();
@@ -135,8 +136,8 @@ impl Child {
             // Many programs do not end when they receive SIGHUP or SIGQUIT, but use them for other
             // purposes. So the command gets SIGTERM instead.
             Signal::Hangup | Signal::Quit | Signal::Terminate => self.terminate(),
-            // Each program gives these signals its own meaning. Send them only to the command,
-            // because they would end its child processes.
+            // Each program gives SIGUSR1 and SIGUSR2 its own meaning. Send them only to the command, and
+            // not to its child processes, which would end if they have no handler.
             Signal::User1 => self.send_to_command(Number::USR1),
             Signal::User2 => self.send_to_command(Number::USR2),
             Signal::Suspend => {}
