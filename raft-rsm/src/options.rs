@@ -294,7 +294,8 @@ impl Options {
         if chunk_bytes == 0 {
             return Err("snapshot_chunk_bytes is 0");
         }
-        // With a lower limit, the pause after one chunk would last more than a second.
+        // With a limit below one chunk per second, the sender would pause for more than a second after each
+        // chunk.
         if self.snapshot_bytes_per_second_max.is_some_and(|bytes| bytes < chunk_bytes as u64) {
             return Err("snapshot_bytes_per_second_max is less than snapshot_chunk_bytes");
         }

@@ -73,8 +73,8 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the date and time. The default is the clock of the operating system.
     ///
-    /// A running node never calls this method. Only a [recovery](crate::storage::Recovery) does, to
-    /// choose the indexes of the new cluster.
+    /// A running node calls this method for the dates that a leader writes into its entries (`Context::date`).
+    /// A [recovery](crate::storage::Recovery) calls it to choose the indexes of the new cluster.
     fn wall_time(&self) -> SystemTime {
         SystemTime::now()
     }

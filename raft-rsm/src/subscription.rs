@@ -212,9 +212,9 @@ impl<A: Serialize> Subscriber<A> {
         if index < self.position.index {
             return Err(SubscriptionError::Ahead { after: self.position.index, index });
         }
-        // If the next poll finds the index unchanged, the node assumes that the subscriber has the answer at
-        // that index. So the index must not advance while the subscriber has no answer, which is the case
-        // if the position has no digest.
+        // A position without a digest means that the subscriber has no answer yet, and such a position is not
+        // stored. If it were, the next poll would name its index. The node would then assume that the
+        // subscriber has the answer at that index, and would not send it.
         if position.digest.is_some() {
             self.position = position;
         }

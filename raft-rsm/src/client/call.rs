@@ -99,8 +99,9 @@ pub(super) fn outcome_of(
             Outcome::Fatal(ClientError::Refused { reason }),
             Some(RequestVersions { client, body }),
         ) => {
-            // A new enum variant without new fields is encoded as version 1, although an old node cannot
-            // read it. "Version 1" would then mislead, so the error names the client's version.
+            // The error usually names the version in which the body was encoded. But a command with a new enum
+            // variant and no new field is encoded as version 1, although an old node cannot read it. An error
+            // about "version 1" would mislead, so in that case the error names the client's version.
             let version = if body > FIRST { body } else { client };
             let reason = format!(
                 "node {node} {CANNOT_READ} of version {version} of the state machine: {reason}"
@@ -234,8 +235,9 @@ pub(super) fn encode_for<M: StateMachine>(
     kind: Kind,
     body: &impl Serialize,
 ) -> Result<Bytes, ClientError> {
-    // If the service is named here, `ServiceCalls` need not copy the request to add the name. A poll of a
-    // subscription is the exception: the name must come last, and the poll's position is appended later.
+    // The name of the service is added here, so that `ServiceCalls` need not copy the request to add it. A poll
+    // of a subscription is the exception: the name must be at the end of the request, and the poll's position
+    // is appended only later.
     let service = M::service_name().filter(|_| kind != Kind::Subscribe);
     protocol::encode_service_request(service, kind, M::version(), body).map_err(refused)
 }

@@ -34,9 +34,9 @@ use crate::{ClusterId, Status};
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The client waits up to a fixed time for the other nodes to name their cluster. After a tenth of
-/// this time, it asks the first node that answered for its members. In a healthy cluster, a
-/// majority has usually answered by then, which saves the request.
+/// The client waits a limited time for all addresses to name their cluster. After a tenth of this time, it also
+/// asks the first node that has answered for the members. The request is delayed because it is usually
+/// needless: in a healthy cluster, a majority has answered by then.
 const ASK_MEMBERS_PART: u32 = 10;
 
 /// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses
@@ -70,7 +70,8 @@ impl Router {
         if let Some(cluster) = self.settled() {
             return Ok(cluster);
         }
-        // The rounds are rare, and would otherwise enlarge the future of every operation.
+        // The future is boxed, because a choice is rare, and its state would otherwise enlarge the future of
+        // every operation.
         Box::pin(self.choose(ends_at)).await
     }
 
@@ -107,8 +108,9 @@ impl Router {
     /// Asks the listed nodes once for their ids and for the members.
     pub(super) async fn discover(&self) -> Result<(), ClientError> {
         let timeout = self.options.call_timeout;
-        // A round ends once a majority has answered, and the list of members does not name a node that
-        // still waits to be added. To find such nodes too, the client waits for each plain address.
+        // `before_call` alone would not find all nodes. Its round ends once a majority has answered, and the
+        // list of members lacks a node that still waits to be added. So the client also waits for the answer of
+        // each plain address.
         let plain = self.connector.plain_addresses();
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
         let all = future::join_all(plain.iter().map(|it| identify(&*self.connector, it, wait)));
@@ -228,7 +230,8 @@ impl Router {
         self.stay_in(chosen, current, disagreement);
         if self.has_plain_addresses {
             let left = ends_at.saturating_sub(self.runtime.now());
-            // After a failure, the operation asks again when a node names an unknown leader.
+            // An error is ignored. If a node later names a leader that the client does not know, the operation
+            // asks for the members again.
             let _ = self.ask_for_members(left.min(self.options.call_timeout)).await;
             self.rounds.has_asked_members.store(true, Ordering::Release);
         }
@@ -277,8 +280,9 @@ impl Router {
                         tally.record_members(identity, &status);
                     }
                 }
-                // All addresses have answered or failed. A busy node might belong to another cluster, so it
-                // prevents a choice, unless the first node lists it as a member.
+                // All addresses have answered or failed. A node that has refused the connection as busy might
+                // belong to another cluster, so it prevents a choice. The client therefore waits for the
+                // members that the first node reports: if they include the busy node, the choice is possible.
                 Either::Left((None, _)) if first.is_some() && tally.has_busy_node() => {
                     if let (Either::Right((Some(status), _)), Some(identity)) =
                         (select(waited, members).await, first)

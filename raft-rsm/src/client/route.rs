@@ -82,8 +82,8 @@ impl Route {
         let responder = self.responder.take();
         // If no member answers, or the members fail for several rounds, the list of members may be outdated.
         let calls_all = responder.is_none() || self.pauses >= ROUNDS_OF_MEMBERS;
-        // After the first round, an election may be in progress. So the client calls the members
-        // that it knows, and does not ask for the current members yet.
+        // No node is asked for the members after the first round. That round has probably failed because of an
+        // election, so the client first calls the known members again.
         (responder.filter(|_| self.pauses != 1), calls_all)
     }
 

@@ -139,7 +139,8 @@ impl Router {
                 | Outcome::Fatal(_)) => first_call = Some(FirstCall { node, cluster, outcome }),
             }
         }
-        // The search is rare, and would otherwise enlarge the future of every operation.
+        // The future is boxed, because a search is rare, and its state would otherwise enlarge the future of
+        // every operation.
         let ends_at = began_at.saturating_add(plan.deadline);
         Box::pin(self.search(request, plan, ends_at, first_call)).await
     }
@@ -224,8 +225,8 @@ impl Router {
             if first_call.is_none() && self.runtime.now() < ends_at {
                 let chosen = self.cluster(ends_at).await;
                 let chosen = chosen.map_err(|error| maybe_or(maybe.clone(), error))?;
-                // A request of a session must stay in its cluster, and so must a command that may have
-                // taken effect there.
+                // The client may have chosen another cluster meanwhile. A request of a session must not go
+                // there. Nor must a command that may already have taken effect in the previous cluster.
                 let is_bound =
                     session_of.is_some() || (maybe.is_some() && required == RequiredNode::Leader);
                 if is_bound && chosen != cluster {

@@ -82,8 +82,9 @@ impl Router {
                 return Ok((Position { index, digest }, Some(decode(&answer)?)));
             }
             if index < seen.index {
-                // In a restored cluster, nodes of newer releases report indexes that skip far ahead of the
-                // log. The commit index of this old node never reaches them, so the client moves on.
+                // In a restored cluster, newer releases report `Context::index`, which is far ahead of the
+                // index in the log. The subscription has such an index, and the commit index of this old node
+                // will not reach it. So the client tries another node.
                 let members = self.members();
                 lock(&self.cache).forget(node, &members);
                 let reason = format!(
@@ -99,9 +100,11 @@ impl Router {
 
     /// Returns whether the state machine was ready for a query whose answer `took` this long.
     ///
-    /// An old node does not say so: at the end of the wait, it answers even if the machine is not ready. An
-    /// answer before that time shows readiness. A later answer shows it only if the query is about as slow
-    /// without a wait. The client measures this twice, because one query may be slow by chance.
+    /// A node of an older release does not report this: at the end of the wait, it answers even if the machine
+    /// is not ready. So an answer before the end of the wait means that the machine was ready. A later answer
+    /// is ambiguous, because the query itself may be slow. The client then sends the query without a wait, and
+    /// the machine counts as ready only if that takes about as long. The client measures twice, because one
+    /// query may be slow by chance.
     async fn was_ready(&self, requests: &Requests, took: Duration) -> Result<bool, ClientError> {
         let wait = self.ready_wait();
         if took >= wait {

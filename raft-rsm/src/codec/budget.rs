@@ -1,7 +1,8 @@
 //! Limits the nesting and the memory of a value while it is decoded, whatever its type and its format.
 //!
-//! The length of a request limits neither. A recursive type needs one byte for each level, so a short request
-//! could overflow the stack, which aborts the process. And an item of one byte may take hundreds in memory.
+//! A limit on the length of a request bounds neither the nesting nor the memory. A recursive type needs only
+//! one byte for each level, so a short request could overflow the stack, which aborts the process. And an item
+//! that has one byte in the request may take hundreds of bytes in memory.
 //!
 //! [`Budget::limit`] wraps a deserializer, and with it each visitor and each accessor that passes between the
 //! format and the type.
@@ -28,8 +29,8 @@ const STACK_BYTES_MAX: usize = MIB;
 /// A decoded request may have this much memory beyond its own length.
 const VALUE_BYTES_MAX: usize = 32 * MIB;
 
-/// Values with more memory are decoded one at a time. Otherwise each thread of the process could take
-/// [`VALUE_BYTES_MAX`] for a short request.
+/// The process decodes only one value at a time that needs more memory than this. Otherwise short requests
+/// could make each thread of the process allocate [`VALUE_BYTES_MAX`] at the same time.
 const LARGE_BYTES: usize = MIB;
 static TURN: Mutex<()> = Mutex::new(());
 
@@ -44,8 +45,9 @@ const MAP_ITEMS_MIN: u8 = 11;
 const IGNORED_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 200;
 
-/// A collection reserves memory for as many items as the input announces. Collections that are nested deeper
-/// than this are not told their length. Otherwise each level could reserve memory for the whole input again.
+/// Collections that are nested deeper than this get no `size_hint`. A collection reserves memory for as many
+/// items as the hint announces. With hints at every depth, each level of a nested value could reserve memory
+/// for the whole input again.
 const HINTS_DEPTH_MAX: usize = 8;
 
 /// The limit that a value has exceeded.

@@ -1,9 +1,10 @@
 //! A checksum of a command that ignores the order within its maps and hash sets.
 //!
-//! The replicas refuse a name (idempotency key) that comes again with another command. They compare the
-//! checksums of the serialized commands. But two equal `HashMap`s serialize in different orders, so a repetition
-//! of such a command would be refused, although its first copy was applied. The entry of such a command
-//! therefore has a *fingerprint*, which the replicas compare instead.
+//! The replicas refuse a command whose name (idempotency key) was already used for a different command. To
+//! detect this, they compare the checksums of the serialized commands. But two equal `HashMap`s can serialize
+//! in different orders. A retry of a command with such a map would then look like a different command, and be
+//! refused although its first copy was applied. So the entry of such a command has a *fingerprint*, which the
+//! replicas compare instead.
 //!
 //! Nodes of different releases must compute the same fingerprints, so the algorithm must not change.
 

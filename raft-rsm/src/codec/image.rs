@@ -79,8 +79,9 @@ impl ImageHeader {
         let format = read_array(image)?;
         let has_library = format == [FORMAT_WITH_LIBRARY];
         let library = if has_library { u32::from_le_bytes(read_array(image)?) } else { 0 };
-        // The fields of a later version of the library are unknown. The result is then meaningless, but the
-        // caller refuses such an image because of its version.
+        // If the image has a later version of the library than this program, its fields are unknown, and the
+        // values that are read below are meaningless. This is harmless, because the caller refuses such an
+        // image for its version.
         let has_date = (versions::LIBRARY_WITH_DATES..=versions::LIBRARY).contains(&library);
         let date_offset = if has_date { read_number(image)? } else { 0 };
         let (version, skipped) = match format {

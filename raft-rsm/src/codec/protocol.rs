@@ -202,7 +202,8 @@ pub(crate) enum Failure {
     SessionBusy,
     ResponseForgotten,
     NameTaken,
-    // Only a client that has named its service gets this variant, and clients that do not know it name none.
+    // Older clients cannot decode this variant, but they never get it: it answers only a request that names a
+    // service, and older clients name none.
     OtherService { own: String, wanted: String },
     // The request was carried out. An older client cannot decode this variant, and therefore assumes, correctly,
     // that the request may have taken effect.
@@ -219,8 +220,8 @@ impl From<ProposeError> for Failure {
             }
             ProposeError::Serialize { problem } => Failure::Unreadable { problem },
             ProposeError::NotAdmitted { problem } => Failure::NotAdmitted { problem },
-            // Clients of 0.1.0 could not read a new variant, and would not learn that the command
-            // has no effect.
+            // The error is sent as a text, and not as a new variant of `Failure`. Clients of 0.1.0 could not
+            // decode such a variant, and would not learn that the command has no effect.
             ProposeError::DiskFull => Failure::NotAdmitted { problem: error.to_string() },
             ProposeError::Superseded => Failure::Superseded,
             ProposeError::Stopped => Failure::Stopped,
@@ -243,7 +244,8 @@ impl From<QueryError> for Failure {
             QueryError::Superseded => Failure::Superseded,
             QueryError::TimedOut => Failure::TimedOut,
             QueryError::Stopped => Failure::Stopped,
-            // The query would fail at each node, and no release of the client retries after `NotAdmitted`.
+            // The query would fail at each node, so the client must not retry it. `NotAdmitted` has this effect
+            // in every release of the client.
             QueryError::Failed { problem } => Failure::NotAdmitted { problem },
         }
     }
@@ -283,7 +285,7 @@ impl From<SnapshotError> for Failure {
         match error {
             SnapshotError::Busy => Failure::Busy,
             SnapshotError::Stopped => Failure::Stopped,
-            // Clients of 0.1.0 do not know this variant.
+            // The error is sent as a text, because clients of 0.1.0 cannot decode `SnapshotError::DiskFull`.
             SnapshotError::DiskFull => Failure::NotAdmitted { problem: error.to_string() },
             SnapshotError::NothingApplied | SnapshotError::TimedOut => Failure::Snapshot(error),
         }
@@ -477,9 +479,9 @@ pub(crate) fn encode_response<T: Encode>(result: Result<&T, Failure>) -> Bytes {
     encode_response_in(FIRST, result)
 }
 
-/// Encodes an answer in the form of `version`. If the response cannot be serialized, the client
-/// gets an answer that it cannot read. To report a failure would be wrong, because the request may
-/// have taken effect.
+/// Encodes an answer in the form of `version`. If the response cannot be serialized, the result is deliberately
+/// an answer that the client cannot read, so the client reports an unknown outcome. A refusal would be wrong,
+/// because the request may have taken effect.
 pub(crate) fn encode_response_in<T: Encode>(version: u32, result: Result<&T, Failure>) -> Bytes {
     // This answer has no kind and no body, so the client returns `ClientError::Unreadable`.
     try_encode_response(version, result).unwrap_or(Bytes::from_static(&[VERSION]))

@@ -60,9 +60,9 @@ pub(crate) struct Applier {
     version: u32,
     /// The version of the library that is in force at `applied`, and the offset from the log time to the date.
     rules: Rules,
-    /// The number that the applier adds to a log index before the machine sees it. Each recovery after the
-    /// loss of a majority raises it, so that the machine never sees an index again that the lost nodes may
-    /// have used, for example as a fencing number.
+    /// The number that the applier adds to a log index before the machine sees it. Each recovery after the loss
+    /// of a majority raises this number. Otherwise the machine could see an index that the lost nodes have
+    /// already used, for example as a fencing number.
     skipped: u64,
     /// The last entry that the state contains.
     applied: EntryId,
@@ -150,9 +150,10 @@ impl Applier {
 
     /// Returns how long the machine will probably take for this many entries and queries.
     pub(crate) fn expects(&self, items: usize) -> Duration {
-        // The machine's `advance` may take long when one of its deadlines passes, so that call must not run
-        // in the driver's task. The leader's tick entries bring the log time at least this close to a
-        // deadline before it passes, so the check below sees each deadline in time.
+        // `StateMachine::advance` may take long when a deadline of the machine passes, so that call must not
+        // run in the driver's task. If a deadline is less than `SOON` away, the estimate is therefore
+        // `Duration::MAX`. The check misses no deadline, because the leader's tick entries bring the log time
+        // this close to each deadline before the deadline passes.
         const SOON: Duration = Duration::from_secs(2);
         if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {
             return Duration::MAX;
@@ -207,8 +208,8 @@ impl Applier {
                 Work::EndWaits => self.end_waits(),
                 Work::Snapshot { after } => self.snapshot(after)?,
                 Work::Stub => self.save_with_stub()?,
-                // The database was ahead of the entries that the core has handed out, so the applier has
-                // skipped them, and there is nothing to save.
+                // The database already contained the entries that the core has handed out. So the applier has
+                // skipped these entries, and has nothing to save.
                 Work::Save if self.applied.index > self.handed_out => {}
                 Work::Save => _ = self.save_if_room()?,
                 Work::Commit => self.commit()?,

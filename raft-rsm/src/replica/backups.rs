@@ -82,8 +82,8 @@ impl Backups {
         let source = if let Some(group) = storage.on_host() {
             Some(group.0.backup_source())
         } else if let Some(own) = own.map(Arc::downgrade) {
-            // The user's transport may keep the node's service after a shutdown. A strong reference would
-            // then keep the data directory locked.
+            // The reference is weak, because a transport of the user may keep the node's `Service`, and with it
+            // this closure, after a shutdown. A strong reference would then keep the data directory locked.
             Some(Arc::new(move || own.upgrade().ok_or(StorageError::Stopped)?.export())
                 as OpenSource)
         } else {
@@ -129,7 +129,8 @@ impl Backups {
         let Some(BackupContext { node, runtime, durable, stopped }) = context else {
             return fail(reply, Failure::Stopped);
         };
-        // A random id cannot be mistaken for that of a backup before a restart.
+        // The id is random, and not a counter. So a request for a backup from before a restart of the node does
+        // not match a new backup.
         let backup = runtime.random();
         let (queue, reads) = mpsc::channel(READS_MAX);
         let mut open = lock(&self.open);

@@ -129,7 +129,8 @@ pub(crate) fn plain(base: &[u8]) -> Vec<u8> {
 impl Bookmark {
     /// Returns `None` for a new database.
     pub(crate) fn decode(saved: &[u8], own_version: u32) -> Result<Option<Bookmark>, Unreadable> {
-        // The checksum of no bytes is 0. So four zeroes would pass for a plain bookmark with an empty base.
+        // An empty base is refused. The CRC of no bytes is 0, so a damaged bookmark of four zero bytes would
+        // otherwise count as a valid plain bookmark.
         let plain = saved.split_first_chunk().filter(|(checksum, base)| {
             !base.is_empty() && crc32fast::hash(base).to_le_bytes() == **checksum
         });
@@ -167,9 +168,9 @@ impl Bookmark {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
     }
 
-    /// Finds out whether a recovery has cut this bookmark's entry off the log. If so, and if the database may
-    /// continue all the same, returns the last entry before that recovery. The caller then moves the bookmark
-    /// there.
+    /// Checks whether a recovery has removed this bookmark's entry from the log, while the database may still
+    /// be used. If so, returns the last entry before that recovery, and the caller moves the bookmark to this
+    /// entry.
     ///
     /// This applies only to a compacted `log` that ends with a recovery. `clusters` has the present id of the
     /// data directory, followed by its former ids.
@@ -178,27 +179,31 @@ impl Bookmark {
         log: &Restored,
         clusters: &[ClusterId],
     ) -> Option<SnapshotMeta> {
-        // Returns the entry before a recovery, if `index` is one of that recovery's entries. A recovery
-        // begins a new term with a configuration, followed by one more entry. No leader begins its term with
-        // a configuration.
+        // If `index` is one of the two entries that a recovery appends, returns the entry before them. A
+        // recovery begins a new term with a configuration, followed by one more entry. This pattern identifies
+        // a recovery, because no leader begins its term with a configuration.
         let before_recovery = |index: LogIndex| {
             let (first, _) = log.configurations.iter().rfind(|(first, _)| *first <= index)?;
             let before = EntryId::new(log.terms.term(first.previous())?, first.previous());
             (index <= first.next() && log.terms.term(*first)? > before.term).then_some(before)
         };
         let last = before_recovery(log.terms.last().index)?;
-        // The entries of a recovery can have the same ids as the entries that it has cut off. At such an
-        // index, the configurations must be equal too.
+        // The entries that a recovery appends can have the same ids as the entries that the recovery has
+        // removed. So at such an index, an equal id is not enough: the bookmark must also have the same
+        // configuration as the log.
         let is_in_log = log.terms.contains(self.meta.last)
             && (before_recovery(self.index()).is_none()
                 || self.meta.configuration == *configuration_at(log, self.index()));
-        // Whether the bookmark is from before the recovery. A former cluster id does not prove this, because
-        // only a save writes the new id, and a commit does not. So the configuration must differ too.
+        // Whether the bookmark was written before the recovery. A former cluster id alone does not prove this:
+        // only a save writes the new id, so a bookmark that was only committed since the recovery still has the
+        // former one. So the bookmark's configuration must also differ from the log's latest one.
         let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster)
             && self.meta.configuration != *configuration_at(log, log.terms.last().index);
-        // Several recoveries can follow each other, and `cut` is the last entry before the first of them. The
-        // moved bookmark skips their entries, which is harmless, and perhaps entries that its own cluster had
-        // replaced. But an old copy of the database must not skip the commands of a later cluster.
+        // Several recoveries can follow each other, and `cut` is the last entry before the first of them.
+        // Moving the bookmark forward means that the entries in between are never applied. This is harmless for
+        // the entries of the recoveries, and for entries that the bookmark's own cluster had replaced. But if
+        // the database is an old copy, the move could skip commands of a later cluster. `skips_no_command`
+        // excludes that case.
         let cut = std::iter::successors(Some(last), |it| before_recovery(it.index)).last()?.index;
         let was_voter = |it: &Member| {
             it.incarnation.is_some() && configuration_at(log, cut).voters().contains(it)
@@ -243,8 +248,10 @@ impl Bookmark {
                 _ => "it belongs to another cluster than the log".to_owned(),
             });
         }
-        // The log may lack the entry because a snapshot covers it, or because damage has removed it. The
-        // snapshot or the lost entry must then be able to follow it: terms never decrease along a log.
+        // The log may lack the bookmark's entry, because a snapshot covers that entry or damage has removed it.
+        // The bookmark is then compared with the last entry of the snapshot, and with `lost`. One of the two
+        // must be the bookmark's entry, or have a greater index and at least the same term, because terms never
+        // decrease along a log.
         let follows =
             |end: EntryId| end == last || (end.index > last.index && end.term >= last.term);
         let mut ends = log.snapshot.iter().map(|snapshot| snapshot.last).chain(lost);
@@ -257,15 +264,16 @@ impl Bookmark {
         Ok(())
     }
 
-    /// Returns whether the bookmark and `log`, at the bookmark's entry, have a voter with the same
-    /// incarnation. Two clusters can have the same id and the same entry ids, but incarnations are random.
-    /// Returns `None` if `log` lacks the entry, or if there are no incarnations to compare. `is_original`
-    /// tells that the data directory was never recovered.
+    /// Returns whether the bookmark's configuration and the configuration of `log` at the same entry have a
+    /// voter with the same incarnation. This shows that both belong to one cluster: two clusters can have the
+    /// same cluster id and the same entry ids, but incarnations are random. Returns `None` if `log` lacks the
+    /// entry, or if there are no incarnations to compare. `is_original` tells that the data directory was never
+    /// recovered.
     fn has_voters_of(&self, log: &Restored, is_original: bool) -> Option<bool> {
         let SnapshotMeta { last, configuration } = &self.meta;
         let ours = configuration_at(log, last.index);
-        // The first configuration of a node that has founded its cluster alone lacks the node's incarnation,
-        // and no entry adds it. The incarnation of the data directory then takes its place.
+        // If a node has founded its cluster alone, its first configuration names no incarnation, and no later
+        // entry adds one. In that case, the comparison uses the incarnation of the data directory.
         let is_first = log.configurations.iter().all(|(index, _)| *index > last.index)
             && log.start.last.index == LogIndex::ZERO;
         let implied =
@@ -282,9 +290,9 @@ impl Bookmark {
     /// Raises the commit index of `log` to the entry of the bookmark. This entry was applied, so it is
     /// committed, but the stored commit index can lag behind it.
     ///
-    /// With the lower index, the state would be ahead of the commit index, so the node could take no snapshot
-    /// until the next commit. If that commit needs a follower that waits for a snapshot, the cluster would be
-    /// stuck.
+    /// Without this, the state would be ahead of the commit index, and the node could take no snapshot until
+    /// the commit index rises. But the commit index may be able to rise only with the help of a follower that
+    /// waits for a snapshot. The cluster would then be stuck.
     pub(crate) fn raise_commit(&self, log: &mut Restored) {
         if log.terms.contains(self.meta.last) {
             log.hard_state.commit = log.hard_state.commit.max(self.index());

@@ -238,7 +238,8 @@ impl Driver {
         } else {
             tracing::error!(%node, %reason, "stopped");
         }
-        // A node that stops because it has diverged must still send its checksum to the other nodes.
+        // The actions that are still queued start before the node stops. If the node stops because it has
+        // diverged, they include the message that sends its checksum to the other nodes.
         self.start_actions();
         for notice in self.notices.take_all() {
             self.io.send(Packet::Raft(notice));
@@ -268,9 +269,9 @@ impl Driver {
         if alert.is_due && self.review_deadline() <= self.light_step_deadline() {
             self.duties.request_review();
         }
-        // If the machine panics, two inputs report it. A completion only says that a task was lost. The
-        // applier's report names the cause, but its wake-up may come later. So the driver looks for reports
-        // whenever it has a completion.
+        // A panic of the machine causes two inputs. One is a `Completion::Stop`, which only says that a task
+        // was lost. The other is the applier's report, which names the cause, but may wake the driver later. So
+        // the driver polls the reports whenever it has a completion, and the node stops with the real cause.
         let must_poll = alert.is_woken || !lists.batch.completions.is_empty();
         let has_results = must_poll && self.poll_futures(cx, lists).is_ready();
         let has_work =
@@ -278,8 +279,8 @@ impl Driver {
         if has_work {
             self.round(cx, lists)?;
         }
-        // The next replica of the worker gets the same batch. If no round has run, the batch still has this
-        // replica's counts of refusals.
+        // The worker reuses this batch for its next replica. If no round has run, the batch still holds this
+        // replica's counts of refusals. They are taken here, so that the next replica does not count them.
         self.count_refused(&mut lists.batch);
 
         // The callers are answered after the round, so the status usually shows their results.
@@ -327,8 +328,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Frees the lists that are empty between two rounds. The allocator can then give this memory to the next
-    /// replica of the host, while it is still in the processor's cache.
+    /// Frees the lists that are empty between two rounds. The allocator can then give their memory to the next
+    /// replica of the host, while that memory is still in the processor's cache.
     fn free_lists(&mut self) {
         self.state.actions.shrink_to_fit();
         self.applying.free_lists();
@@ -355,9 +356,9 @@ impl Driver {
         self.state.refused.requests += mem::take(&mut batch.refused_requests);
     }
 
-    /// Tells the intake how many requests wait. The call takes a lock, so an idle driver skips it.
-    /// `is_estimated` forces the call: after the intake has handed over requests, or the driver has answered
-    /// some, the intake has only an estimate.
+    /// Tells the intake how many requests wait in the driver. This takes a lock, so it is skipped if no request
+    /// waits now and none waited at the previous call. `is_estimated` forces the update. It is set after the
+    /// driver has taken or answered requests, because the intake's own count is then only an estimate.
     fn report_pending(&mut self, is_estimated: bool) {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
@@ -382,8 +383,9 @@ impl Driver {
         if polls.iter().any(Poll::is_ready) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns whether the driver needs another visit for its futures. A write may have ended already. A call or
-    /// a request for a permit may be new, and cannot wake the driver before its first poll.
+    /// Returns whether the driver needs another visit to poll its futures. This is so if a write has already
+    /// ended, or if the round may have started a call or asked for a permit. Such a new future cannot wake the
+    /// driver until it has been polled once.
     fn has_futures(&self) -> bool {
         self.io.has_calls()
             || self.io.has_written()
@@ -421,8 +423,9 @@ impl Driver {
         if answers.is_empty() {
             return 0;
         }
-        // A caller may send its next request as soon as it has its answer. The intake must not count the old
-        // request any more by then, or it could refuse the new one as `Busy`.
+        // The intake stops counting these requests before the answers are sent. A caller may send its next
+        // request as soon as it has its answer. If the intake still counted the old request, it could refuse
+        // the new one as `Busy`.
         let queries = answers.iter().filter(|it| matches!(it, Answer::Query(..))).count();
         self.io.handle().intake.release(queries, answers.len() - queries);
         for answer in answers.iter() {

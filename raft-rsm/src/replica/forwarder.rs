@@ -6,9 +6,9 @@
 //! command, and crashes before it answers. If this node sent a plain command to the next leader, the cluster
 //! would apply it twice. If it returned `NotLeader`, the caller would send the command again, with the same result.
 //!
-//! The node knows after each attempt whether the proposal may take effect, because a connector sends a request
-//! at most once, and says if it has not sent it. The receiver never forwards a proposal again, so there are no
-//! loops. All work happens in the caller's future, and none in the driver.
+//! After each attempt, the node knows whether the proposal may take effect: a connector sends a request at most
+//! once, and reports if it has not sent the request. The receiver never forwards a proposal again, so there are
+//! no loops. All work happens in the caller's future, and none in the driver.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -71,8 +71,9 @@ impl Forwarder {
 
     /// Returns whether the replicas would recognize every copy of a command that one proposal sends.
     ///
-    /// The node sends the last copy within one request timeout, and this copy may wait as long again at the
-    /// leader. So the replicas must remember the name of a command for two request timeouts.
+    /// This node sends the last copy at most one request timeout after the first one. That copy may then wait
+    /// for another request timeout at the leader. So a named command may be repeated only if the replicas
+    /// remember its name for two request timeouts.
     pub(crate) fn may_repeat(&self, known: Deduplicated<'_>) -> bool {
         match known {
             Deduplicated::Not => false,
@@ -241,7 +242,8 @@ impl<T> Forward<'_, T> {
                 Err(Miss::Failed(error)) => return Err(error),
                 Err(Miss::Unreadable) => return Err(ProposeError::Maybe(Uncertain::NoAnswer)),
             }
-            // The first retry needs no pause, because the connector may only lack an address.
+            // The first retry follows without a pause. The first attempt may have failed only because the
+            // connector lacked the leader's address, which `call` gives it before each retry.
             if is_retry {
                 let pause = forwarder.heartbeat_interval.min(left());
                 within(runtime, pause, self.until(|now| now != view)).await;
@@ -297,8 +299,9 @@ impl<T> Forward<'_, T> {
                 tracing::debug!(%error, "cannot forward a proposal");
                 return Err(match error {
                     CallError::NotSent { reason, .. } => match NotSent::of(&reason) {
-                        // A retry would fail too, until an operator replaces the certificates. But the
-                        // caller may be able to reach the leader itself.
+                        // TLS has refused the connection, so a retry would fail too, until an operator replaces
+                        // the certificates. The caller gets `NotLeader`, because it may be able to reach the
+                        // leader itself.
                         NotSent::Denied => not_leader(),
                         NotSent::TooLong => {
                             Miss::Failed(ProposeError::NotAdmitted { problem: reason })
@@ -347,8 +350,8 @@ impl<T> Forward<'_, T> {
         given.or_else(|| self.handle.transport()?.connector())
     }
 
-    /// Tells the connector the addresses of the members. The log of a new member may lack its leader,
-    /// but the leader has reported its address to the transport.
+    /// Tells the connector the addresses of the members. If this node is a new member, its configuration may
+    /// not name the leader yet. The address that the leader has reported to the transport is then used.
     fn update_addresses(&self, connector: &dyn Connector, leader: NodeId) {
         let mut addresses: Vec<(NodeId, String)> = self.handle.published.read(|status| {
             let members = status.configuration.members().into_iter();

@@ -224,8 +224,8 @@ impl Intake {
             false => queued.others.add(len_bytes),
         }
         let (batch, queued) = slot.batch();
-        // `_emptied` keeps the draft's former buffer until the lock is released. This thread then frees the
-        // buffer, which is fastest in the thread that has allocated it.
+        // `_emptied` holds the draft's former buffer, so that the buffer is freed only after the lock is
+        // released. It is still freed on this thread, which has allocated it, because that is fastest.
         let mut _emptied = None;
         if let Request::Propose { draft, .. } = &mut request {
             _emptied = draft.move_into(&mut queued.payloads, batch.requests.is_empty());
@@ -327,7 +327,8 @@ impl Inbox for Intake {
         }
         queued.packet_bytes += len_bytes;
         if batch.packets.is_empty() {
-            // An idle follower gets one heartbeat at a time, and a list would begin with space for four.
+            // Reserves space for one packet, where `push` would allocate space for four. An idle follower gets
+            // only one heartbeat at a time.
             batch.packets.reserve_exact(1);
         }
         batch.packets.push(packet);

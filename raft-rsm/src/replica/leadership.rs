@@ -34,10 +34,10 @@ impl Leadership {
     /// it has seen, and refuses calls with a smaller one. A former leader then cannot interfere with
     /// its successor, even if its process was paused or its call was delayed.
     ///
-    /// The number is the [`crate::Context::index`] of an entry of this leader. So it also grows
-    /// across a recovery or a restore, if the machine that runs them has a correct clock
-    /// ([`crate::storage::Recovery::begin_cluster`]). The term does not. The number stays below 2^53, so
-    /// JSON carries it exactly.
+    /// The number is the [`crate::Context::index`] of an entry of this leader. So, unlike the term, it also
+    /// grows across a recovery or a restore, if the computer that runs the recovery or the restore has a
+    /// correct clock ([`crate::storage::Recovery::begin_cluster`]). The number stays below 2^53, so JSON
+    /// carries it exactly.
     #[must_use]
     pub fn fencing_number(&self) -> u64 {
         self.fencing_number
@@ -80,7 +80,8 @@ pub(crate) async fn while_leading<F: Future<Output = ()>>(
             continue;
         };
         let leadership = Leadership { handle: Arc::clone(handle), fencing_number };
-        // `select` polls the change first, so the work takes no step after the end is known.
+        // `select` polls `change` before `work`. So `work` is not polled again once this node knows that the
+        // leadership has ended.
         let first = match select(change, pin!(work(leadership))).await {
             Either::Left((changed, _)) => Either::Left(changed),
             Either::Right(((), change)) => Either::Right(change),

@@ -80,8 +80,9 @@ pub(crate) struct Serialized<'a> {
 }
 
 impl Serialized<'_> {
-    /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry. If that
-    /// buffer has other users, the command is copied instead, because the buffer may hold a whole batch.
+    /// Decodes the command. A long command of the type [`Bytes`] is not copied, but shares the buffer of its
+    /// entry. The exception is a buffer that has other references. Such a buffer may hold a whole batch of
+    /// entries, and a machine that keeps the command would keep all of them in memory.
     #[inline(always)]
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;

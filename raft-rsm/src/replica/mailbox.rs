@@ -5,7 +5,8 @@
 //! had released the lock. An input could arrive in between and wake no task. A sleeping group has no timer,
 //! so nothing would find this input later.
 //!
-//! No code wakes a task or drops an input while it holds the lock, because the waker of a replica takes it too.
+//! No code wakes a task or drops an input while it holds the lock. Both can call the waker of a replica, which
+//! takes the same lock, and would deadlock.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -153,7 +154,7 @@ impl Mailbox {
         inner.ready.shrink_to_fit();
     }
 
-    /// Forgets the worker, whose waker keeps its runtime alive.
+    /// Drops the worker's waker, which would otherwise keep the runtime alive.
     pub(super) fn detach(&self) {
         let _worker = lock(&self.0).worker.take();
     }
@@ -202,7 +203,8 @@ impl LockedSlot<'_> {
         (batch.get_or_insert_with(|| spare.pop().unwrap_or_default()), queued)
     }
 
-    /// Wakes the reader. It releases the lock before, because the reader needs the lock at once.
+    /// Wakes the task that takes the inputs. The lock is released first, because that task needs the lock at
+    /// once.
     pub(super) fn notify(mut self) {
         let waker = match &mut self.compartment().reader {
             Reader::Starter(starter) => starter.take(),

@@ -169,8 +169,9 @@ impl Server {
                 if !self.has_refused_forward.swap(true, Ordering::Relaxed) {
                     tracing::warn!("refused a forwarded command: {HINT}");
                 }
-                // A release without forwarding answers in the same way. The sender then refers its
-                // client to the leader.
+                // This error becomes `Failure::Unreadable`, which is also the answer of releases without
+                // forwarding. So the forwarding node returns `NotLeader`, and its client calls the leader
+                // directly.
                 Err(ProtocolError::Body(HINT.to_owned()).into())
             }
         }
@@ -209,8 +210,8 @@ impl Server {
                 return Err(ProtocolError::Body("it is no proposal".to_owned()).into());
             }
         };
-        // The sender names the incarnation that it takes for the leader. Another incarnation at this address
-        // may lead another cluster with the same id, so it refuses the command.
+        // The request names the incarnation that the sender expects of the leader. If this node has another
+        // incarnation, it may lead another cluster with the same id, so it refuses the command.
         let own = self.handle.published.read(|status| status.incarnation);
         match leader.is_none_or(|expected| expected == own) {
             true => self.handle.intake.request(request),
@@ -257,8 +258,9 @@ fn session(draft: Draft, reply: &mut Reply) -> Request {
     Request::Propose { draft, respond: Proposer::Session(Responder::remote(reply.take())) }
 }
 
-/// A node that gets [`Failure::Unreadable`] for a forwarded proposal concludes that the leader takes
-/// no such proposals at all. So the leader refuses a single unreadable proposal in another way.
+/// Turns `Unreadable` into `NotAdmitted`, for a forwarded proposal that the leader cannot decode. If the
+/// forwarding node got [`Failure::Unreadable`], it would conclude that the leader does not support forwarding
+/// at all.
 fn not_unreadable(objection: Objection) -> Objection {
     match objection {
         Objection::Unreadable(error) => {

@@ -260,9 +260,9 @@ pub(crate) enum AnswerKey<'a> {
 impl Sessions {
     /// Records the version of the state machine that is in force.
     ///
-    /// Once a version is in force, the lengths of stored responses no longer decide whether a command
-    /// is refused. Two programs may serialize a response in different lengths, and one node would then
-    /// refuse a command that another applies. Programs without versions do count these lengths.
+    /// Once a version is in force, the lengths of stored responses no longer decide whether a command is
+    /// refused. Two programs may serialize one response in different lengths, so one node could refuse a
+    /// command that another applies. Until a version is in force, the lengths count, as in older releases.
     pub(crate) fn activate_version(&mut self, version: u32) {
         self.version = version;
     }

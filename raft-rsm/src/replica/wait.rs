@@ -3,10 +3,10 @@
 //! [`crate::Status::waits_for`] shows the reason as a text for people. The library decides only by the
 //! [`WaitKind`], which the handle stores beside the status.
 //!
-//! Two parties report waits: the driver, and the tasks in `start/`. Invariant: those tasks never replace or
-//! clear a wait of the driver. Suppose that the driver has found that the node has led on an old copy of its
-//! data. The task in `start/auto/rejoin.rs` still sees the node as a member, and clears its own wait once a
-//! second. Without the rule, the node would look ready although it ignores all packets.
+//! Both the driver and the tasks in `start/` report waits. Invariant: those tasks never replace or clear a wait
+//! of the driver. Suppose that the driver reports that the node has led on an old copy of its data. The task in
+//! `start/auto/rejoin.rs` still sees the node as a member, and so reports once a second that the node does not
+//! wait. If this cleared the driver's wait, the node would look ready although it ignores all packets.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 

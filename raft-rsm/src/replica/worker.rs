@@ -157,8 +157,9 @@ impl Worker {
                 continue;
             };
             match catch_unwind(AssertUnwindSafe(|| self.visit(replica, &next))) {
-                // The worker yields before it visits this replica again. The answered callers can then run
-                // first, so their next commands form one batch.
+                // The worker visits only the other ready replicas, and then yields. The callers that have just
+                // got their answers can then send their next commands before this replica's next visit, so
+                // these commands form one batch.
                 Ok(Outcome::AnsweredSeveral) => visits_left = visits_left.min(next.others),
                 Ok(Outcome::Runs) => {}
                 Ok(Outcome::Stopped) => self.forget(next.slot),
@@ -221,7 +222,8 @@ impl Worker {
     /// Makes the replicas ready whose deadlines have passed.
     fn poll_timer(&mut self, cx: &mut Context<'_>) {
         let now = self.runtime.now();
-        // After a suspension of the machine, a timer can be behind the clock.
+        // The deadline is also compared with the clock, because a timer can fire late after the computer was
+        // suspended.
         self.timer.take_if(|(at, timer)| *at <= now || timer.poll_unpin(cx).is_ready());
         if self.deadlines.earliest() <= now {
             self.mailbox.mark_due(iter::from_fn(|| self.deadlines.pop_due(now)));
@@ -243,8 +245,9 @@ impl Worker {
         polled
     }
 
-    /// Frees the unused memory of the lists, so an idle worker stays small after a burst. This needs no timer: a
-    /// single node always has a deadline, and a host regularly checks that its lanes run.
+    /// Frees the unused memory of the lists, so an idle worker stays small after a burst. No timer is set for
+    /// this, because the worker is polled regularly anyway: a single node always has a deadline, and a host
+    /// wakes its lanes to check that they run.
     fn shrink(&mut self, now: Duration) {
         self.shrink_at = now.saturating_add(SHRINK_EACH);
         self.lists = Lists::default();

@@ -24,7 +24,8 @@ pub(super) async fn refuse_copy(
     connector: &dyn Connector,
 ) -> Result<(), ServeError> {
     let Identity { node: id, incarnation, .. } = own;
-    // `load_partial` starts a task, so it is used only if `load` fails, as it does during a repair.
+    // `load_partial` would work in all cases, but it starts a task. So `load` is tried first. It fails while
+    // the log is under repair, and only then is `load_partial` needed.
     let restored = match storage.load().await {
         Ok(restored) => restored,
         Err(_) => storage.load_partial().await?.0,

@@ -44,8 +44,9 @@ async fn create(view: &dyn SnapshotView, version: u32, dir: &Path) -> Result<(),
     let storage =
         FileStorage::create(options, members.clone(), Arc::new(StdFileSystem), runtime).await?;
 
-    // The snapshot replaces the log, as on a follower. So a node that joins later must get the snapshot, and
-    // cannot build a state from entries alone, which would lack the imported data.
+    // The log begins after the snapshot, as on a follower that has received one. So the leader must send the
+    // snapshot to each node that joins later. If the log began at index 1, such a node would build its state
+    // from the entries alone, and would lack the imported data.
     let last = EntryId::new(Term(1), LogIndex(2));
     let meta = SnapshotMeta::new(last, members);
     let mut writer = storage.create_snapshot(meta.clone())?;

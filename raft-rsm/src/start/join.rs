@@ -102,7 +102,8 @@ pub(super) async fn wait_for_cluster(
     loop {
         match cluster_to_join(connector, cluster, own, left()).await {
             Err(error @ JoinError::NoAnswer { .. }) if left() > ASK_AGAIN => earlier = Some(error),
-            // The last attempt may have had too little time to learn why the nodes refuse.
+            // Returns the error of the previous attempt, if there was one. The last attempt may have had too
+            // little time to learn why the nodes refuse the connection.
             Err(error @ JoinError::NoAnswer { .. }) => return Err(earlier.unwrap_or(error)),
             joined => return joined,
         }
@@ -144,8 +145,9 @@ pub(crate) async fn known_already(
         }
         let status = status_of(connector, other, patience).await?;
         let member = status.configuration.member(own)?;
-        // After an automatic founding or a recovery, the cluster id differs from the id of the
-        // list. So a node with another id counts too, if it has the listed address for `own`.
+        // `id` usually follows from the list of nodes. But after an automatic founding or a recovery, the
+        // running cluster has another id. So the answer of a node with another cluster id counts too, if that
+        // node's configuration has `own` at the listed address.
         if identity.cluster != id && cluster.address(own) != Some(&member.address) {
             return None;
         }

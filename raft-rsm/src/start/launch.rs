@@ -186,8 +186,8 @@ impl Start {
             let open = || self.open(begin, machine, automatic, &waits_for);
             match retry_while_held(runtime, is_locked, open).await {
                 Err(ServeError::Storage(error)) if error.is_full() => {
-                    // After its first semicolon, the error has a remedy for a failed start. This start goes
-                    // on, so the text gets another remedy.
+                    // The text of the error ends with a remedy for a start that has failed, after the first
+                    // semicolon. This start only waits, so that remedy is replaced.
                     let text = with_causes(&error);
                     let problem = text.split("; ").next().unwrap_or(&text);
                     let text = format!("room on the disk ({problem}); free some space");
@@ -195,7 +195,8 @@ impl Start {
                 }
                 opened => return opened,
             }
-            // A first start may have completed the directory before it found the disk full.
+            // A first start may have completed the data directory before it found the disk full. The next
+            // attempt must then be a restart, because `Anew` and `Join` refuse a directory with data.
             if [IDENTITY, OWNER].iter().any(|name| self.storage.dir.join(name).exists()) {
                 begin = begin.map(|_| Begin::Again);
             }
@@ -214,8 +215,8 @@ impl Start {
         match begin {
             None => self.connections.wait_for_own_name(waits_for).await,
             Some(Begin::Again) => {}
-            // If the node created its data directory and then failed to listen, the next attempt would
-            // need another `Begin`.
+            // The port is checked before the data directory is created. If the node created the directory and
+            // then failed to listen, the operator would have to change to `Begin::Again` for the next attempt.
             Some(Begin::Anew | Begin::Join) => self.connections.check_port()?,
         }
         let runtime = Arc::clone(&self.connections.runtime);

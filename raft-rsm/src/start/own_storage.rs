@@ -112,7 +112,8 @@ impl OwnStart<'_> {
                 let nodes = other_nodes(own, &loss.members, others)?;
                 await_source(&nodes, (own, loss.last, &loss.error), others, &*self.runtime).await
             };
-            // The advice in the error would be to run `recover`, which cannot read this storage.
+            // The advice from `await_source` is replaced. It tells the operator to run `recover`, which cannot
+            // read a storage of the user.
             if source.await.is_err() {
                 return Err(loss.error.with_advice(NO_SOURCE).into());
             }

@@ -39,8 +39,9 @@ pub(super) async fn open(
         Opened::Intact(storage) => return Ok(storage),
         Opened::Damaged(damage) => damage,
     };
-    // Even an empty log has a configuration, which the repair may remove. A node without a configuration
-    // votes only if it knows that it has lost an entry. So at least entry 1 counts as lost.
+    // At least entry 1 counts as lost, even if the log was empty. An empty log still has a configuration, and
+    // the repair may remove that configuration. A node without a configuration votes only if it knows that it
+    // has lost an entry. So without a lost entry, this node would stop voting.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
     let own = damage.identity();
     let last = damage.last;
@@ -119,8 +120,10 @@ async fn find_source(
 
 /// Returns whether the node with this status is a voter that can replace the log of `own`.
 ///
-/// A log that ends in a later term has all committed entries of earlier terms (§5.4.3). The
-/// incarnation is a random number, so it also shows that both nodes belong to the same cluster.
+/// The voter's durable log must be at least as up to date as `last`. A shorter log that ends in a later term
+/// suffices, because it has all committed entries of earlier terms (§5.4.3). The voter's configuration must
+/// also name the incarnation of `own`. Incarnations are random, so this shows that both nodes belong to the
+/// same cluster.
 fn is_source(status: &Status, own: Identity, last: EntryId) -> bool {
     let Status { id, incarnation, configuration, .. } = status;
     configuration.member(own.node).is_some_and(|member| member.incarnation == Some(own.incarnation))

@@ -99,7 +99,8 @@ impl Sockets {
     pub(crate) fn fit_to(&mut self, election_timeout: Duration) {
         let limits = &mut self.limits;
         limits.place_held = limits.place_held.max(election_timeout);
-        // A new connection takes a round trip, and the election timeout should be ten round trips.
+        // A new connection takes a round trip. The election timeout should be about ten round trips, so a fifth
+        // of it allows two.
         limits.connect_timeout = limits.connect_timeout.max(election_timeout / 5);
     }
 

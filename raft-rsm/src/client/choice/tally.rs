@@ -92,8 +92,10 @@ impl Tally {
     /// Returns the cluster if the client need not wait for further answers.
     pub(super) fn decided(&self) -> Option<ClusterId> {
         if let Some((current, members)) = self.current {
-            // The client's addresses may be outdated, and its cluster may run at other ones. So the
-            // client leaves its cluster only after the members have had the time to answer.
+            // The client already has a cluster, so this method never returns another one. Nodes of another
+            // cluster may have taken over the listed addresses, while the client's cluster runs at other
+            // addresses. Only `concluded` can change the cluster, after the members have had the time to
+            // answer.
             let found = self.found().filter(|identity| identity.cluster == current);
             let nodes: BTreeSet<NodeId> = found.map(|identity| identity.node).collect();
             let has_its_members = members > 0 && nodes.len() * 2 > members;

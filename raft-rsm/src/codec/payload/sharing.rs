@@ -20,7 +20,8 @@ impl Draft {
         if shared.capacity() < self.bytes.len() {
             let capacity = if is_alone { ALONE_BYTES } else { SHARED_BYTES };
             if self.bytes.len() > capacity / 8 {
-                // Too much of the buffer could stay unused.
+                // The payload keeps its own buffer. Payloads of this size could leave a large part of the
+                // shared buffer unused.
                 return None;
             }
             *shared = BytesMut::with_capacity(capacity);
@@ -32,8 +33,9 @@ impl Draft {
 
 /// Keeps entries out of shared buffers that also hold refused proposals.
 ///
-/// One entry keeps its whole buffer in memory, but the limits of the log count only the entry. So
-/// after a refusal, the next [`SHARED_BYTES`] of accepted proposals get buffers of their own.
+/// An entry keeps its whole shared buffer in memory, including the bytes of refused proposals. The limits of
+/// the log count only the entry itself, so the memory could grow far beyond these limits. Therefore, after a
+/// refusal, the next [`SHARED_BYTES`] of accepted proposals get buffers of their own.
 #[derive(Default)]
 pub(crate) struct UnusedBytes {
     /// The length of the accepted proposals that must still get buffers of their own.

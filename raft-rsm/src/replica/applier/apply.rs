@@ -56,9 +56,9 @@ impl Applier {
         Applies { entries, configuration }: Applies,
         mut callers: VecDeque<(LogIndex, Form)>,
     ) -> Result<Option<Work>, StopReason> {
-        // A commit writes a bookmark, which contains the configuration at its entry. The applier knows only
-        // the configuration at the end of the batch. So it may commit within the batch only if the batch
-        // changes no configuration.
+        // A database commit writes a bookmark, which must contain the configuration at the last applied entry.
+        // But the applier is told only the configuration at the end of the batch. So the applier may commit in
+        // the middle of a batch only if the batch does not change the configuration.
         let is_configuration = |entry: &Entry| matches!(entry.payload, Payload::Configuration(_));
         let may_commit = self.commits.is_some()
             && self.configuration == configuration
@@ -92,8 +92,9 @@ impl Applier {
                 let problem = format!("entry {} follows {}", entry.id, self.applied);
                 return Err(StopReason::Internal { problem });
             } else if index == self.applied.index && entry.id != self.applied {
-                // The database belongs to another history than the log. The start usually finds this, but it
-                // cannot compare entries that a log under repair still lacks.
+                // The database and the log have different entries at this index. Usually `Bookmark::check`
+                // finds this at the start. But a log under repair gets some of its entries only later, so they
+                // are compared here.
                 let own = self.applied;
                 let id = entry.id;
                 let problem = format!("its database has entry {own}, but the cluster has {id}");
@@ -118,8 +119,9 @@ impl Applier {
         Ok(None)
     }
 
-    /// Reports a checksum point, combined with the machine's own digest of its state. The digest does not
-    /// enter the running checksum, because the nodes may make their points at different indexes.
+    /// Reports a checksum point, combined with the result of `StateMachine::digest`. The digest changes only
+    /// this point, and is not added to the running checksum. Nodes may make their points at different indexes,
+    /// so they would add different digests, and their running checksums would differ.
     #[cold]
     fn report_checksum(&self, mut point: ChecksumPoint) {
         let index = self.machine_index(point.index);
@@ -153,7 +155,8 @@ impl Applier {
         self.sessions.warm(&ids);
     }
 
-    // The steps for one entry are inlined, because copying their results took a fifth of the time.
+    // The functions that apply one entry are inlined. Without inlining, copying their return values took a
+    // fifth of the time.
     #[inline(always)]
     fn apply_one(&mut self, entry: &Entry, caller: Option<Form>) -> Result<(), StopReason> {
         let bytes = match &entry.payload {
@@ -294,8 +297,8 @@ impl Applier {
         };
         match outcome {
             Outcome::Response(Some(response)) => output(response),
-            // The response may come from another version of the program, and this version may be
-            // unable to read it.
+            // Another version of the program may have stored the response. If this version cannot decode the
+            // response, the caller gets `Forgotten`.
             Outcome::Again(answer) => {
                 let decode = || self.machine.decode_response(answer.version, &answer.bytes);
                 match catch("decoding the response", decode) {

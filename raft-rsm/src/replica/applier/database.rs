@@ -57,7 +57,8 @@ pub(super) struct Commits {
     uses_read_scopes: bool,
     /// Whether the latest commit or save has found the disk full.
     is_full: bool,
-    /// Up to this entry, a leader applies only what its own disk has, so that the database can commit at once.
+    /// Until the applier has reached this entry, a leader applies no entry before it is on the leader's own
+    /// disk. The database can then commit as soon as it asks to.
     eager_until: LogIndex,
     reader: Option<Reader>,
     /// The work that waits for the next commit, each with the time at which its wait ends.

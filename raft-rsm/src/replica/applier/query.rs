@@ -108,8 +108,9 @@ impl Applier {
                     };
                     let version = queue.committed_version();
                     let answer = match seen {
-                        // If the query has opened no read view, it has no index, and its answer describes a
-                        // failure of this node. The subscriber does not get that answer: its poll times out.
+                        // `index` is `None` if the query has opened no read view. The answer then describes a
+                        // failure of this node, and not the state. So the answer is dropped, and the
+                        // subscriber's poll times out.
                         Some(seen) => Value::new(compare(answer?, index?, seen, form, version)),
                         None => answer?,
                     };
@@ -129,8 +130,9 @@ impl Applier {
         let since = mem::replace(&mut self.waited_for, self.applied.index);
         let since = self.machine_index(since);
         let mut waiting = mem::take(&mut self.waiting);
-        // A query that has panicked leaves the list too, but it has got its error already. The iterator is
-        // lazy, so `has_failed` describes the query that the filter sees.
+        // A query that panics in `is_ready` is removed from `waiting` too. But `guarded` has already handled
+        // the panic, so the filter keeps that query out of `ready`. The iterator is lazy: the filter sees each
+        // query right after `ends_wait` has set `has_failed` for it.
         let has_failed = Cell::new(false);
         let ends_wait = |query: &mut Query| {
             let is_ready = self.guarded(query.id, || self.is_ready(query, since));
@@ -162,10 +164,11 @@ impl Applier {
     fn is_ready(&self, query: &Query, since: LogIndex) -> bool {
         let Some(seen) = query.seen else { return self.machine.is_ready(&query.value, since) };
         match self.machine_index(self.applied.index).cmp(&seen.index) {
-            // The subscriber has seen a later index than this state has. The answer tells it at once that its
-            // index is not from this cluster.
+            // The subscriber has seen a later index than this state has, so that index is not from this
+            // cluster. The poll is answered at once, so that the subscriber learns this.
             Ordering::Less => true,
-            // The subscriber has seen this state. If it has resumed without a digest, it gets the digest at
+            // The subscriber has seen this state, so the poll waits. The exception is a subscriber that has
+            // resumed with `Subscription::after`: it lacks the digest of the answer, and gets the digest at
             // once.
             Ordering::Equal => seen.digest.is_none(),
             Ordering::Greater => self.machine.is_ready(&query.value, since.max(seen.index)),
@@ -217,7 +220,8 @@ impl Applier {
 /// Returns the result of a poll whose query has this answer at `index`. `active` is the version in force.
 fn compare(answer: Value, index: LogIndex, seen: Position, form: Form, active: u32) -> PollResult {
     let mut bytes = Vec::new();
-    // The digest covers what the subscriber gets. So a field that a new version reveals is a change.
+    // The digest covers the bytes that the subscriber would get. So if a new version comes into force and adds
+    // a field to these bytes, the answer counts as changed.
     let written = match form {
         Form::Value => answer.append_to(&mut bytes),
         Form::Encoded(version) => {

@@ -85,8 +85,9 @@ pub(crate) enum Answer {
 /// Something that the applier tells the driver, apart from the answers for callers.
 #[derive(Debug)]
 pub(crate) enum Report {
-    /// The machine has applied all entries up to `last`. The report carries the batch `entries` so that the
-    /// driver frees its memory, because the applier is the busier of the two while a node replays its log.
+    /// The machine has applied all entries up to `last`. The report carries `entries` only so that the driver
+    /// frees their memory, and not the applier. While a node replays its log, the applier is busier than the
+    /// driver.
     Applied { last: EntryId, summary: Summary, entries: Entries },
     /// The running checksum at an index at which the replicas compare their states.
     Checksum(ChecksumPoint),
@@ -187,17 +188,18 @@ impl Queue {
     pub(crate) fn push(&self, work: Work) {
         let queued = &mut lock(&self.inner).work;
         match work {
-            // The snapshot replaces the queued entries. Otherwise the queue would grow while
-            // snapshots arrive faster than a slow machine restores them. Queued queries must still
-            // reflect these entries, so the restore goes in front of them.
+            // The snapshot covers the queued entries, so they are removed. Otherwise the queue would grow while
+            // snapshots arrive faster than a slow machine restores them. The answers to queued queries must
+            // still reflect the removed entries, so the restore goes to the front of the queue.
             Work::Restore(_) => {
                 queued
                     .retain(|old| !matches!(old, Work::Restore(_) | Work::Apply(..) | Work::Save));
                 queued.push_front(work);
             }
             Work::EndWaits if queued.iter().any(|old| matches!(old, Work::EndWaits)) => {}
-            // The queue keeps only its first commit and the new one. If the first one were dropped too, a
-            // machine with a backlog would never reach a commit.
+            // Of the queued `Work::Commit`s, only the first one and the new one stay. If the first one were
+            // removed too, each new commit would move to the end of the queue, and an applier with a backlog
+            // would never reach a commit.
             Work::Commit => {
                 let mut is_first = true;
                 queued.retain(|old| !matches!(old, Work::Commit) || mem::take(&mut is_first));
@@ -454,8 +456,9 @@ impl Queue {
         unlock(inner, true);
     }
 
-    /// Returns unfinished work to the front of the queue. In the driver's task, the driver cannot have queued
-    /// a restore meanwhile. On a thread of a host it can, and the unfinished work then precedes that restore.
+    /// Returns unfinished work to the front of the queue. On a host, the applier may run on another thread than
+    /// the driver, so the driver may have queued a restore meanwhile. The unfinished work then precedes that
+    /// restore. This cannot happen while the applier runs in the driver's task.
     pub(super) fn put_back(&self, work: Work) {
         lock(&self.inner).work.push_front(work);
     }

@@ -19,8 +19,8 @@ use crate::{SnapshotView, Storage, versions};
 /// The size of the buffer for reading and writing the image of a snapshot.
 const IMAGE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The snapshot of a machine with a database leaves an eighth of the free space unused. The
-/// database may be on the same disk, and the node stops if a save does not fit.
+/// The snapshot of a machine with a database leaves an eighth of the free space unused. The database may be on
+/// the same disk as the snapshot, and the node stops if a save of the database does not fit.
 const FREE_LEFT_PART: u64 = 8;
 
 /// The whole replicated state at one entry, from which an image can be written.
@@ -192,10 +192,11 @@ fn write_image(
     let last = meta.last;
     let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes: u64| match is_full {
         true => {
-            // The driver waits with its next attempt until the reported size is free. If the image has used
-            // about half of the free space or more, it is probably too large, so the report has more than the
-            // free space. If it has used less, another program has filled the disk, and the report has the
-            // real size.
+            // The driver delays its next attempt until the size in this report is free. If the partial image
+            // has taken about half of `free_bytes` or more, the whole image is probably too large for the disk.
+            // The report then names `free_bytes + 1`, so that the driver waits for more space than this attempt
+            // had. If the partial image is smaller, another program has filled the disk, and the report names
+            // the bytes that were written.
             let near_bytes =
                 written_bytes.saturating_add(IMAGE_BUFFER_BYTES as u64).saturating_mul(2);
             let used = free_bytes.filter(|free| *free <= near_bytes);

@@ -60,7 +60,8 @@ impl ApplySchedule {
     /// queues a database commit if one is due.
     #[inline]
     pub(super) fn follow_disk(&mut self, state: &State) {
-        // A leader may still replace a durable entry that is not committed.
+        // Only committed entries count, because a new leader may still replace an entry that is durable but not
+        // committed.
         let durable = || state.node.durable().min(state.node.commit());
         if self.resume_at.take_if(|index| *index <= durable()).is_some() {
             self.queue.resume(durable());

@@ -1,8 +1,9 @@
 //! The table of the callers that wait for a result. Only the driver uses it, and every caller in it
 //! has a deadline. So a caller gets an answer even if the disk or the state machine hangs.
 //!
-//! A caller enters the table when the core gets its request. A proposal that waits for its batch, and
-//! a change that waits for a lookup, still carry their callers.
+//! A caller enters the table when the core gets its request. Until then, the caller is stored with the request:
+//! in `proposals.rs` for a delayed proposal, and in `duties/membership.rs` for a change that waits for an
+//! `IncarnationLookup`.
 //!
 //! `callers/waiters.rs` has the callers of proposals, and `callers/queries.rs` those of queries.
 
@@ -29,10 +30,10 @@ use crate::replica::responder::{
 /// The shortest time between two checks of all deadlines.
 const SWEEP_EACH: Duration = Duration::from_millis(20);
 
-/// If a node has known no leader for this many election timeouts, it stops waiting for the outcome
-/// of entries that it proposed as a leader. It is then probably cut off from the majority. In a
-/// healthy network, another node usually leads after two election timeouts at most, and its entries
-/// then decide the outcome.
+/// If a node has known no leader for this many election timeouts, it stops waiting for the outcome of the
+/// entries that it proposed as a leader. The node is then probably cut off from the majority. In a healthy
+/// network, another node usually leads after at most two election timeouts, and the new leader's entries show
+/// the outcome.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
 /// All times are on the runtime's clock.

@@ -2,9 +2,9 @@
 //! commit, and not the commit of an entry in Raft.
 //!
 //! A commit includes all applied entries, and may happen only when the log on disk has all of them. But a
-//! leader applies entries before they are on its own disk. Under steady load, its disk may therefore always
-//! be behind, so that no commit is ever allowed. The leader then stops applying early until its disk has
-//! caught up.
+//! leader applies entries before they are on its own disk (*early apply*). Under steady load, the disk may
+//! therefore always be behind the applier, and no commit would ever be allowed. So if a commit is overdue, the
+//! leader suspends early apply until its disk has caught up.
 
 use std::time::Duration;
 

@@ -1,9 +1,10 @@
 //! Decides which entries of a leader have a date.
 //!
-//! Between two such entries, the replicas compute the date by adding the log time that has passed. But the
-//! log time stands still without a leader, and a wall clock can be set. So the first entry of each term has
-//! the leader's date, and so does each entry for which the computed date would differ from the leader's
-//! clock. If a node has a wrong clock, the date is therefore wrong only while that node leads.
+//! Most entries have no date. For these, the replicas take the latest date in the log, and add the log time
+//! that has passed since. This result can be wrong, because the log time stands still without a leader, and a
+//! wall clock can be set. So a leader writes its date into its first entry of the term, and into each entry for
+//! which the computed date would differ from its clock. A node with a wrong clock therefore causes a wrong date
+//! only while that node leads.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -215,8 +215,9 @@ impl Duties {
             callers.queries.send_elsewhere();
         }
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
-        // A restore, a planned snapshot and a full disk need regular reviews, but set no timer. The timer of
-        // the storage check serves them, so it must run even without files to check.
+        // A restore, a planned snapshot and a full disk need regular reviews, but their duties set no timer.
+        // They rely on the timer of the storage check. So in these cases that timer is set even if there are no
+        // files to check.
         let needs_rounds =
             self.snapshots.is_restoring() || self.snapshots.has_plans || self.disk_space.is_full();
         let check_at = if needs_rounds || state.has_files { check_at } else { NEVER };
@@ -224,11 +225,13 @@ impl Duties {
         self.deadline_asleep = firm_at
             .min(if needs_rounds { check_at } else { NEVER })
             .min(self.peers.as_ref().map_or(NEVER, |peers| peers.next_deadline_asleep()));
-        // Under steady load, the disk catches up with the applier only if the applier waits.
+        // Each of these cases needs the log on disk to catch up with the applier. Under steady load, that
+        // happens only if early apply is turned off.
         let waits_for_disk =
             commit_waits || self.snapshots.waits_for_disk() || self.leadership.shuts_down();
-        // A leader with a full disk applies nothing early. Its log might never catch up with the state, and
-        // the node could then not store the stub that frees space by a compaction.
+        // Early apply is also off while the disk is full. Otherwise the state could get ahead of a log that
+        // cannot grow. The node may store no stub in that situation, so it could not compact its log to free
+        // space.
         state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
     }
 
@@ -251,9 +254,9 @@ impl Duties {
         self.warnings.is_removed
     }
 
-    /// Updates the routes. The driver calls this each time that it has taken the core's effects
-    /// (`Node::drain`), because the core can append a configuration then, and its messages need the new
-    /// addresses.
+    /// Updates the routes. The driver calls this after each `Node::drain`, because the core can append a
+    /// configuration during that call. The transport must know the new addresses before it gets the core's
+    /// messages.
     pub(super) fn follow_configuration(&mut self, state: &mut State) {
         let next = self.routes.run(state, &self.membership);
         self.deadline = self.deadline.map(|deadline| deadline.min(next));
@@ -304,10 +307,10 @@ impl Duties {
         if !state.leads() {
             return Ok(());
         }
-        // An entry that is refused only when it is applied costs every node as much as an accepted
-        // one, and clients repeat refused requests. So the leader refuses a new session at once. It
-        // does not refuse a named command here: a repeated command gets its first response even when
-        // the table is full.
+        // If the session table is full, the leader refuses a new session here, without an entry. Otherwise each
+        // attempt would become an entry that all nodes store and then refuse, and clients repeat refused
+        // requests. A named command is not refused here, even if the table of names is full: the command may be
+        // a repetition, which must get the stored response.
         if draft.opens_session() && state.leads_up_to_date() {
             let time = state.clock.stamp(state.node.term(), state.now);
             if state.usage.has_no_room_for_a_session(&state.options.session_limits(), time) {

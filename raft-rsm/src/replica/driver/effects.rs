@@ -27,7 +27,8 @@ impl Driver {
             self.take_time_and_write_result()?;
             self.drain_core(cx, effects);
         } else if queued_before < self.state.queued && self.state.is_behind() {
-            // The core holds back committed entries. Another drain starts the read of the next ones.
+            // The core has committed entries that it has not handed out yet. A second drain lets it start to
+            // fetch them from the log.
             self.drain_core(cx, effects);
         }
         self.publish();
@@ -44,8 +45,9 @@ impl Driver {
     /// Takes the reports of an applier that has just run in the driver's task. If it has only applied
     /// entries, this saves a further round.
     fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
-        // Committed entries or delayed proposals may wait for this report. Only a whole round passes them on,
-        // so the report then stays queued, and causes that round.
+        // The core may hold back committed entries until it gets this report, and delayed proposals may wait
+        // for the report too. Only a whole round passes these on. So in that case the report stays queued,
+        // which causes another round.
         let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());
@@ -85,8 +87,8 @@ impl Driver {
 
     fn drain_core(&mut self, cx: &mut Context<'_>, effects: &mut Effects) {
         let had_role = self.state.node.role();
-        // This must precede the drain. The disk may have caught up with the applier just now, which allows a
-        // database commit. The drain may hand out entries that are ahead of the disk again.
+        // `follow_disk` must precede the drain. The disk may have caught up with the applier just now, which
+        // allows a database commit. After the drain, the applier may again have entries that are not on disk.
         self.applying.follow_disk(&self.state);
         self.state.node.drain(effects);
         self.duties.follow_configuration(&mut self.state);

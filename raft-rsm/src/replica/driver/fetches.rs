@@ -29,7 +29,8 @@ impl Fetches {
             return;
         }
         self.waiting.extend(new.drain(..));
-        // Without this, fetches would pile up when leaders change while a disk hangs.
+        // Drops the fetches whose result the core no longer needs. Otherwise, while a disk hangs, each change
+        // of leader would add more fetches to the queue.
         self.waiting.retain(|fetch| state.node.awaits_fetch(fetch.id));
         while self.running < state.options.reads_at_once_max
             && let Some(fetch) = self.waiting.pop_front()

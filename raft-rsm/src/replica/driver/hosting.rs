@@ -57,8 +57,8 @@ pub(crate) trait Hosting: Send + Sync {
     /// Is called before the core gets the time. May remove inputs from `batch`, and adds the lost peers to it.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch);
 
-    /// Gives the host a packet that has arrived during the check of the start (`duties/peers.rs`). The driver
-    /// would drop it, but the host may keep it for later.
+    /// Gives the host a packet that has arrived while the `StartCheck` waits (`duties/peers.rs`). The driver
+    /// would drop the packet, but the host may keep it for later.
     fn hold(&mut self, packet: Packet);
 
     /// Returns the packet that [`Hosting::hold`] has kept, once the check has ended.

@@ -254,8 +254,9 @@ impl Driver {
         if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
             duties.disk_space.heard(from, state.now);
             duties.followers.answered(from, incarnation, state);
-            // Without a host session, no missing beat would wake this leader if the other host failed. A
-            // follower that counts as disconnected gets a timer instead.
+            // A sleeping leader notices a failed follower by the missing beats of the follower's host. Without
+            // a host session, this leader does not watch those beats. So the follower is marked as
+            // disconnected, which makes `Followers` set a timer for it.
             if self.hosting.as_ref().is_some_and(|hosting| !hosting.has_session_with(from)) {
                 duties.followers.disconnected(from);
             }
@@ -269,8 +270,9 @@ impl Driver {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
             if let Some(hosting) = &mut self.hosting {
-                // A promise names only a host, and no incarnation. So the answer of a new replica on that
-                // host must not count for the voter that the host has lost.
+                // The answer is not reported if it comes from another incarnation than the voter on that host.
+                // Promises of sleep name only a host, and no incarnation. So the answer of a new replica would
+                // count for the voter that the host has lost.
                 let members = state.node.configuration();
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
                     hosting.answered(from, state.now);
@@ -315,7 +317,8 @@ impl Driver {
             }
             PeerMessage::Chosen if is_member => duties.priorities.take_choice(state),
             PeerMessage::Chosen => {}
-            // The leader repeats the unacknowledged entries, as it does after the loss of a connection.
+            // The follower asks for entries that it has dropped. `Input::Disconnected` makes the core
+            // retransmit all entries that this follower has not acknowledged.
             PeerMessage::Resend if state.leads() => state.node.step(Input::Disconnected(from)),
             PeerMessage::Resend => {}
         }

@@ -202,8 +202,9 @@ impl Io {
     /// Starts a task that sends a snapshot: the newest stored one, or for [`Home::Folder`] a read view that
     /// `freeze` requests from the applier.
     ///
-    /// A database cannot free old data while a view of it exists. So a replica on a host requests the view
-    /// only when it has the permit to send, through a [`Completion::MayFreeze`].
+    /// A database cannot free old data while a read view of it exists, so the view should not be opened long
+    /// before the transfer. A replica on a host must first wait for a permit to send. So it does not call
+    /// `freeze`, but requests the view after that wait, through a [`Completion::MayFreeze`].
     pub(super) fn send_snapshot(
         &self,
         to: NodeId,
@@ -281,7 +282,8 @@ impl Io {
             applier = match catch_unwind(AssertUnwindSafe(|| applier.run(until))) {
                 Ok(Some(late)) => late,
                 Ok(None) => return,
-                // The next round stops the node. The runtime gets the panic outside of this task.
+                // The applier has reported the panic, so the next round stops the node. `raise` rethrows the
+                // panic in another task, so that the runtime sees it and the driver's task continues.
                 Err(panic) => return self.tasks.raise(panic),
             };
         }

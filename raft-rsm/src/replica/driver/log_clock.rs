@@ -2,9 +2,10 @@
 //! the nodes. [`LogClock`] stamps proposals with the log time. It also decides when a leader must
 //! propose a tick entry, which only advances the log time.
 //!
-//! The time passes from one leader to the next in two ways. Each node counts the time since the last
-//! entry (`log_clock/estimate.rs`). A restart loses this count, so the leader also writes early tick
-//! entries while a deadline is pending.
+//! A new leader continues from the log time that it has estimated as a follower: each node counts the time
+//! since the last entry (`log_clock/estimate.rs`). A node loses this count when it restarts. So while the
+//! machine has a deadline, the leader also writes *early* tick entries before that deadline, which store the
+//! log time in the log.
 
 mod estimate;
 
@@ -50,9 +51,10 @@ const TICK_EACH_MIN: Duration = Duration::from_secs(1);
 /// A restart of all nodes loses at most this much of the log time while a deadline is pending.
 const TICK_EACH_MAX: Duration = Duration::from_secs(5);
 
-/// After a disturbance, the time until the next early tick entry is at most the time since the
-/// disturbance divided by this number, but at least [`DISTURBED_TICK_EACH_MIN`]. So the log time
-/// advances even if all nodes restart more often than [`TICK_EACH_MIN`].
+/// A *disturbance* is a change of leader or the return of a follower ([`LogClock::disturbed`]). After one, the
+/// interval between early tick entries is at most the time since the disturbance divided by this number, but at
+/// least [`DISTURBED_TICK_EACH_MIN`]. Without the shorter interval, the log time would stand still if all nodes
+/// restarted more often than [`TICK_EACH_MIN`].
 const DISTURBED_TICK_EACH_PART: u32 = 10;
 
 const DISTURBED_TICK_EACH_MIN: Duration = Duration::from_millis(100);
@@ -109,8 +111,9 @@ impl LogClock {
     /// Starts the clock for `term`, unless it runs already. This node must lead the term, and the
     /// machine must have applied an entry of the term, at the log time `time`.
     ///
-    /// The log may contain commands that this leader has stamped with zero. They will be applied at
-    /// `time`, so only the time since the last of them counts.
+    /// Before its clock starts, this leader stamps its commands with zero, and the log may still hold such
+    /// commands. They will be applied with the log time `time`. So the clock starts at `time` plus only the
+    /// time since the last entry was appended.
     pub(crate) fn own_term_applied(&mut self, term: Term, time: Duration, now: Duration) {
         if !self.runs_in(term) {
             self.estimate.applied(time);
@@ -121,9 +124,9 @@ impl LogClock {
     /// Records the log time that was passed to the machine, and the log time at which something in
     /// the machine expires next.
     pub(crate) fn told(&mut self, told: Duration, due: Option<Duration>) {
-        // Something in the machine may stay overdue although the log time advances. `ticked_at`
-        // then stays set, so that the leader waits for `REPEAT_AFTER` before it proposes another
-        // tick entry.
+        // Clearing `ticked_at` allows the next tick entry at once. But a deadline of the machine may stay
+        // overdue although the log time advances, and the leader would then propose tick entries without a
+        // pause. So in that case `ticked_at` stays set, and the leader waits for `REPEAT_AFTER`.
         let has_made_progress = self.told != told && due.is_some_and(|due| told < due);
         if has_made_progress || self.due != due {
             self.ticked_at = None;

@@ -18,8 +18,9 @@ const RESEND: LogIndex = LogIndex(u64::MAX - 5);
 const PROGRAM: u64 = u64::MAX - (1 << 34);
 const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 
-/// A question with this value comes from a node that can read a [`Program`]. Releases up to 0.1.2 send their
-/// version of the state machine, and ignore the value that they get.
+/// A `VersionQuestion` has this value as its checksum if the sender can read a [`Program`]. Releases up to
+/// 0.1.2 put their version of the state machine there instead, and ignore the value in a question that they
+/// receive.
 const KNOWS_PROGRAMS: u32 = u32::MAX;
 
 /// The versions that a node has.

@@ -2,8 +2,10 @@
 //!
 //! - During a write, proposals wait for up to `Options::batch_delay_max`. The entries of a batch then
 //!   share syncs, messages and switches of threads.
-//! - They wait equally long while many batches are uncommitted. Each batch is a message, and short
-//!   batches would use up `inflight_messages_max` early in each round trip of a long link.
+//! - Proposals also wait for up to `batch_delay_max` while many batches are uncommitted. Each batch becomes one
+//!   message, and at most `inflight_messages_max` messages may be in flight. On a link with a long round trip,
+//!   small batches would soon reach that limit, and the leader could send nothing for the rest of the round
+//!   trip.
 //! - Large commands let short ones overtake them (`proposals/large.rs`).
 //! - A new cluster accepts no command until it is founded (`State::is_founding`).
 //! - The first commands for a database wait briefly for the first versions (`State::lacks_rules`).
@@ -68,7 +70,8 @@ impl Proposals {
             self.rules_wait_until = state.after(RULES_WAIT_MAX);
         }
         if state.is_founding() {
-            // The core's limit on proposed bytes does not cover this batch, so it needs its own.
+            // While the cluster is being founded, the proposals wait here, where the core's limit on proposed
+            // bytes does not apply. So the batch needs a limit of its own.
             let bytes_max = state.options.requests_pending_bytes_max;
             if !self.batch.is_empty() && self.batch_bytes + bytes > bytes_max {
                 return self.refuse(proposal, state);

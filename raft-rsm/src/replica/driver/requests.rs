@@ -179,8 +179,8 @@ impl Driver {
         let is_blocked = self.duties.disk_space.blocks_write(state);
         let node = &mut state.node;
         let error = match node.read_index() {
-            // A full disk keeps this node from storing, and so from applying, the entries up to the read
-            // index.
+            // The disk is full, so this node can neither store nor apply the entries up to the read index.
+            // `NotLeader` sends the client to another node.
             _ if is_blocked && node.durable() < node.commit() => {
                 QueryError::NotLeader { leader: node.leader().filter(|id| *id != node.id()) }
             }

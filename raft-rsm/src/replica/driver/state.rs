@@ -144,8 +144,9 @@ impl State {
         self.leads() && !self.node.configuration().is_voter(self.node.id())
     }
 
-    /// Returns the versions that this node offers. If it holds the version of the library back, entries have
-    /// no date. It then offers no version of the machine whose migration needs one.
+    /// Returns the versions that this node offers. If the node holds the version of the library back, entries
+    /// may have no date. The node then does not offer a version of the machine whose migration needs a date,
+    /// nor any later version.
     pub(super) fn program(&self) -> Program {
         let holds_library_back = self.options.holds_library_back();
         let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
@@ -200,8 +201,9 @@ impl State {
         }
     }
 
-    /// Whether this node leads a new cluster that must not have commands yet. A node with a command must be
-    /// able to distinguish its cluster from another one, so the incarnations are committed first.
+    /// Whether this node leads a new cluster that must not accept commands yet. The incarnations of the voters
+    /// must be committed first. A node needs them to tell its cluster from another one with the same id, and it
+    /// must be able to do that as soon as its log has a command.
     pub(super) fn is_founding(&self) -> bool {
         !self.is_founded && self.leads()
     }
@@ -236,8 +238,9 @@ impl State {
 
     /// Stamps an entry with the log time, and gives it to the core.
     pub(super) fn propose(&mut self, draft: Draft) -> Result<EntryId, raft_core::ProposeError> {
-        // This leader steps down when its removal is committed. Only the next leader could commit a later
-        // entry, and it sends nothing to a removed node, so the caller would never learn the outcome.
+        // A leader that is no longer a voter accepts no proposal, because it steps down as soon as that change
+        // is committed. Only the next leader could commit a later entry, and the next leader sends nothing to a
+        // removed node. So the caller would never learn the outcome.
         if self.is_retiring() {
             return Err(raft_core::ProposeError::NotLeader { leader: None });
         }

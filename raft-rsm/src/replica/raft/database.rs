@@ -55,13 +55,14 @@ impl Loaded {
             (Some(_), _) => (Home::OwnDatabase, KEEP_TOGETHER.to_owned()),
         };
         // When a host deletes a replica, a database that the machine has opened by itself may remain. If the
-        // group later returns to this host, that database has committed entries which the new replica's log
-        // does not have yet.
+        // group later returns to this host, that database contains committed entries which the new replica's
+        // log does not have yet. So for a new replica, the bookmark may be ahead of the log.
         let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.0.owner(), log));
         let may_be_ahead = home == Home::OwnDatabase && is_new_replica;
         let storage = Arc::clone(storage);
-        // Only a recovery can make the bookmark move. A repair also cuts off entries, but the node gets those
-        // again, so a log under repair is not examined.
+        // `cut_off_at` checks whether a recovery has removed the bookmark's entry from the log. A log under
+        // repair is left out of this check. A repair also removes entries, but the leader sends those again, so
+        // the bookmark must stay where it is.
         let whole_log = lost.is_none().then(|| log.clone());
         let work = move || {
             let clusters = folder.as_ref().map(StateFolder::clusters).unwrap_or_default();
@@ -111,15 +112,16 @@ pub(crate) fn last_in(
     machine: &mut dyn Machine,
     folder: &StateFolder,
 ) -> Result<LogIndex, StorageError> {
-    // Opening an empty folder would create a new database, which would hide the loss from a backup or a
-    // recovery.
+    // An empty folder is not opened. Opening it would create a new database, and a later backup or recovery
+    // would not notice that the real database is lost.
     if folder.is_empty()? {
         return folder.create().map(|()| LogIndex::ZERO);
     }
     let found = open(machine, u32::MAX, Some(folder));
     machine.open(None).map_err(StorageError::io("close", &folder.path))?;
-    // The start will refuse a database that is too new or of another cluster. The greatest index keeps it
-    // from counting as lost, which would begin a repair.
+    // For a database that is too new or belongs to another cluster, the result is the greatest index. A result
+    // of 0 would mark the database as lost, and begin a repair. With the greatest index, the start goes on, and
+    // refuses the database later.
     let refused = LogIndex(u64::MAX);
     match found {
         Ok(Some(bookmark)) if bookmark.other_cluster(&folder.clusters()).is_some() => Ok(refused),
@@ -143,8 +145,8 @@ fn open_or_replace(
     let was_empty = folder.is_empty()?;
     let found = open(machine, own_version, Some(folder));
     if was_empty && matches!(found, Ok(None)) && has_stub(storage)? {
-        // The stub refers to a database that is gone. The call above has created a new one, which must not
-        // stay, because it would hide the loss from the next start.
+        // The stub refers to a database that is gone. `open` has just created an empty database in its place.
+        // That one is deleted again, because otherwise the next start would not notice the loss.
         machine.open(None).map_err(StorageError::io("close", &folder.path))?;
         folder.clear()?;
         let problem = format!(
@@ -194,9 +196,10 @@ pub(crate) fn verify(
 
 /// Saves the database with a bookmark that names the entry `meta.last`.
 ///
-/// A recovery from a damaged log cuts off entries that the database contains. The database is the only copy
-/// of the state, so it counts as the state at `meta` from now on. This is safe because no node can compute
-/// another state for that entry: the log is compacted, and the snapshot is a stub.
+/// A recovery from a damaged log removes entries that the database has already applied. The database cannot be
+/// rolled back, and is the only copy of the state. So from now on, its content counts as the state at `meta`.
+/// This is safe because no node can compute another state for that entry: the log is compacted, and the
+/// snapshot is a stub.
 fn move_to(
     machine: &mut dyn Machine,
     mut bookmark: Bookmark,

@@ -181,8 +181,8 @@ impl<M: StateMachine> Starting<M> {
         let mut first = first_status(&node, snapshot, storage.log_bytes(), &options);
         first.version_known = own_version;
         handle.published.change(|status| {
-            // The wait outlasts this step of the start. Its text must stay, because the handle keeps its
-            // kind.
+            // The node may still be waiting after this step of the start, so the new status keeps `waits_for`.
+            // Otherwise the handle would still have the `WaitKind`, but no text for it.
             first.waits_for = status.waits_for.take();
             *status = first;
             false

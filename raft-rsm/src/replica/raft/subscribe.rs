@@ -40,8 +40,9 @@ impl<M: StateMachine> Raft<M> {
     /// Waits as a query with this consistency would, for a probe that knows no query of the machine.
     #[doc(hidden)]
     pub async fn query_nothing(&self, consistency: Consistency) -> Result<(), QueryError> {
-        // The machine ignores a query of another type, so a plain query would get no answer. The poll of a
-        // subscription has a result even then.
+        // `NoQuery` is not the machine's query type, so the machine gives no answer, and a plain query would
+        // have no result. The request is therefore sent as the poll of a subscription (`seen`), which has a
+        // result even without an answer.
         #[derive(serde::Serialize)]
         struct NoQuery;
         let request = |respond| Request::Query {

@@ -62,8 +62,9 @@ impl Answers {
         self.latest.set(Some(status));
     }
 
-    /// Records that the receiver has answered a heartbeat. If a link becomes slow, a single chunk may
-    /// take longer than the sender otherwise waits for an answer.
+    /// Records that the receiver has answered a heartbeat, which keeps the sender from giving up the transfer.
+    /// If a link becomes slow, a single chunk may take longer than the sender would otherwise wait for an
+    /// answer.
     pub(crate) fn mark_alive(&self) {
         self.is_alive.store(true, Ordering::Relaxed);
     }
@@ -182,8 +183,9 @@ impl Sending {
         let sent = self.send_all(&image, &meta).await;
         let _ = blocking(&*self.runtime, "drop view", move || drop(image)).await;
         if matches!(sent, Ok(TransferResult::Failed)) {
-            // A follower may refuse again and again, and each attempt reads the whole state. The pause keeps
-            // these attempts from using the database all the time.
+            // After a failed transfer, the task waits for as long as it took to count the bytes of the image. A
+            // follower may refuse again and again, and each attempt reads the whole state. Without the pause,
+            // these attempts would keep the database busy all the time.
             within(&*self.runtime, counting_took, self.answers.cancelled()).await;
         }
         sent.map_err(failed)
@@ -203,9 +205,10 @@ impl Sending {
         let mut allowed_at = None;
         let mut answers = Watcher::new(&self.answers.latest);
         loop {
-            // The inner loop uses one value of `now` for all chunks. With a new value for each
-            // chunk, a slow disk could let chunks time out while other chunks are read from disk.
-            // The loop would then send chunks again without end, and never read an answer.
+            // The inner loop uses one value of `now` for all chunks. Suppose that it read the clock for each
+            // chunk, and that the disk is slow. While one chunk is read from the disk, another chunk could time
+            // out, and become due for a retransmission. The inner loop could then go on for ever, and never
+            // take an answer.
             let now = self.runtime.now();
             while let Some((offset, len)) = window.due(now) {
                 if *allowed_at.get_or_insert_with(|| self.pace.turn(len, now)) > now {

@@ -1,7 +1,8 @@
 //! The deadlines of the replicas of a worker.
 //!
-//! Most changes move a deadline to a later time, as each heartbeat does with that of an election. Such a change
-//! costs nothing here: the entry in the queue stays, and moves only when its time has come.
+//! Most changes move a deadline to a later time. For example, each heartbeat postpones the election timeout.
+//! Such a change does not touch the queue. The old entry stays there, and when its time has come, `pop_due`
+//! queues the replica again with its current deadline.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -47,8 +47,9 @@ impl Claim {
     }
 }
 
-/// Whether the node is the only member of a cluster that it has founded. This excludes a recovered node, to
-/// which its former peers connect too: the id of a recovered cluster does not follow from its configuration.
+/// Whether the node is the only member of a cluster that it has founded, which shows in the cluster id: a
+/// founder derives the id from the first configuration. A recovered node is alone too, and its former peers
+/// also connect to it. But its cluster id does not follow from its configuration, so it does not count.
 fn is_sole_founder(status: &Status, own: Identity) -> bool {
     let members = &status.configuration;
     let listed = Cluster::new(members.voters().iter().map(|it| (it.id, it.address.as_str())));

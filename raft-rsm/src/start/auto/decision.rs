@@ -28,9 +28,9 @@ pub(super) enum Decision {
     Wait(String),
 }
 
-/// Returns the id of the cluster that begins with this configuration. The id is random, because the
-/// incarnations are. A node can also compare it with a cluster's id, to recognize that cluster's
-/// first configuration.
+/// Returns the id of the cluster that begins with this configuration. The id is a hash of the voters, and is as
+/// random as their incarnations. So a node can also test whether a configuration is the first one of a cluster,
+/// by comparing this result with the cluster's id.
 pub(super) fn founding_id(first: &Configuration) -> ClusterId {
     let members = first.voters().iter().map(|Member { id, incarnation, address }| {
         format!("{id}={address}/{},", incarnation.unwrap_or_default())
@@ -43,9 +43,10 @@ impl Own<'_> {
         for (cluster, status) in self.running(round) {
             let member = status.configuration.member(self.id);
             if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
-                // The log may begin only with the cluster's first configuration, because a later one
-                // may be uncommitted. If the node cannot rebuild the first one, it starts without
-                // members, and gets them from the leader.
+                // The node's log may begin only with the cluster's first configuration, and not with the one in
+                // `status`, which may be a later one and uncommitted. So the node rebuilds the first
+                // configuration from its list, and checks the result against the cluster id. If the check
+                // fails, the node starts without members, and gets them from the leader.
                 let voters = status.configuration.voters();
                 let first =
                     self.listed(|id| voters.iter().find(|voter| voter.id == id)?.incarnation);

@@ -67,10 +67,11 @@ impl EmptyNode {
 
     /// Stops answering that the node is empty, so that it can create its data directory.
     ///
-    /// Returns `false` if this node has told a founder that it is empty while it was asking the other nodes
-    /// itself. It must then discard their answers. Suppose that one answer was delayed, and comes from a
-    /// cluster whose nodes have all lost their disks since. The founder begins a new cluster, and this node
-    /// would revive the old one beside it.
+    /// Returns `false` if this node has answered a founder since the call of [`EmptyNode::foundings`]. The node
+    /// must then discard the answers that it has collected meanwhile. Suppose that one of them was delayed, and
+    /// comes from a cluster whose nodes have all lost their disks since. The founder begins a new cluster,
+    /// because it has found all nodes empty. If this node acted on the delayed answer, it would revive the old
+    /// cluster beside the new one.
     pub(super) fn leave(&self, foundings: u64) -> bool {
         let mut state = lock(&self.state);
         state.foundings == foundings && state.answer.take().is_some()

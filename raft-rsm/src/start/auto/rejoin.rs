@@ -116,7 +116,8 @@ impl Automatic {
             Some(Err(Failure::NotAdmitted { problem })) => {
                 format!("the leader, which refuses to admit this node: {problem}")
             }
-            // The leader continues the change after a timeout. Each new request gives it more time.
+            // A timeout of the request does not end the change at the leader. Each further `Rejoin` request
+            // extends the time in which this node may catch up.
             Some(_) | None => catches_up(),
         }
     }
@@ -132,9 +133,10 @@ fn has_place(configuration: &Configuration, own: &Own<'_>) -> bool {
     configuration.contains(own.id) && places.all(|place| place.incarnation == Some(own.incarnation))
 }
 
-/// Whether this node, with the configuration `ours`, may rejoin at a leader that has `theirs`. Two
-/// clusters that were started by hand can have the same id. A member of one must not bring its log
-/// into the other. Such clusters are told apart by having no incarnation in common.
+/// Whether this node, with the configuration `ours`, may rejoin at a leader with the configuration `theirs`.
+/// Two clusters that were started by hand can have the same id, and a member of one must not bring its log into
+/// the other. So if `ours` names this node's incarnation, the two configurations must have an incarnation in
+/// common.
 fn may_follow(ours: &Configuration, theirs: &Configuration, own: &Own<'_>) -> bool {
     let named = |configuration| all_members(configuration).filter_map(|member| member.incarnation);
     let is_member = named(ours).any(|incarnation| incarnation == own.incarnation);

@@ -93,11 +93,13 @@ impl Asker {
         }
     }
 
-    /// Returns the voters that the next round asks at another address than the listed one. It asks
-    /// all voters, because a removed node knows the voters but not the leader.
+    /// Returns the voters that the next round asks at another address than the listed one. The result has all
+    /// voters that the answers name, and not only the leader. An answer may come from a removed node, which
+    /// knows the voters, but not which of them leads.
     fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
-        // Whether the next round asks the voter at its listed address. An address that has answered is kept.
-        // If one address fails, the next round tries the other one.
+        // Whether the next round asks the voter at its listed address, and not at the address in the
+        // configurations. If the voter has answered in this round, the next round uses the same address.
+        // Otherwise it tries the other one.
         let is_listed_next = |id: NodeId| {
             let (Some(listed), Some((address, answer))) = (self.list.address(id), round.get(&id))
             else {
@@ -110,7 +112,8 @@ impl Asker {
             Answer::Running(..) | Answer::Silent(_) | Answer::Empty(_) => None,
         });
         let mut statuses: Vec<_> = statuses.collect();
-        // The address in the most up-to-date log replaces the others.
+        // If the statuses have different addresses for a voter, the address from the most up-to-date log wins,
+        // because it is inserted into the map last.
         statuses.sort_by_key(|status| status.last);
         let voters = statuses.iter().flat_map(|status| status.configuration.voters());
         let voters = voters.filter(|voter| {

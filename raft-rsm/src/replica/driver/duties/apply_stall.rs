@@ -4,8 +4,8 @@
 //!
 //! If the entry takes long on every node, leadership must not move around for ever:
 //!
-//! - If a node leads again during the same entry, it waits four times as long as before. It must not
-//!   stay the leader: perhaps only its own state machine hangs.
+//! - If a node becomes the leader again while it applies the same entry, it waits four times as long before the
+//!   next transfer. The node does not stop transferring, because perhaps only its own state machine hangs.
 //! - If the state machine completes the entry after all, the node doubles its timeout. All nodes
 //!   apply the same entries, so all of them do this.
 

@@ -74,7 +74,8 @@ impl CatchUps {
             && let Some(watched) = self.watched(*from)
             && has_member(state.node.configuration(), *from, *incarnation)
         {
-            // A longer pause is an outage, and says nothing about the follower's progress.
+            // The pause since the previous response counts only up to `pause_max`. A longer pause is an outage,
+            // which must not count as time in which the follower has made no progress.
             let pause_max = lag_max(state).saturating_mul(2);
             let before = watched.heard_at.replace(state.now).unwrap_or(state.now);
             watched.follower.answered(*received, state.now.saturating_sub(before).min(pause_max));
@@ -134,8 +135,9 @@ impl CatchUps {
                 None => Vec::from_iter(self.sample_own(state, chunks.and_then(Chunks::reception))),
             };
         } else if !self.shown.is_empty() {
-            // The follower may have caught up since the sample, and the group may sleep after this round.
-            // Without a timer, the status would then list the follower for ever.
+            // While the status lists a node, a timer ensures another sample. The node may have caught up since
+            // the last sample, and the group may fall asleep after this round. Without the timer, the status
+            // would then list the node for ever.
             return self.sample_at;
         }
         NEVER
@@ -173,7 +175,8 @@ impl CatchUps {
 
     fn sample_own(&mut self, state: &State, reception: Option<Reception>) -> Option<CatchUp> {
         let commit = state.node.commit();
-        // The node may have got the entries of an abandoned transfer from another leader.
+        // A transfer is ignored if this node has already committed the snapshot's last entry. That happens if
+        // the sender has abandoned the transfer, and another leader has sent the entries.
         let reception = reception.filter(|reception| reception.last > commit);
         let goal = self.leader_commit.max(reception.map_or(LogIndex::ZERO, |it| it.last));
         self.own.observe(commit, goal, state.now, lag_max(state));

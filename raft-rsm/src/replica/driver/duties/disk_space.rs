@@ -17,8 +17,8 @@ use crate::replica::driver::state::{Action, State};
 use crate::storage::room::Claim;
 
 const MEASURE_EACH: Duration = Duration::from_millis(500);
-/// The node measures the free space again after it has filled an eighth of it, because snapshots
-/// and other programs use the same disk.
+/// The node measures the free space again once its writes have used an eighth of the last result. Subtracting
+/// its own writes is not enough, because snapshots and other programs use the same disk.
 const MEASURE_EACH_PART: u64 = 8;
 /// How long the report of a full disk is valid. A node repeats its report after each measurement.
 const REPORT_LASTS: Duration = Duration::from_secs(2);
@@ -98,7 +98,8 @@ impl DiskSpace {
         self.measured_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(used_bytes))
     }
 
-    /// Returns `None` if the storage does not know its free space. `FileStorage` then reports nearly `u64::MAX`.
+    /// Returns `None` if the storage does not know its free space. `FileStorage` reports an unknown free space
+    /// as nearly `u64::MAX`, so very large values count as unknown too.
     pub(super) fn known_free_bytes(&self) -> Option<u64> {
         Some(self.free_bytes()).filter(|bytes| *bytes <= u64::MAX / 2)
     }
@@ -225,7 +226,8 @@ impl DiskSpace {
             self.run(state);
         }
         let fits = !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state));
-        // During a transfer, the core sends the client to the next leader.
+        // During a transfer of the leadership, the command is not refused here. The core refuses it instead,
+        // with an error that sends the client to the next leader.
         if fits || state.node.transferring().is_some() {
             Ok(())
         } else {

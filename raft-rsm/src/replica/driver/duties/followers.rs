@@ -30,9 +30,9 @@ struct Watched {
     /// The time of its last answer, or else of the first moment at which it could have answered.
     heard_at: Duration,
     has_answered: bool,
-    /// Whether the follower has answered since its connection has last closed. If not, the leader sets a
-    /// timer for the moment at which the follower becomes silent, because a sleeping leader has no other
-    /// rounds in which it would notice this.
+    /// Whether the follower has answered since its connection last closed. If not, the leader sets a timer for
+    /// the moment at which the follower will count as silent. Without that timer, a sleeping leader would run
+    /// no round at that moment, and would not notice the silence.
     is_in_contact: bool,
 }
 

@@ -53,8 +53,9 @@ impl LeadershipTransfer {
             callers.transfer_ended(earlier.result(None));
         }
         callers.add_transfer(caller, to, state);
-        // The message keeps the new leader from handing the leadership on because of priorities. The leader
-        // sends it even if it has got no offers, because a voter with a priority may be down now.
+        // `Chosen` tells the new leader to ignore priorities for a while, so that it does not pass the
+        // leadership on at once. The message is sent even if this leader has got no offers: a voter with a
+        // priority may be down now, and make an offer when it returns.
         state.send(to, PeerMessage::Chosen);
     }
 

@@ -64,16 +64,17 @@ impl Membership {
         // So the addresses need not match.
         let may_move = state.is_on_host;
         let node = &mut state.node;
-        // A node with a large state can take longer than `catch_up_max` to catch up. So the change goes on as
-        // long as the node repeats its request.
+        // A node with a large state can take longer than `catch_up_max` to catch up. So each repeated `Rejoin`
+        // request extends the time limit of the change.
         if node.configuration().learners().contains(&member)
             && node.joining_voters().eq([member.id])
         {
             node.extend_catch_up();
         }
-        // The node may have lost its disk again while it caught up. The change in progress would then wait in
-        // vain for the former incarnation, so the leader cancels it. That incarnation is really gone: a node
-        // asks to rejoin only after it has checked that no other process answers at its address.
+        // The node may have lost its disk a second time, while it was catching up after an earlier `Rejoin`.
+        // The change in progress then waits for an incarnation that no longer exists, so the leader cancels the
+        // change. That incarnation cannot still be running: a node sends `Rejoin` only after it has checked
+        // that no other process answers at its address.
         let is_former = |it: &Member| {
             it.id == member.id
                 && (may_move || it.address == member.address)
@@ -84,7 +85,7 @@ impl Membership {
         if awaits_former && node.cancel_change() {
             let problem = format!("node {} has lost its data again while it caught up", member.id);
             self.ended(Err(MembershipError::Invalid { problem }), state, callers);
-            // The node repeats its request.
+            // After `Busy`, the node sends `Rejoin` again, which then begins a new change.
             return caller.answer(Err(MembershipError::Busy));
         }
         let change = MembershipChange::rejoin(member, state.node.configuration(), may_move);
@@ -116,9 +117,10 @@ impl Membership {
         }
     }
 
-    /// Cancels a change that replaces a voter which has just answered. A host has only one replica of a
-    /// group, so the replacement cannot be running, and the request for it is outdated. Without this, the
-    /// leader would ignore the running voter for `catch_up_max`.
+    /// Cancels a change that would replace a voter with a new incarnation, if the old incarnation has just
+    /// answered. A host has only one replica of a group. So if the old incarnation runs, the new one does not,
+    /// and the change is outdated. If the change went on, the leader would ignore the running voter for
+    /// `catch_up_max`.
     pub(crate) fn keep_running_voter(
         &mut self,
         host: NodeId,

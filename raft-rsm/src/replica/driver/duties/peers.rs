@@ -84,7 +84,7 @@ impl Peers {
         };
         let node = &mut state.node;
         if self.sole_voter.is_refuted_by(&status) && !self.has_forked {
-            // The node stays out of Raft for good. The new term ends its leadership.
+            // The node never takes part in Raft again. If it leads, `skip_term` makes it step down.
             self.has_forked = true;
             self.check.hold_until(Duration::MAX);
             node.skip_term(node.term().next());
@@ -115,10 +115,11 @@ impl Peers {
             self.check.heard(packet.from(), state.now);
             return false;
         }
-        // The leader learns the incarnation of a new member from its first response. But a late
-        // acknowledgement can be meant for the leader of another cluster with the same id, whose terms and
-        // indexes are equal. So the leader learns only from the answer to a heartbeat, which repeats a random
-        // number of this leader.
+        // If the leader does not know a new member's incarnation yet, it takes the incarnation from that
+        // member's first response. An `AppendResponse` is not safe for this: it may be a late one, meant for
+        // the leader of another cluster that has the same id, terms and indexes. So it is dropped here. The
+        // leader learns the incarnation from a `HeartbeatResponse`, which echoes a random number of this
+        // leader.
         if let Packet::Raft(Envelope { from, message: Message::AppendResponse(_), .. }) = packet
             && state.node.awaits_incarnation_of(*from)
         {
@@ -150,7 +151,7 @@ impl Peers {
         self.check.is_waiting()
     }
 
-    /// Whether the check of the start may still ask other nodes.
+    /// Whether the [`StartCheck`] may still ask other nodes.
     pub(super) fn are_checking(&self) -> bool {
         !self.check.is_done()
     }
@@ -169,8 +170,9 @@ impl Peers {
         self.check.next_deadline()
     }
 
-    /// Advances the check of the start. The driver also calls this between the statuses and the
-    /// packets of a round, so that vote requests are judged by the latest statuses.
+    /// Advances the [`StartCheck`], and passes its vote limit to the core. In each round, the driver also calls
+    /// this after it has taken the statuses of other nodes, and before it takes the packets. So the vote limit
+    /// reflects the latest statuses when the core gets a vote request.
     pub(crate) fn limit_votes(&mut self, state: &mut State) {
         let node = &mut state.node;
         if self.check.advance(node.last(), node.leader().is_some(), state.now) {

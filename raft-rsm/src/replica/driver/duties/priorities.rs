@@ -1,11 +1,12 @@
 //! Moves the leadership to a healthy voter with a higher [priority](crate::Options::priority).
 //!
 //! 1. A healthy follower with a priority sends its leader *offers* (`priorities/offers.rs`).
-//! 2. The leader waits until the offers have arrived without a gap for a while, and the follower has
-//!    kept up with the log. Each recent attempt of this follower doubles the wait
+//! 2. The leader waits until the offers have arrived without a gap for a while, and the follower has kept up
+//!    with the log. The wait doubles for each time that this follower has recently led or begun a trial
 //!    (`priorities/attempts.rs`).
-//! 3. In a *trial*, the leader appends an entry, which the follower must store quickly. Without it, an
-//!    idle cluster would not notice a slow disk or link. A failed trial blocks no commands.
+//! 3. In a *trial*, the leader appends an entry, which the follower must store quickly. Without this entry, the
+//!    leader of an idle cluster would not notice that the follower has a slow disk or link. Commands continue
+//!    during a trial.
 //! 4. The leader transfers its leadership.
 //!
 //! All times are multiples of the election timeout.
@@ -99,8 +100,8 @@ impl Priorities {
         self.offers.silent_until
     }
 
-    /// Must be called in each round. The call samples the lag of the state machine, and a lag between two
-    /// samples would go unnoticed.
+    /// Must be called in each round, because the call also measures how far the state machine lags. If rounds
+    /// were skipped, a lag that begins and ends between two calls would go unnoticed.
     pub(super) fn has_work(&mut self, state: &State) -> bool {
         self.trial.is_some() || (state.priority > 0 && self.offers.machine_lags(state))
     }
@@ -134,8 +135,9 @@ impl Priorities {
         let Some(stored) = stored_by_voter(id, state) else { return };
         let now = state.now;
         let last = state.node.last().index;
-        // On a host, the other host's beats show since when the sender has been steady. So its groups need
-        // not all send offers during that time.
+        // On a host, the wait counts from `in_contact_since`, and not from the first offer. The beats of the
+        // sender's host have already shown that the host was running since then. So its many groups need not
+        // each send offers for the whole wait.
         let since = in_contact_since.map_or(now, |since| since.max(self.attempts.began_at(id)));
         let (mut steady_since, mut lag) =
             earlier.map_or((since, Lag::default()), |it| (it.steady_since, it.stored));
@@ -161,7 +163,8 @@ impl Priorities {
 
     fn is_turn_of(&self, candidate: &Candidate, state: &State) -> bool {
         let ready_at = self.ready_at(candidate, state);
-        // A short wait for a better node saves a second transfer.
+        // If a candidate with a higher priority will be ready soon, the leader waits for that candidate.
+        // Otherwise the leadership would be transferred twice in a short time.
         let soon = ready_at.saturating_add(attempts::wait_min(state)).max(state.now);
         let is_better = |other: &Candidate| {
             other.priority > candidate.priority && self.ready_at(other, state) <= soon
@@ -209,7 +212,9 @@ impl Priorities {
     }
 }
 
-/// A transfer would abort a change of the members, which may also be about to remove the target.
+/// Returns whether this leader may transfer its leadership now. It must not do so during a change of the
+/// members: the transfer would abort the change, and the change may be about to remove the target of the
+/// transfer.
 fn may_hand_over(state: &State, membership: &Membership) -> bool {
     state.leadership().is_some()
         && state.node.transferring().is_none()

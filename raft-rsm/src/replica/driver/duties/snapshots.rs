@@ -72,7 +72,8 @@ impl Snapshots {
         let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
         let database = (stored.home != Home::Snapshots)
             .then(|| Database::new(&state.options, program_version, is_new));
-        // A stub replaces the snapshot of a machine with a database, and costs little.
+        // A machine with a database usually stores a stub instead of a whole snapshot. A stub costs little, so
+        // the log need not grow further between two of them, and the ratio is 1.
         let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };
         Snapshots {
             compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
@@ -252,7 +253,8 @@ impl Snapshots {
     pub(crate) fn skipped(&mut self, state: &State, callers: &mut Callers) {
         self.compaction.skipped();
         if let Some(database) = &mut self.database {
-            // The database may be ahead of the entries that are known to be committed.
+            // The applier may have skipped the snapshot because the database is ahead of the entries that are
+            // known to be committed. An immediate second attempt would be skipped too, so the node pauses.
             self.paused_until = state.after(SKIP_PAUSE);
             database.pause(self.paused_until);
         }

@@ -68,9 +68,10 @@ impl TickEntries {
         if is_disturbed {
             state.clock.disturbed(term, now);
         }
-        // Sessions and names need no regular tick entries, because any later entry lets them expire. But a
-        // node that has restarted has lost its count of the time since the last entry. A single tick entry
-        // gives it the current log time.
+        // The expiry of sessions and names needs no regular tick entries, because any later entry triggers it.
+        // But each node counts the log time since the last entry only in memory, and loses this count in a
+        // restart. So after a change of leader or the return of a follower, the leader proposes one tick entry,
+        // which gives all nodes the current log time.
         let passes_time_on = is_disturbed
             && state.usage.sessions + state.usage.names > 0
             && state.clock.is_ahead_of_log(term, now);

@@ -55,9 +55,9 @@ pub(super) struct Progress {
 
 struct Waiting {
     to: NodeId,
-    /// Until this time, the follower counts as alive. Only its answers after the core's request for the
-    /// snapshot count, because the core also requests a snapshot for a follower whose connection has just
-    /// failed.
+    /// Until this time, the follower counts as alive. It is zero when the transfer is queued, so only later
+    /// answers of the follower count. An earlier answer would prove nothing, because the core also requests a
+    /// snapshot for a follower whose connection has just failed.
     alive_until: Duration,
 }
 
@@ -126,7 +126,8 @@ impl Transfers {
                     self.streamed.delivered(to, image_bytes, state);
                 }
             }
-            // Without a pause, the core would start the transfer again with the next heartbeat.
+            // The leader pauses before it offers the snapshot again. Otherwise the core would restart the
+            // transfer with the next heartbeat, and the follower would refuse it again.
             TransferResult::TooLong { last, image_bytes, image_bytes_max } => {
                 let pause = self.refusals.refused(to, last, image_bytes_max, state.now);
                 state.refused.snapshots_by_peers += 1;
@@ -150,21 +151,24 @@ impl Transfers {
         self.streamed.update(state);
         let is_streamed = snapshots.home == Home::Folder;
         let offer = match is_streamed {
-            // Each transfer uses a new read view, but its image is unlikely to be shorter. This offer never
-            // counts as newer, so the pause after a refusal holds.
+            // `Refusals::holds_back` ends the pause after a refusal early if the offered snapshot is newer. A
+            // streamed image is always newer, because each transfer uses a new read view, but it is unlikely to
+            // be shorter. So the offer has `EntryId::ZERO`, which never counts as newer.
             true => Offer { last: EntryId::ZERO, image_bytes: None },
             false => Offer { last: snapshots.last(), image_bytes: snapshots.image_bytes() },
         };
         let mut deadline = NEVER;
         self.waiting.retain(|&Waiting { to, alive_until }| {
-            // A silent follower gets no snapshot. The first chunks would be lost, and if the machine has
-            // a database, repeated transfers would keep a stub from replacing the snapshot.
+            // The transfer to a silent follower does not begin yet, because its chunks would be lost. Also, a
+            // machine with a database keeps its whole snapshot for a while after each transfer. Repeated
+            // attempts would therefore keep the node from replacing that snapshot with a stub.
             let is_silent = state.now >= alive_until;
             if self.running.len() >= state.options.snapshots_sending_max {
                 return true;
             }
             if !state.is_member(to) {
-                // The core needs the result in case the follower is added again.
+                // The follower was removed. The core is still told that the transfer has failed, so that it
+                // does not wait for this transfer if the follower is added again.
                 state.node.step(Input::SnapshotSent { to, outcome: SnapshotOutcome::Failed });
                 self.refusals.forget(to);
                 return false;

@@ -28,8 +28,9 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 pub(crate) struct Versions {
     /// The term in which this node has asked the other members.
     term: Term,
-    /// The versions that the members have told, and whether they did so after the latest question.
-    /// Only such an answer counts, because a member may restart with another program.
+    /// The versions that each member has reported, and whether the report came after the latest question. Only
+    /// such a report can raise the version, because the member may have restarted with another program since an
+    /// older one.
     told: NodeMap<(Program, bool)>,
     /// When the leader asks next.
     ask_at: Duration,
@@ -91,8 +92,8 @@ impl Versions {
         }
         if state.now >= self.ask_at {
             self.ask_at = state.after(ASK_AGAIN);
-            // Drops the answers that are older than the previous question, because such a member may be down.
-            // The remaining answers are no longer the latest ones.
+            // Drops the answer of each member that has not answered the previous question, because that member
+            // may be down. The remaining answers are marked as outdated, because a new question follows.
             self.told.retain(|(_, is_latest)| std::mem::take(is_latest));
             state.broadcast(PeerMessage::VersionQuestion { knows_programs: true });
         }
@@ -132,9 +133,10 @@ impl Versions {
             draft.write_fingerprint();
         } else if draft.has_fingerprint() && (!state.leads_up_to_date() || self.is_proposing(state))
         {
-            // The version with fingerprints may be in force already, although this leader has not applied it.
-            // The command may then repeat one whose fingerprint is stored, and an entry without the
-            // fingerprint could be refused as another command with the same name.
+            // The leader cannot tell yet whether the entry needs a fingerprint, so the client must try again.
+            // `LIBRARY_WITH_FINGERPRINTS` may be in force already, although this leader has not applied that
+            // entry. The table of names may then hold the fingerprint of an earlier copy of this command. An
+            // entry without the fingerprint would not match, and would be refused with `NameTaken`.
             return Err(ProposeError::Busy);
         }
         Ok(())

@@ -8,9 +8,9 @@
 //! The node counts only from the arrival of an entry, which is later than its proposal. So the estimate is
 //! ahead of the entry's log time by at most the real time since the proposal.
 //!
-//! For the same reason, each entry with a time replaces the estimate, even by a smaller one. The entry may
-//! come from a leader whose log time is behind this node's estimate, and the deadlines that the entry sets
-//! count from that leader's time.
+//! To keep the invariant, each entry with a time replaces the estimate, even if the estimate becomes smaller.
+//! The entry may come from a leader whose log time is behind this node's estimate. The deadlines that the entry
+//! sets count from that leader's time, so the greater estimate would end them early.
 
 use std::time::Duration;
 
@@ -26,11 +26,12 @@ pub(super) struct Estimate {
     last: EntryId,
     /// The latest sign of a working leader. `None` before the first one.
     contact: Option<Contact>,
-    /// How much of a silence counts if the leader is not heard again. A leader sends nothing between
-    /// two heartbeats, so it may have led for that long.
+    /// The most time without a message that counts as log time if the same leader is not heard again. A leader
+    /// sends nothing between two heartbeats, so it may have led for this long after its last message.
     heartbeat_interval: Duration,
-    /// How much of a silence counts if the same leader is heard again. After a longer pause of this
-    /// process, the message may be an old one from a leader that has failed since.
+    /// The most time without a message that counts as log time if the same leader is heard again. A longer gap
+    /// does not count in full: this process may have been paused, and the message may be an old one from a
+    /// leader that has failed since.
     election_timeout: Duration,
 }
 

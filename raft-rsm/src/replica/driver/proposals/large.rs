@@ -68,7 +68,8 @@ impl<T> LargeCommands<T> {
 
     /// Returns the commands that may enter the log now. `last` is the last entry of the log before them.
     pub(super) fn take_due(&mut self, applied: LogIndex, last: LogIndex, now: Duration) -> Vec<T> {
-        // If the log lacks the entry, the core has refused the commands.
+        // The pause begins when the first entry of the portion is applied. It also begins if the log lacks that
+        // entry, which means that the core has refused the commands.
         if self.running.take_if(|entry| *entry <= applied || *entry > last).is_some() {
             self.paused_until = now.saturating_add(PAUSE);
         }

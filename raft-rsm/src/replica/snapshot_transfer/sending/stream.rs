@@ -72,8 +72,8 @@ impl Stream {
         self.start += done as u64;
         let at = distance(self.start, offset)?;
         let is_last = offset + len as u64 == self.image_bytes;
-        // For the last chunk, the loop tries to read one more byte, and so waits for the end of the image. If
-        // the view writes more than it did the first time, the transfer then fails.
+        // For the last chunk, the loop tries to read one more byte, and so waits until the view has finished
+        // writing. If that byte exists, the image is longer than the counted length, and the transfer fails.
         let extra_bytes = if is_last { 1 } else { 0 };
         while self.kept.len() < at + len + extra_bytes {
             match self.writer.as_ref().and_then(|(pieces, _)| pieces.recv().ok()) {

@@ -1,8 +1,8 @@
 //! Tracks which chunks of a snapshot are in flight, and decides which one to send next.
 //!
-//! A chunk whose answer takes long may merely be queued on a slow link, and a second copy would slow the link
-//! down further. So a chunk counts as lost only if later packets have overtaken it. A timeout suffices only
-//! for a chunk that was lost twice.
+//! A chunk whose answer takes long may merely be queued on a slow link, and a retransmission would slow the
+//! link down further. So a chunk counts as lost only if later packets have overtaken it. A timeout alone causes
+//! a retransmission only if the chunk has already been lost twice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,13 +11,14 @@ use raft_core::SendWindow;
 
 use super::super::receiving::{CHUNK_BYTES_MAX, CHUNKS_MAX};
 
-/// A sender that has sent nothing for this long asks the receiver for its status. The answers show
-/// whether the last chunks are lost. While the rate limit delays the sender, the question also shows
-/// the receiver that the sender is alive.
+/// A sender that has sent nothing for this long sends a *question*: an empty chunk that asks the receiver for
+/// its status. The answers show whether the last chunks are lost. While the rate limit delays the chunks, the
+/// questions also show the receiver that the sender is alive.
 const ASK_AFTER: Duration = Duration::from_millis(100);
 const ASK_AFTER_MAX: Duration = Duration::from_secs(1);
 
-/// Repetitions double the timeout up to this value, unless answers take longer.
+/// Retransmissions double [`Window::timeout`] up to this value. Only a measured latency can raise the timeout
+/// further.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// A transfer is given up after this time without an answer. The core tries again later.
@@ -27,8 +28,8 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// is long because there is no progress while a receiver makes a large image durable.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The most chunks in flight after a loss. A receiver of release 0.1.1 or earlier drops further ones
-/// while its disk is busy.
+/// The most chunks in flight after a loss. The loss may mean that the receiver runs release 0.1.1 or earlier,
+/// which drops the chunks beyond this number while its disk is busy.
 const CHUNKS_AFTER_LOSS: usize = 8;
 
 /// After a loss, one more chunk may be in flight whenever this many have arrived.
@@ -42,11 +43,14 @@ pub(super) struct Window {
     link: SendWindow,
     /// The time from the sending of a chunk to its answer, as last measured.
     latency: Duration,
-    /// How long the answer to a chunk may take. As in TCP, repetitions double this time until the next
-    /// measurement. Otherwise needless copies could delay later chunks, which would be repeated too.
+    /// The retransmission timeout: how long the answer to a chunk may take. As in TCP, each retransmission of
+    /// the first unconfirmed chunk doubles the timeout, until a new measurement of `latency` sets it again.
+    /// Suppose that the timeout stayed too short for a slow link. The sender would retransmit chunks that are
+    /// not lost. These copies would delay the later chunks, which would then time out and be retransmitted too.
     timeout: Duration,
-    /// The value of `transmissions` at the last late answer. The chunks that were then in flight are
-    /// late for the same reason, so `link` ignores them.
+    /// The value of `transmissions` when `link` last found an answer late. The chunks that were in flight at
+    /// that moment will be late for the same reason. Their latencies are not passed to `link`, so that one
+    /// delay does not shrink the send window several times.
     late_at: u64,
     /// The number of chunks that were confirmed since the last loss. `None` without a loss.
     chunks_since_loss: Option<usize>,
@@ -59,8 +63,8 @@ pub(super) struct Window {
     next: u64,
     /// The chunks from `confirmed` up to `next`, by their offsets.
     sent: BTreeMap<u64, Sent>,
-    /// The number of transmissions of chunks so far, including repetitions. The transmissions are
-    /// numbered from 1 on.
+    /// The number of transmissions of chunks so far, including retransmissions. The transmissions are numbered
+    /// from 1 on.
     transmissions: u64,
     /// All transmissions with a lower number have been overtaken. Their chunks are lost, unless they
     /// have arrived.
@@ -145,8 +149,9 @@ impl Window {
         (!self.is_all_sent() && (has_room || self.sent.is_empty())).then_some((self.next, len))
     }
 
-    /// Returns whether a chunk must be sent again. If the receiver's next chunk was lost twice, the link
-    /// probably loses the questions too. So further repetitions of that chunk need only a timeout.
+    /// Returns whether a chunk must be retransmitted. Usually this requires that a later chunk or question has
+    /// overtaken the chunk. But if the first unconfirmed chunk has been lost twice, the link probably loses the
+    /// questions too, so nothing may overtake the chunk. For that chunk, a timeout is enough.
     fn is_lost(&self, offset: u64, sent: &Sent, now: Duration) -> bool {
         let has_timed_out = offset == self.confirmed
             && sent.repetitions >= 2
@@ -235,18 +240,20 @@ impl Window {
                 has_news = true;
             }
         }
-        // The receiver lists its next chunk while it writes this chunk to the disk.
+        // While the receiver writes the chunk at `offset` to its disk, it lists that chunk in `held`. So the
+        // receiver lacks the chunk only if `held` does not contain it.
         let waits_for_next = offset == self.confirmed && !held.contains(&offset);
-        // A receiver that runs out of room may drop a chunk that it has reported as held.
+        // A receiver that runs out of room may drop a chunk that it has reported as held. So the flag is
+        // cleared, which allows a retransmission.
         if waits_for_next && let Some(next) = self.sent.get_mut(&offset) {
             next.held = false;
         }
         if has_news {
             self.idle_since = None;
         } else if waits_for_next {
-            // One answer without news may belong to a question that was sent before the chunks in flight. If
-            // such answers continue, later questions have overtaken all of these chunks, so the chunks are
-            // lost.
+            // The answer reports no new chunk. One such answer proves nothing, because its question may have
+            // been sent before the chunks in flight. But if such answers continue for `timeout`, later
+            // questions have overtaken all chunks in flight, so these chunks count as lost.
             let idle_since = *self.idle_since.get_or_insert(now);
             if now.saturating_sub(idle_since) >= self.timeout {
                 self.overtaken_below = self.transmissions + 1;
@@ -273,8 +280,9 @@ impl Window {
     }
 
     fn arrived(&mut self, sent: Sent, now: Duration) {
-        // The answer does not show which copy of a repeated chunk has arrived. This code assumes the
-        // first one, so that no chunk counts as lost too early, and measures nothing.
+        // If the chunk was retransmitted, the answer does not show which transmission has arrived. This code
+        // assumes the first one, so that no other chunk counts as overtaken too early. For the same reason, the
+        // latency of such a chunk is unknown, and is not measured.
         self.overtaken_below = self.overtaken_below.max(sent.first);
         if sent.repetitions > 0 {
             return;

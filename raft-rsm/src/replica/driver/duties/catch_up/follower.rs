@@ -1,7 +1,7 @@
 //! Decides whether one follower keeps up, catches up, or gains nothing.
 //!
-//! All times here are on a clock that runs only while the follower responds to heartbeats. So a dead
-//! follower causes no warning, and a follower that is often disconnected causes it later.
+//! All times here are on a clock that runs only while the follower responds to heartbeats. So a dead follower
+//! causes no warning. If a follower is often disconnected, the warning comes later.
 
 use std::time::Duration;
 

@@ -53,10 +53,10 @@ impl Rounds {
         now.saturating_sub(self.kept_up_at)
     }
 
-    /// Whether the lag grows. Two conditions must hold: the long rounds have not become shorter, and the node
-    /// still lacks as many entries as at the start of this round. One alone would cause false warnings. After
-    /// a burst of commands, only the first holds, and while the node works through large entries, only the
-    /// second.
+    /// Whether the lag grows. Two conditions must both hold: the long rounds have not become shorter, and the
+    /// node still lacks as many entries as at the start of this round. Either condition alone would cause false
+    /// warnings. The rounds also get longer after a burst of commands. And the number of lacking entries also
+    /// fails to shrink while the node works through large entries.
     pub(super) fn lag_grows(&self, lacks: u64, now: Duration) -> bool {
         let [later, earlier] = self.took;
         earlier >= LONG_ROUND

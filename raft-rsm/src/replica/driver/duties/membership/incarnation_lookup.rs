@@ -74,8 +74,9 @@ impl IncarnationLookup {
             && state.leads()
             && change.clone().target(configuration) == *configuration
         {
-            // The change would leave the configuration as it is, and so succeed. The caller would conclude
-            // that the node is a working member, although it may have lost its disk.
+            // A node has not answered, and the change would leave the configuration as it is. The leader
+            // returns an error instead of a success. After a success, the caller would conclude that the node
+            // is a working member, although the node may have lost its disk.
             return Err(MembershipError::NotHeard {
                 id: silent.id,
                 configuration: configuration.clone(),

@@ -8,8 +8,8 @@
 //! Incarnations are random. So two nodes have the same history if their configurations name the same
 //! incarnation as a voter.
 //!
-//! A learner proves nothing: an operator can add any node as a learner. It becomes a voter only
-//! after it has acknowledged entries of that cluster.
+//! A common learner does not prove the same history, because an operator can add any node as a learner. A node
+//! becomes a voter only after it has acknowledged entries of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -101,8 +101,8 @@ impl History {
             self.configuration = latest.clone();
             self.is_member |= names(latest, self.own);
             self.relate(voters(committed).chain(voters(latest)));
-            // The new configuration may contain a suspect. If not, its next packet makes it a
-            // suspect again.
+            // The new configuration may name a suspect as a member, so all suspects are forgotten. A node that
+            // is still unknown becomes a suspect again with its next packet.
             self.suspects.clear();
         }
     }
@@ -143,8 +143,9 @@ impl History {
             self.suspects.remove(&envelope.from);
             return true;
         }
-        // A leader learns the incarnation of a new member from a response, and the core counts a
-        // response only if it comes from a member.
+        // Responses and `ReadIndex` requests are admitted from any sender. A leader needs them to learn the
+        // incarnation of a new member. This is safe, because the core counts a response only if it comes from a
+        // member.
         if is_sent_to_leader_or_candidate(&envelope.message) {
             return true;
         }
@@ -160,9 +161,10 @@ impl History {
         let learns = |configuration: &Configuration| {
             configuration.learners().iter().any(|learner| learner.is(own_id, own_incarnation))
         };
-        // All voters may have changed while this node was away. So the node accepts a cluster that
-        // lists it as a learner. But if the node is one of several voters, that cluster must also
-        // have another member that the node knows.
+        // All voters may have been replaced while this node was away, so its own cluster may have no voter that
+        // this node knows. Therefore this node also accepts a peer whose configuration lists it as a learner.
+        // But any cluster can add a learner. So if this node is one of several voters in its own configuration,
+        // the peer's configuration must also name another member that this node knows.
         let members = self.configuration.members().into_iter().filter_map(named);
         let shares_member = members.filter(|one| *one != self.own).any(|one| names(theirs, one));
         let is_voter = self.is_member
@@ -173,8 +175,9 @@ impl History {
         if self.related.contains(&peer) || self.shares_voter(theirs) || stays_learner {
             self.suspects.remove(&status.id);
             // The peer has a configuration of this cluster, but that configuration names another incarnation
-            // in its place. So the peer may belong to a second cluster with the same id, and have received
-            // the configuration before it could distinguish the clusters.
+            // for the peer's id. So the peer may belong to a second cluster with the same id, and may have
+            // received the configuration before it could tell the two clusters apart. Such a peer does not
+            // count as a witness.
             let is_outsider = theirs
                 .member(status.id)
                 .is_some_and(|place| !place.is(status.id, status.incarnation))

@@ -1,8 +1,8 @@
 //! The check of a starting node, whose data directory may be an old copy.
 //!
-//! Such a node has forgotten votes and acknowledgements. Suppose that it and one other node of three have
-//! stored a committed entry. If it voted at once, it could elect the third node, which lacks the entry, and
-//! the entry would be lost.
+//! Such a node has forgotten votes and acknowledgements. Suppose that nodes A and B of three have stored a
+//! committed entry, and that A then starts from a copy without this entry. If A voted at once, it could elect
+//! C, which lacks the entry too, and the entry would be lost.
 //!
 //! Only the other nodes can know what the node has forgotten. So it takes no part in Raft until each of them
 //! has answered, or the call has failed. A node that answers and belongs to this cluster is a *witness*. The
@@ -10,11 +10,11 @@
 //! has two parts:
 //!
 //! - The greatest commit index of a witness. This part holds until the node stops. It blocks no election,
-//!   because each future leader has that entry.
+//!   because each future leader has all committed entries.
 //! - The last entry of each witness that is a voter, because this entry may be committed although the witness
-//!   does not know it. This part holds only for a few election timeouts, because the witness may fail, and
-//!   its entry must not block the remaining majority. With [`crate::Options::verify_start`], it holds until
-//!   the node's own log has reached the entry.
+//!   does not know that yet. This part holds only for a few election timeouts. Otherwise, if the witness failed
+//!   and no other node had its last entry, the remaining majority could elect no leader. With
+//!   [`crate::Options::verify_start`], this part holds until the node's own log has reached the entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,9 +25,10 @@ use super::sole_voter::{DIALED_WITHIN, votes_alone};
 use crate::replica::driver::node_map::NodeMap;
 use crate::status::Status;
 
-/// For this many election timeouts after a voter has answered, this node votes only for candidates
-/// whose log is at least as up to date as the voter's. The voter may need this long to start an
-/// election: it first waits for silent nodes, and then for its election timer.
+/// For this many election timeouts after another voter has answered, this node votes only for candidates whose
+/// log is at least as up to date as that voter's. The other voter may need this long to start an election,
+/// because it may be starting too: it first waits for the nodes that do not answer, and then for its election
+/// timer.
 const PREFERRED_TIMEOUTS: u32 = 4;
 
 pub(super) struct StartCheck {
@@ -48,8 +49,8 @@ pub(super) struct StartCheck {
     preferred_for: Duration,
     phase: Phase,
     witnesses: NodeMap<Witness>,
-    /// The witnesses of a sole voter that may belong to another cluster. They are asked again, because
-    /// the true node may return to their address.
+    /// The nodes that a sole voter has counted as witnesses, although they may belong to another cluster. They
+    /// are asked again, because the node of this cluster may later return to the same address.
     strangers: BTreeSet<NodeId>,
     /// The nodes whose first call has ended. The value is the incarnation that has answered, if any.
     asked: NodeMap<Option<Incarnation>>,
@@ -129,8 +130,9 @@ impl StartCheck {
         self.next_deadline = self.next_deadline.min(until);
     }
 
-    /// Records a packet of `peer`. If this node is the sole voter in its own log, it must ask `peer` too,
-    /// because its list of nodes may be as old as its data.
+    /// Records that `peer` has sent a packet. If this node is the sole voter in its own log, the check then
+    /// asks `peer` too. The list of nodes may be as old as the data, and so may lack members that were added
+    /// later.
     pub(super) fn heard(&mut self, peer: NodeId, now: Duration) {
         if votes_alone(&self.start_configuration, self.own)
             && self.dialers.len() < Configuration::MEMBERS_MAX
@@ -209,9 +211,10 @@ impl StartCheck {
         }
         self.asked.insert(peer, Some(status.incarnation));
         self.has_news = true;
-        // A sole voter could lead without any other node, so it must also count a peer that looks like a
-        // stranger. If its data is old, all voters may have been replaced since, and its own cluster then
-        // looks like another one.
+        // Usually only a witness counts. But a waiting sole voter also counts a peer that seems to belong to
+        // another cluster. If this node's data is old, all voters may have been replaced since, and its own
+        // cluster then looks like another one. If the node ignored such a peer, it could elect itself on its
+        // old data.
         let leads_alone = votes_alone(&self.start_configuration, self.own) && self.is_waiting();
         if !is_witness && !leads_alone {
             return None;
@@ -221,11 +224,12 @@ impl StartCheck {
         } else if self.strangers.remove(&peer) {
             self.witnesses.remove(peer);
         }
-        // After the wait, a known witness may get new terms and entries. This node cannot have
-        // forgotten those, so they do not raise the vote limit.
+        // Once this node has stopped waiting, a later status of a known witness does not raise the vote limit.
+        // The witness has got its additional terms and entries after this node's start, so this node cannot
+        // have forgotten them.
         let before = self.witnesses.get(peer).filter(|_| !self.is_waiting());
-        // If a witness has lost its disk since, its new incarnation says nothing about the entries that the
-        // witness had.
+        // A new incarnation means that the witness has lost its disk since its earlier answer. The new status
+        // says nothing about the entries that the witness had, so the earlier answer stays.
         if before.is_some_and(|before| before.incarnation != status.incarnation) {
             return None;
         }
@@ -296,9 +300,9 @@ impl StartCheck {
         self.asked.get(peer).copied().flatten()
     }
 
-    /// Whether the node verifies its start, and so asks all nodes again and again. A later answer can end the
-    /// wait: the cluster may have removed a dead member, or a witness may have lost its last entry in a
-    /// crash, because the entry was not durable yet.
+    /// Whether the node verifies its start, and so keeps asking all nodes, even those that have answered. A
+    /// later answer can end the wait in two ways. It can show that the cluster has removed a dead member. Or it
+    /// can lower the vote limit, if a witness has crashed and lost a last entry that was not durable yet.
     fn is_verifying(&self) -> bool {
         self.wait_until.is_none() && self.phase != Phase::Done
     }
@@ -343,10 +347,10 @@ impl StartCheck {
             .collect()
     }
 
-    /// Returns the nodes that must still answer before the start is verified. This node may have voted for a
-    /// candidate and forgotten it, and only that candidate may know the term. So a majority of the other
-    /// voters is not enough. The candidate can even be listed as a learner, if no other node knows of its
-    /// promotion.
+    /// Returns the nodes that must still answer before the start is verified. All other voters must answer, and
+    /// not only a majority. This node may have forgotten a vote for a candidate, and that candidate may be the
+    /// only node that knows the term of the vote. Learners must answer too: a candidate is still listed as a
+    /// learner if no other node knows of its promotion.
     fn missing(&self) -> Vec<NodeId> {
         let newest = self.newest();
         if newest.voters().is_empty() || votes_alone(newest, self.own) {
@@ -360,13 +364,14 @@ impl StartCheck {
             let witness = self.witnesses.get(member.id).map(|it| it.incarnation);
             let has_answered = match newest.is_voter(member.id) {
                 true => witness.is_some_and(|witness| member.is(member.id, witness)),
-                // A learner can be promoted only after the configuration names its incarnation. So
-                // a learner without a named incarnation need not answer. Any answer of the named
-                // incarnation counts, because a learner that catches up may have such an old log
-                // that it looks like a node of another cluster.
+                // A learner can be promoted only after the configuration names its incarnation. So a learner
+                // without a named incarnation cannot be a candidate, and need not answer. For other learners,
+                // any answer of the named incarnation counts, even if the learner is not a witness. A learner
+                // that catches up may have such an old log that it looks like a node of another cluster.
                 false => {
-                    // A host has only one replica of the group. If it answers without the named incarnation,
-                    // the learner was deleted, or was created after this node's start.
+                    // On hosts, any answer of the learner's host is enough, because a host has only one replica
+                    // of the group. If that replica is not the named incarnation, the learner was deleted, or
+                    // was created after this node's start.
                     self.hosts.contains_key(&member.id)
                         || member
                             .incarnation

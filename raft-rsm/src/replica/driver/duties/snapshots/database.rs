@@ -1,14 +1,15 @@
 //! Decides when a machine with a database of its own saves its state, and what it then stores as
 //! its snapshot.
 //!
-//! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot only in
-//! three cases: a caller asks for one, a follower that answers needs one, or the node may still return to an
-//! older program without a database. A stub replaces the whole snapshot a little later, because the node
-//! would otherwise have to verify it at each start. Until then the log grows, but the saves go on.
+//! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot only in three
+//! cases: a caller asks for one, a follower that answers needs one, or the node may still return to an older
+//! program without a database. A little later, the node replaces the whole snapshot with a stub, because a
+//! stored snapshot would have to be verified at each start. While the whole snapshot stays, the log is not
+//! compacted, but the database is still saved regularly.
 //!
-//! A [`crate::Database`] in the data directory needs no whole snapshot for a follower, because the leader
-//! sends the image straight from a read view. The leader delays its stubs meanwhile. A stub would compact the
-//! log, and the follower still needs the entries after the image.
+//! A [`crate::Database`] in the data directory needs no whole snapshot for a follower, because the leader sends
+//! the image straight from a read view. During such a transfer, the leader stores no stub. A stub would compact
+//! the log, and so remove the entries that the follower needs after the image.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -69,8 +70,9 @@ impl Database {
     /// `version` is the version of the program's state machine. `is_new` tells whether the node has
     /// started without any entry.
     pub(super) fn new(options: &Options, version: u32, is_new: bool) -> Database {
-        // A new cluster has no active version until all members have started. It has no old program
-        // to return to either, so a member that never starts must not force whole snapshots.
+        // A new cluster has the version `UNKNOWN` until all members have started. For a new node, `UNKNOWN` is
+        // left out of `rollback_versions`, because there is no older program to return to. Otherwise one member
+        // that never starts would force this node to write whole snapshots for ever.
         let has_no_old_program = is_new && options.version_max >= version;
         let oldest = if has_no_old_program { versions::FIRST } else { versions::UNKNOWN };
         Database {
@@ -102,8 +104,9 @@ impl Database {
         let whole_bytes = node.image_bytes.filter(|bytes| *bytes != STUB_BYTES);
         let is_unused = whole_bytes.is_some() && node.now >= self.kept_until && !node.is_awaited;
         let fills_disk = whole_bytes.is_some_and(|bytes| node.free_bytes <= bytes / FREE_MIN_PART);
-        // The log is kept for a follower that gets a streamed image, but only until it is longer than that
-        // image. A new image would then be the quicker way to catch up.
+        // While a follower gets a streamed image, the leader delays the stub, so that the log keeps the entries
+        // after that image. The delay ends once the log is larger than the image, because the follower would
+        // then catch up faster with a new image.
         let is_needed =
             |bytes: u64| node.log_bytes / 2 < self.unsaved_bytes_max.saturating_add(bytes / 2);
         let keeps_log = node.streamed_bytes.is_some_and(is_needed)

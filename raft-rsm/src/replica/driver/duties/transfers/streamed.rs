@@ -1,5 +1,5 @@
-//! Followers that have got a snapshot from a read view, and still need the entries after it. No stored
-//! snapshot keeps these entries in the log.
+//! Followers that have got a snapshot from a read view, and still need the entries after it. The leader delays
+//! the compaction of its log for these followers. Otherwise its next stub would remove the entries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
