@@ -38,8 +38,8 @@ pub fn within(deadline: Duration) -> ClientOptions {
     options
 }
 
-/// Returns `list` if it has ids. Otherwise asks the nodes, and returns the members that the most up-to-date
-/// node knows.
+/// Returns `list` if it has ids. Otherwise asks the nodes, and returns the members that the leader
+/// knows, or without a leader the most up-to-date node.
 pub(crate) async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
     if let Some(cluster) = list.cluster() {
         return Ok(cluster.clone());
@@ -48,7 +48,7 @@ pub(crate) async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
     let nodes = client.discover().await.map_err(Failure::environment)?;
     let statuses = join_all(nodes.into_iter().map(|id| client.status(id))).await;
     let freshest = (statuses.into_iter().flatten())
-        .max_by_key(|status| (status.term, status.role == Role::Leader, status.last))
+        .max_by_key(|status| (status.role == Role::Leader, status.term, status.last))
         .ok_or_else(|| Failure::environment(format!("no node of {list} reports its status")))?;
     let members = freshest.configuration.members();
     Cluster::new(members.into_iter().map(|member| (member.id, &member.address)))

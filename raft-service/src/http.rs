@@ -103,7 +103,7 @@ pub mod tokens;
 
 pub use axum;
 #[doc(no_inline)]
-pub use raft_dashboard::Exporter;
+pub use raft_dashboard::{Exporter, Page};
 
 #[doc(inline)]
 pub use self::body::RequestBody;

@@ -39,17 +39,20 @@ pub fn current() -> Option<Tls> {
 }
 
 /// Returns the options of a client of `list`, with the certificate and the cluster id that [`parse`] has
-/// stored.
+/// stored. After [`crate::use_streams`], the client uses those streams.
 pub fn client_options(list: impl Into<Addresses>) -> ConnectOptions {
-    ConnectOptions::new(list).cluster_id(cluster_id::current()).tls(current())
+    let options = ConnectOptions::new(list).cluster_id(cluster_id::current()).tls(current());
+    match crate::streams::current() {
+        Some(streams) => options.streams(streams),
+        None => options,
+    }
 }
 
 /// Parses a command line as [`crate::parse`] does, and stores `--tls` and `--cluster-id` for the process.
 ///
 /// This function first adds the two options to each subcommand that has an argument with the id `cluster`
-/// and none with the id `tls`. A subcommand with the name `node` or `coordinator` gets
-/// `--tls-accept-plain` in place of `--cluster-id`. `certs`, `recover` and `restore` get neither option,
-/// because they open no connection.
+/// and none with the id `tls`. The names `node`, `coordinator`, `certs`, `recover` and `restore` are reserved
+/// for subcommands that get other options, so do not use them for your own clients.
 ///
 /// # Errors
 /// Prints the error or the requested help, and returns the exit code.

@@ -1,4 +1,5 @@
 //! The limits of the server. `docs/http.md` in the repository says what a client gets beyond each of them.
+//! A later release may change these values.
 
 use std::time::Duration;
 

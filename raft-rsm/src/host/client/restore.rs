@@ -9,7 +9,7 @@ use raft_core::NodeId;
 use super::HostClient;
 use crate::host::protocol::{Request, Upload};
 use crate::host::{GroupError, GroupId, GroupLabel, check_machine};
-use crate::runtime::blocking;
+use crate::runtime::Job;
 use crate::storage::Inspection;
 use crate::storage::fs::{FileSystem, ReadOnly};
 use crate::with_causes;
@@ -72,7 +72,7 @@ impl HostClient {
         path: PathBuf,
         read: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, GroupError> {
-        let result = blocking(&*self.runtime, "backup", move || read(&path)).await;
+        let result = Job::Backup.run(&*self.runtime, move || read(&path)).await;
         result.unwrap_or_else(|lost| Err(io::Error::other(lost))).map_err(|error| {
             GroupError::Refused(format!("cannot read the backup: {}", with_causes(&error)))
         })

@@ -6,7 +6,7 @@
 pub(super) mod shares;
 pub(super) mod turns;
 
-use crate::codec::packet::{Packet, SnapshotResponse};
+use crate::codec::packet::{Packet, SnapshotResponse, SnapshotStatus};
 use crate::identity::GroupId;
 
 /// A beat is the message that a host sends in place of the heartbeats of its sleeping groups. It travels as a
@@ -14,6 +14,10 @@ use crate::identity::GroupId;
 pub(crate) const BEAT: u64 = 1;
 
 pub(super) fn is_beat(group: Option<GroupId>, packet: &Packet) -> bool {
+    let Packet::SnapshotResponse(SnapshotResponse { transfer, status, .. }) = packet else {
+        return false;
+    };
     group == Some(GroupId::HOST)
-        && matches!(packet, Packet::SnapshotResponse(SnapshotResponse { transfer: BEAT, .. }))
+        && *transfer == BEAT
+        && matches!(status, SnapshotStatus::Continue { .. })
 }
