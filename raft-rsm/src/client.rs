@@ -69,9 +69,9 @@ pub struct ClientOptions {
     /// calls each known node once. Each further pause is twice as long, up to `backoff_max`. The
     /// client shortens every pause at random, by up to half.
     pub backoff_min: Duration,
-    /// The longest pause between two rounds of calls ([`ClientOptions::backoff_min`]). Default: 160
-    /// ms. All pauses are 32 times as long while the replicas have no room to remember another
-    /// [`Session`] or another name of [`Client::propose_once`].
+    /// The longest pause between two rounds of calls ([`ClientOptions::backoff_min`]). Default: 160 ms. All
+    /// pauses are 32 times as long while the replicas have no room for another [`Session`], or for another
+    /// command name ([`Client::propose_once`]).
     pub backoff_max: Duration,
 }
 
@@ -193,7 +193,7 @@ pub enum ClientError {
     },
 }
 
-/// A hint in the text of an error that says that one side cannot decode a value of the other.
+/// A hint that is added to the error message when one side cannot decode a value that the other side has sent.
 const OTHER_SERVICE: &str =
     " (the cluster may run another service, or another version of this one)";
 
@@ -218,17 +218,17 @@ impl ClientError {
         }
     }
 
-    /// Returns whether the operation has failed after a node was reached without a secure connection:
-    /// one side refuses the certificate of the other, or only one side uses TLS. Such a node usually
-    /// runs. But a tunnel or proxy in front of a dead node can look like a node without TLS, because
-    /// both close the connection before the first answer.
+    /// Returns whether the operation has failed after a node was reached without a secure connection: one side
+    /// refuses the certificate of the other, or only one side uses TLS. Such a node is usually up. But a tunnel
+    /// or proxy in front of a dead node can look like a node without TLS, because both close the connection
+    /// before the first answer.
     #[must_use]
     pub fn is_tls_refusal(&self) -> bool {
         matches!(self, ClientError::Unavailable { reason } if Symptom::TlsRefusal.is_in(reason))
     }
 
-    /// Returns whether the operation has failed because a node has reached its limit of connections or
-    /// of requests. Such a node runs.
+    /// Returns whether the operation has failed because a node has reached its connection limit or its request
+    /// limit. Such a node is up.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         matches!(self, ClientError::Unavailable { reason } if Symptom::Busy.is_in(reason))
@@ -517,7 +517,8 @@ impl<M: StateMachine> Client<M> {
         decode(&self.router.execute(request?, plan).await?.response)
     }
 
-    /// Returns the plan for an operator's request, for which a single call may take all the time.
+    /// Returns the plan for an operator's request, in which a single call may last until the operation's
+    /// deadline.
     fn slow_plan(&self, deadline: Duration) -> Plan {
         let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp);
         Plan { deadline, call_timeout: deadline, ..plan }

@@ -165,7 +165,7 @@ impl Download {
         }
     }
 
-    /// Passes the bytes of all files to `sender`, in order. Ends early if its receiver has failed.
+    /// Passes the bytes of all files to `sender`, in order. Ends early if the receiving side has failed.
     async fn fetch(
         &self,
         begun: &Begun,
@@ -236,7 +236,7 @@ impl Download {
     }
 }
 
-/// Writes the files of `manifest`, whose bytes are those of `chunks`.
+/// Writes the files that `manifest` lists, and takes their contents from `chunks`.
 fn write(
     target: &Target,
     manifest: &Manifest,

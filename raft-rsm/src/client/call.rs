@@ -34,15 +34,14 @@ pub(super) enum Outcome {
         reason: String,
         is_answer: bool,
     },
-    /// The call had no effect, because the node cannot read the request. Perhaps another node can:
-    /// the state machine of the client is newer than version 1, so the cluster may be in an
-    /// upgrade.
+    /// The call had no effect, because the node cannot read the request. Perhaps another node can: the client's
+    /// state machine is newer than version 1, so an upgrade may be in progress.
     Incompatible(ClientError),
     /// The operation ends with this error, because no repetition can succeed.
     Fatal(ClientError),
 }
 
-/// Why a node has not carried out a request for now.
+/// Why a node has not carried out a request, although a later call may succeed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Unreachable,

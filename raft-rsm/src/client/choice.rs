@@ -34,8 +34,8 @@ use crate::{ClusterId, Status};
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The client waits a limited time for all addresses to name their cluster. After a tenth of this time, it also
-/// asks the first node that has answered for the members. The request is delayed because it is usually
+/// The client waits a limited time for all addresses to report their cluster. After a tenth of this time, it
+/// also asks the first node that has answered for the members. The request is delayed because it is usually
 /// needless: in a healthy cluster, a majority has answered by then.
 const ASK_MEMBERS_PART: u32 = 10;
 
@@ -153,7 +153,8 @@ impl Router {
     /// Prepares a single call. If the client has no cluster yet, it chooses one in at most one round. Returns
     /// the part of `timeout` that is left for the call.
     ///
-    /// `node` is the receiver of the call, if that is known. It only selects the failure that an error names.
+    /// `node` is the receiver of the call, if that is known. It is used only to choose which node's failure the
+    /// error message describes.
     pub(super) async fn before_call(
         &self,
         node: Option<NodeId>,

@@ -7,8 +7,8 @@ use raft_core::{LogIndex, NodeId};
 use super::route::following;
 use crate::status::Status;
 
-/// A client that is in use asks for the current members at this interval. Otherwise it would know
-/// no live node after all the nodes that it was given have been replaced.
+/// A client that is in use asks for the current members at this interval. Otherwise, once all of its initial
+/// nodes had been replaced, the client would have no node left to call.
 const LEARN_EACH: Duration = Duration::from_secs(30);
 
 /// The shortest interval at which the client asks for the members while operations succeed. It also
@@ -52,11 +52,12 @@ pub(super) struct LeaderCache {
     /// Set if the client must compare the clusters of its nodes again. It holds the number of
     /// members that the client knew last.
     pub(super) recheck: Option<usize>,
-    /// The addresses with their clusters, as a text, if the latest comparison found several clusters.
+    /// If the client last found its addresses in several clusters: a text that lists each address with its
+    /// cluster.
     pub(super) disagreement: Option<String>,
-    /// The refusing node and the reason of the latest refusal by TLS, unless an operation has succeeded since.
-    /// The client forgets the refusal when that node answers. The node is `None` for a refusal during the
-    /// choice of a cluster, which the client forgets when any node answers.
+    /// The node and the reason for the latest TLS refusal, unless an operation has succeeded since. The client
+    /// forgets the refusal when that node answers. The node is `None` for a refusal during the choice of a
+    /// cluster, which the client forgets when any node answers.
     pub(super) tls_refusal: Option<(Option<NodeId>, String)>,
     /// The number of members that the client knew before [`LeaderCache::start_over`].
     members_before: usize,
@@ -106,7 +107,7 @@ impl LeaderCache {
         self.preferred.take_if(|preferred| *preferred == node);
     }
 
-    /// Makes the next operation start at another node than `node`.
+    /// Makes the next operation start at a node other than `node`.
     pub(super) fn forget(&mut self, node: NodeId, nodes: &[NodeId]) {
         self.avoid(node);
         // Without a remembered leader, each operation would start at the first node of the list,
@@ -157,8 +158,8 @@ impl LeaderCache {
         is_news
     }
 
-    /// Keeps only the known members in `nodes`. If there is none among them, keeps all nodes. A
-    /// removed node may be switched off, and each call to it would cost a timeout.
+    /// Keeps only the known members in `nodes`. If `nodes` contains no known member, keeps all nodes. A removed
+    /// node may be switched off, and each call to it would cost a timeout.
     pub(super) fn members_of(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         if nodes.iter().any(|node| self.members.contains(node)) {
             nodes.retain(|node| self.members.contains(node));

@@ -1,5 +1,5 @@
-//! The order in which an operation calls the nodes, and its pauses. There is a pause after each
-//! round, which is as many calls as there are nodes.
+//! The order in which an operation calls the nodes, and its pauses. There is a pause after each round, and a
+//! round consists of as many calls as there are nodes.
 
 use std::time::Duration;
 
@@ -75,8 +75,8 @@ impl Route {
         self.count(nodes)
     }
 
-    /// Prepares the round after a pause. Returns the node to ask for the current members, if any,
-    /// and whether the round also calls the known nodes that are no members.
+    /// Prepares the round after a pause. Returns the node to ask for the current members, if any, and whether
+    /// the round also calls the known nodes that are not members.
     pub(super) fn next_round(&mut self) -> (Option<NodeId>, bool) {
         const ROUNDS_OF_MEMBERS: u32 = 4;
         let responder = self.responder.take();
@@ -101,9 +101,9 @@ impl Route {
         Some(pause)
     }
 
-    /// Returns the pause before the next try if the table of sessions or names is full. This pause
-    /// is long for two reasons: room appears only when sessions end or expire, which takes seconds,
-    /// and each try may add an entry to the log.
+    /// Returns the pause before the next try if the table of sessions or names is full. This pause is long for
+    /// two reasons: space is freed only when sessions end or expire, which takes seconds, and each try may add
+    /// an entry to the log.
     pub(super) fn pause_for_room(&mut self) -> Option<Duration> {
         const PAUSES: u32 = 32;
         self.pause().map(|pause| pause.saturating_mul(PAUSES))
@@ -115,7 +115,7 @@ pub(super) fn following(node: NodeId, nodes: &[NodeId]) -> Option<NodeId> {
     nodes.iter().find(|other| **other > node).or(nodes.first()).copied()
 }
 
-/// Returns a random part of `pause`, at least half of it, so that clients do not all retry at the
+/// Returns a random duration between half of `pause` and all of it, so that clients do not all retry at the
 /// same time.
 pub(crate) fn jitter(pause: Duration, random: u64) -> Duration {
     const STEPS: u32 = 1024;

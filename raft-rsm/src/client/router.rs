@@ -39,7 +39,7 @@ const SILENT_PART: u32 = 4;
 /// new certificates, and for a node to restart.
 pub(super) const REFUSED_FOR_MAX: Duration = Duration::from_secs(3);
 
-/// The reaction of the client to a call that brought no response, but may have taken effect.
+/// What the client does after a call that got no response, but may have taken effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum AfterMaybe {
     /// The operation fails with [`ClientError::Maybe`], because a second copy could take effect too.
@@ -62,7 +62,7 @@ pub(super) struct Plan {
     pub(super) session_of: Option<ClusterId>,
 }
 
-/// The first call of an operation, which has brought no answer.
+/// An operation's first call, if it did not produce an answer.
 struct FirstCall {
     node: NodeId,
     cluster: Option<ClusterId>,
@@ -156,8 +156,8 @@ impl Router {
         Some((lock(&self.cache).first(plan.required, &nodes)?, cluster))
     }
 
-    /// Calls `node` once for an operation that has the time `left`. Remembers the node if it carries
-    /// out the request.
+    /// Calls `node` once for an operation whose remaining time is `left`. Remembers the node if it carries out
+    /// the request.
     async fn call(
         &self,
         node: NodeId,
@@ -218,7 +218,8 @@ impl Router {
         let mut last = "the deadline is too short".to_owned();
         // The latest reason why a running node has refused the connection.
         let mut refusal: Option<String> = None;
-        // Since when no call has got a secure connection, and the nodes that have denied one in this time.
+        // When calls began to fail for lack of a secure connection, and the nodes that have denied one since
+        // then.
         let mut denied_since = None;
         let mut cluster = first_call.as_ref().map_or(session_of, |call| call.cluster);
         loop {
@@ -377,14 +378,14 @@ impl Router {
         }
     }
 
-    /// Waits until the client may send another request to `node`, for an operation that has the time `left`.
-    /// Returns `false` if the operation should try another node.
+    /// Waits until the client may send another request to `node`, for an operation whose remaining time is
+    /// `left`. Returns `false` if the operation should try another node.
     async fn await_room(&self, node: NodeId, plan: &Plan, left: Duration) -> bool {
         let Some(room) = self.connector.await_room(node) else { return false };
         // Under a lasting overload, each operation waits nearly until its deadline. If the client sent the
         // request that late, the answer would arrive after the deadline, and the cluster's work would be
-        // wasted. So the wait ends while there is still time for an answer. An operation that has found no
-        // room by then sleeps until its deadline, and fails without sending.
+        // wasted. So the wait ends while there is still time for an answer. An operation that still may not
+        // send by then sleeps until its deadline, and fails without sending.
         let for_answer = plan.call_timeout.min(plan.deadline / 2);
         let wait = left.saturating_sub(for_answer);
         if let Some(has_room) = within(&*self.runtime, wait, room).await {

@@ -66,8 +66,8 @@ impl State {
         self.in_flight.first().copied().unwrap_or(self.next)
     }
 
-    /// Returns how many more commands may begin. The limit counts from the oldest command in flight, so
-    /// only the end of that command makes room.
+    /// Returns how many more commands may begin. The limit counts from the oldest command in flight, so the
+    /// result grows only when that command ends.
     fn room(&self) -> u64 {
         IN_FLIGHT_MAX.saturating_sub(self.next - self.answered_below())
     }
@@ -77,7 +77,8 @@ impl State {
         while room > 0
             && let Some(next) = self.waiting.pop_front()
         {
-            // `send` fails if the waiting command was dropped. Its room then goes to the next command.
+            // `send` fails if the waiting command was dropped. The next waiting command is then woken in its
+            // place.
             let is_woken = next.send(()).is_ok();
             if is_woken {
                 room -= 1;

@@ -15,14 +15,14 @@ use crate::subscription::{POLL_WAIT, Polled, Position, digest};
 use crate::sync::lock;
 use crate::{StateMachine, Status, Subscription, SubscriptionError};
 
-/// The pause between two queries to a node that knows no subscriptions.
+/// The pause between two queries to a node that does not support subscriptions.
 const REPEAT_AFTER: Duration = Duration::from_millis(200);
 
 /// The encoded requests of one subscription.
 struct Requests {
     /// A request of the kind [`Kind::Subscribe`], without the position at its end.
     poll: Bytes,
-    /// The same query for a node that knows no subscriptions.
+    /// The same query for a node that does not support subscriptions.
     when_ready: Bytes,
     /// Like `when_ready`, but the node answers at once. It measures how long the query itself takes.
     at_once: Bytes,
@@ -63,9 +63,9 @@ impl Router {
         }
     }
 
-    /// Polls with requests that all releases know. The answer to such a query names no index, so the client
-    /// first asks for the commit index, and uses that. This is safe, because a linearizable query reflects
-    /// at least the entries that were committed before it began.
+    /// Polls with requests that all releases support. The answer to such a query contains no index, so the
+    /// client first asks for the commit index, and uses that. This is safe, because a linearizable query
+    /// reflects at least the entries that were committed before it began.
     async fn poll_earlier_release<A: DeserializeOwned>(
         &self,
         requests: &Requests,
@@ -131,7 +131,7 @@ impl Router {
         self.options.call_timeout.min(Duration::from_secs(5))
     }
 
-    /// Sends a request without an effect, which may `wait` at the node.
+    /// Sends a read-only request, which the node may hold for up to `wait` before it answers.
     async fn read(&self, request: Bytes, wait: Duration) -> Result<Bytes, ClientError> {
         let mut plan = self.plan(RequiredNode::AnyMember, AfterMaybe::SendAgain);
         plan.deadline = plan.deadline.saturating_add(wait);

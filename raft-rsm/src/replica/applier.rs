@@ -40,15 +40,15 @@ use crate::replica::tasks::Tasks;
 use crate::versions::Rules;
 use crate::{ClusterId, Storage, versions};
 
-/// While [`Applier::pace`] is below this time, the applier wakes the driver only once for a whole
-/// batch of answers.
+/// While the average time per item ([`Applier::pace`]) is below this value, the applier wakes the driver only
+/// once for a whole batch of answers.
 const QUICK: Duration = Duration::from_micros(20);
 
 /// The first estimate of [`Applier::pace`] for a machine that never blocks. It lets the few entries of a new
 /// group run in the driver's task.
 const FIRST_PACE: Duration = Duration::from_micros(100);
 
-/// In the driver's task, the applier reads the clock after this many entries and queries.
+/// While it runs in the driver's task, the applier reads the clock once per this many entries and queries.
 const CLOCK_EACH_ITEMS: usize = 8;
 
 /// Owns the state machine and the rest of the replicated state, for example the sessions.

@@ -25,9 +25,10 @@ use crate::sync::{Watch, Watcher, lock};
 use crate::transport::Reply;
 use crate::{Options, Runtime, Status, Storage, with_causes};
 
-/// The most backups at the same time. Each may keep removed files on the disk.
+/// The maximum number of concurrent backups. Each one holds files open, so deleted files may still use disk
+/// space.
 const BACKUPS_MAX: usize = 4;
-/// The most reads that wait in one backup.
+/// The maximum number of queued read requests per backup.
 const READS_MAX: usize = 16;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// A backup ends after this time without a request.
@@ -38,7 +39,7 @@ const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
 type Read = (Chunk, Reply);
 
-/// What the task of a backup needs from its node.
+/// What a backup task needs from its node.
 pub(crate) struct BackupContext {
     pub(crate) node: NodeId,
     pub(crate) runtime: Arc<dyn Runtime>,
@@ -68,12 +69,12 @@ pub(crate) struct Backups {
     chunk_bytes_max: usize,
     /// How long a backup waits for the node's own disk.
     write_stall_max: Duration,
-    /// The queue to the task of each backup.
+    /// The request queue of each backup's task, by backup id.
     open: Mutex<BTreeMap<u64, mpsc::Sender<Read>>>,
 }
 
 impl Backups {
-    /// If `storage` is a storage of the user with a data directory, `own` is the same storage.
+    /// If `storage` is a user-defined storage with a data directory, `own` is the same storage.
     pub(crate) fn new(
         storage: &dyn Storage,
         own: Option<&Arc<OwnStorage>>,
@@ -82,8 +83,8 @@ impl Backups {
         let source = if let Some(group) = storage.on_host() {
             Some(group.0.backup_source())
         } else if let Some(own) = own.map(Arc::downgrade) {
-            // The reference is weak, because a transport of the user may keep the node's `Service`, and with it
-            // this closure, after a shutdown. A strong reference would then keep the data directory locked.
+            // The reference is weak, because a user-defined transport may keep the node's `Service`, and with
+            // it this closure, after a shutdown. A strong reference would then keep the data directory locked.
             Some(Arc::new(move || own.upgrade().ok_or(StorageError::Stopped)?.export())
                 as OpenSource)
         } else {
@@ -93,7 +94,7 @@ impl Backups {
     }
 
     pub(crate) fn of_source(source: Option<OpenSource>, options: &Options) -> Backups {
-        // The options guarantee that the transport carries a chunk of a snapshot.
+        // The options guarantee that a snapshot chunk fits into one of the transport's packets.
         let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
         let write_stall_max = options.core.write_stall_max;
         Backups { source, chunk_bytes_max, write_stall_max, open: Mutex::default() }

@@ -109,7 +109,7 @@ pub(crate) fn encode_base(
     Ok(bytes)
 }
 
-/// `before` is the configuration that the bookmark has so far.
+/// `before` is the configuration that the bookmark contained before this change.
 pub(crate) fn encode_change(
     (meta, header): &(SnapshotMeta, ImageHeader),
     sessions: &mut Sessions,
@@ -229,8 +229,8 @@ impl Bookmark {
         Ok(bytes)
     }
 
-    /// Checks that the bookmark belongs to the history of `log`. `lost` is the entry with which a
-    /// damaged log has ended.
+    /// Checks that the bookmark belongs to the history of `log`. `lost` is the entry at which the log ended
+    /// before it was damaged.
     pub(crate) fn check(
         &self,
         log: &Restored,
@@ -267,7 +267,7 @@ impl Bookmark {
     /// Returns whether the bookmark's configuration and the configuration of `log` at the same entry have a
     /// voter with the same incarnation. This shows that both belong to one cluster: two clusters can have the
     /// same cluster id and the same entry ids, but incarnations are random. Returns `None` if `log` lacks the
-    /// entry, or if there are no incarnations to compare. `is_original` tells that the data directory was never
+    /// entry, or if there are no incarnations to compare. `is_original` is true if the data directory was never
     /// recovered.
     fn has_voters_of(&self, log: &Restored, is_original: bool) -> Option<bool> {
         let SnapshotMeta { last, configuration } = &self.meta;
@@ -309,7 +309,7 @@ fn configuration_at(log: &Restored, index: LogIndex) -> &Configuration {
     earlier.map_or(&log.start.configuration, |(_, configuration)| configuration)
 }
 
-/// Reads the part that bookmarks and the images of snapshots have in common.
+/// Reads the part that bookmarks and snapshot images have in common.
 pub(crate) fn read_state(from: &mut dyn Read, own: u32) -> io::Result<(ImageHeader, Sessions)> {
     let header = read_header(from, own)?;
     Ok((header, Sessions::read_from(from, header.version)?))

@@ -32,16 +32,15 @@ pub(crate) struct ChecksumPoint {
     pub(crate) checksum: u32,
 }
 
-/// A CRC32 of all commands and responses of the machine. If the sums of two replicas differ once,
-/// they stay different. So a divergence shows at every later point, until [`ANEW_EACH_ENTRIES`].
+/// A CRC32 of all commands and responses of the machine. If the sums of two replicas differ once, they stay
+/// different. So a divergence shows at every later point, until the next reset ([`ANEW_EACH_ENTRIES`]).
 #[derive(Debug)]
 pub(crate) struct RunningChecksum {
     /// The distance between two [`ChecksumPoint`]s, in entries: a point is made at each index that is a
     /// multiple of this number. 0 turns the points off.
     point_each_entries: u64,
-    /// The checksum of all data except `pending`. `None` if `point_each_entries` is 0, or if a
-    /// snapshot without a checksum was restored. After such a restore, the checksum is known again
-    /// as soon as it begins anew.
+    /// The checksum of all data except `pending`. `None` if `point_each_entries` is 0, or if a snapshot without
+    /// a checksum was restored. After such a restore, the checksum is known again from its next reset on.
     sum: Option<Hasher>,
     /// Data that is not in `sum` yet. The buffer is reused, so that adding a command needs no
     /// allocation.
@@ -115,9 +114,8 @@ impl RunningChecksum {
         self.pending = Vec::new();
     }
 
-    /// Returns the checksum point at `index`, if there is one. Must be called once
-    /// for each entry, in ascending order and after the entry is applied, because this method also
-    /// begins the checksum anew.
+    /// Returns the checksum point at `index`, if there is one. Must be called once for each entry, in ascending
+    /// order and after the entry is applied, because this method also resets the checksum.
     #[inline]
     pub(crate) fn passed(&mut self, index: LogIndex) -> Option<ChecksumPoint> {
         if index.0 < self.next_point {

@@ -102,7 +102,7 @@ pub(crate) enum Home {
     Folder,
 }
 
-/// The data that a node has read from its disk at its start, apart from its log.
+/// The data that a node reads from its disk at startup, apart from its log.
 #[derive(Default)]
 pub(crate) struct Stored {
     /// The last entry of the newest snapshot.
@@ -126,7 +126,7 @@ pub(super) struct Lists {
 }
 
 pub(super) struct Visited {
-    /// The number of the callers that have got their answers.
+    /// The number of callers that were answered.
     pub(super) answered: usize,
     /// When the next round must begin, even without an input.
     pub(super) deadline: Duration,
@@ -151,7 +151,7 @@ pub(crate) struct Driver {
     hosting: Option<Box<dyn Hosting>>,
     /// The role and the term that the handles see.
     published_role: Option<(Role, Term)>,
-    /// The fencing number that the handles see. The copy saves a lock in each round.
+    /// The fencing number that the handles see. This copy lets each round check for a change without locking.
     published_leadership: Option<u64>,
     /// Whether the last call of [`Intake::set_pending`] has reported any requests.
     had_pending: bool,
@@ -369,7 +369,7 @@ impl Driver {
         }
     }
 
-    /// Takes the inputs that do not pass through the mailbox. Is ready if there are any.
+    /// Takes the inputs that do not pass through the mailbox. Returns `Ready` if there are any.
     fn poll_futures(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Poll<()> {
         let from_hosting = self.hosting.as_mut().map_or(Poll::Pending, |hosting| hosting.poll(cx));
         if from_hosting.is_ready() {
@@ -384,8 +384,8 @@ impl Driver {
     }
 
     /// Returns whether the driver needs another visit to poll its futures. This is so if a write has already
-    /// ended, or if the round may have started a call or asked for a permit. Such a new future cannot wake the
-    /// driver until it has been polled once.
+    /// ended, or if the round may have started a call or asked its host for a permit (a share of a host-wide
+    /// limit). Such a new future cannot wake the driver until it has been polled once.
     fn has_futures(&self) -> bool {
         self.io.has_calls()
             || self.io.has_written()

@@ -48,7 +48,7 @@ pub(crate) struct Forwarder {
     pub(crate) connector: OnceLock<Weak<dyn Connector>>,
     /// The proposals in progress.
     load: Mutex<Load>,
-    /// Whether the node shuts down, and so takes no further proposals.
+    /// Whether the node is shutting down, and so accepts no further proposals.
     is_closed: AtomicBool,
     request_timeout: Duration,
     election_timeout: Duration,
@@ -84,7 +84,7 @@ impl Forwarder {
         }
     }
 
-    /// Refuses a command that no entry can hold.
+    /// Refuses a command that is too large for an entry.
     pub(crate) fn check_size(&self, draft: &Draft) -> Result<(), ProposeError> {
         let len = draft.encoded().len();
         let max = self.command_bytes_max.saturating_sub(draft.overhead());
@@ -320,7 +320,7 @@ impl<T> Forward<'_, T> {
                 let problem = format!("this node cannot read the result: {cause}");
                 Miss::Failed(ProposeError::NoResponse { problem })
             }),
-            // The leader's release or its transport lacks forwarding.
+            // The leader's release or its transport does not support forwarding.
             Ok(Err(Failure::Unreadable { .. })) => Err(not_leader()),
             Ok(Err(failure)) => Err(error_of(failure).into()),
             Err(_) => Err(Miss::Unreadable),
@@ -337,7 +337,7 @@ impl<T> Forward<'_, T> {
         if !is_replaced {
             return Uncertain::Stopped;
         }
-        // No view is accepted, so this future completes only if the node stops.
+        // The predicate is always false, so this future completes only if the node stops.
         let stopped = self.until(|_| false);
         match within(runtime, grace, stopped).await {
             Some(_) => Uncertain::Stopped,
@@ -371,7 +371,7 @@ fn maybe(why: Uncertain) -> Miss {
     Miss::Failed(ProposeError::Maybe(why))
 }
 
-/// Returns the error from which the leader has made `failure`.
+/// Converts the leader's `failure` back into the `ProposeError` that caused it.
 fn error_of(failure: Failure) -> ProposeError {
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     match failure {

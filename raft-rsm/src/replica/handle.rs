@@ -43,7 +43,8 @@ pub(crate) struct Handle {
     wait_kind: AtomicWaitKind,
     pub(crate) forwarder: Forwarder,
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
-    /// An automatic node gets its transport, its address and its cluster only when it has data.
+    /// After an automatic start, the transport, the address and the cluster are set only once the node has
+    /// data.
     pub(crate) transport: OnceLock<Weak<dyn Transport>>,
     pub(crate) listens: OnceLock<(Option<SocketAddr>, ClusterId)>,
 }
@@ -106,7 +107,7 @@ impl Handle {
         self.published.read(|_| self.wait_kind.load())
     }
 
-    /// Publishes a wait of the driver, or its end. This replaces any other wait.
+    /// Publishes what the driver waits for, or that its wait has ended. This replaces any other wait.
     pub(super) fn set_wait_of_driver(&self, wait: Option<Wait>) {
         self.published.change(|status| {
             self.wait_kind.store(wait.as_ref().map(|wait| wait.kind));
@@ -115,8 +116,8 @@ impl Handle {
         });
     }
 
-    /// Publishes a wait of a task in `start/`, or its end, unless the driver has reported a wait or the node
-    /// has stopped. Returns the id of the node if the status has changed.
+    /// Publishes what a task in `start/` waits for, or that its wait has ended. Does nothing if the driver has
+    /// reported a wait or the node has stopped. Returns the id of the node if the status has changed.
     pub(super) fn set_wait_of_start(&self, wait: Option<&Wait>) -> Option<NodeId> {
         let text = wait.map(|wait| &wait.text);
         let mut changed_node = None;

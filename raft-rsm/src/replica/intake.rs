@@ -1,4 +1,4 @@
-//! The way of requests, packets from peers and results of I/O to the driver of one replica. The intake keeps them
+//! The path by which requests, peers' packets and I/O results reach a replica's driver. The intake keeps them
 //! within the limits of the replica, and puts them into the mailbox of its worker.
 
 use std::mem;
@@ -27,7 +27,7 @@ pub(crate) enum Completion {
     SnapshotReceived { meta: SnapshotMeta, image_bytes: u64 },
     /// A snapshot transfer to a follower has ended.
     SnapshotSent { to: NodeId, transfer: u64, result: Result<TransferResult, StopReason> },
-    /// The host lets a transfer begin, which needs a view of the database.
+    /// The host now allows a snapshot transfer, which needs a read view of the database.
     MayFreeze(oneshot::Sender<Frozen>),
     /// Storage has read entries that the core no longer keeps in memory.
     Fetched { id: FetchId, result: Result<Fetched, StorageError> },
@@ -263,7 +263,7 @@ impl Intake {
         Poll::Ready(())
     }
 
-    /// Is ready if an input is queued, while the replica has no driver yet.
+    /// Returns `Ready` if an input is queued, while the replica has no driver yet.
     pub(crate) fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.lock().poll_ready(cx)
     }

@@ -72,7 +72,7 @@ impl std::fmt::Debug for Value {
 pub(crate) struct Serialized<'a> {
     /// The payload of the entry, which contains `command`.
     pub(crate) entry: &'a Bytes,
-    /// The version of the state machine whose form `command` has.
+    /// The state machine version in whose format `command` is serialized.
     pub(crate) version: u32,
     pub(crate) command: &'a [u8],
     /// The place for the response, if a caller may wait for it.
@@ -133,9 +133,10 @@ pub(crate) trait Machine: Any + Send {
         command: Serialized<'_>,
         record: &mut dyn FnMut(&dyn Encode),
     ) -> Result<(), Box<PayloadError>>;
-    /// `response` has the form of `version`.
+    /// `response` is serialized in the format of `version`.
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError>;
-    /// Returns whether `query` has the machine's query type. That of `Raft::query_nothing` has not.
+    /// Returns whether `query` has the machine's query type. The placeholder query from `Raft::query_nothing`
+    /// does not.
     fn knows(&self, query: &Value) -> bool;
     fn is_ready(&self, query: &Value, since: LogIndex) -> bool;
     /// Returns `None` if `query` is not of the machine's query type.
@@ -145,7 +146,7 @@ pub(crate) trait Machine: Any + Send {
     fn saved_bookmark(&self) -> Option<Vec<u8>>;
     /// Calls [`crate::Database::save`] if the machine has a [`crate::Database`].
     fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()>;
-    /// Whether the machine has a [`crate::Database`], to which the remaining methods belong.
+    /// Whether the machine has a [`crate::Database`], which the methods below require.
     fn commits(&mut self) -> bool;
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
     fn commit(&mut self, addition: &[u8]) -> io::Result<()>;

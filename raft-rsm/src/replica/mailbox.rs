@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 use super::intake::{Batch, KEPT_ITEMS, Queued};
 use crate::sync::lock;
 
-/// The most empty batches that a mailbox keeps for their memory.
+/// The maximum number of empty batches that a mailbox keeps, to reuse their allocations.
 const SPARE_BATCHES_MAX: usize = 1024;
 
 /// This many spare batches may stay large, which suffices for one busy replica. The others keep space for
@@ -24,7 +24,7 @@ const SPARE_BATCHES_MAX: usize = 1024;
 const LARGE_BATCHES_MAX: usize = 2;
 const SMALL_BATCH_ITEMS: usize = 16;
 
-/// The number of a replica within its worker. It is used again after the replica's intake has been dropped.
+/// The number of a replica within its worker. It is reused after the replica's intake has been dropped.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot(pub(super) usize);
 
@@ -53,9 +53,10 @@ struct Inner {
     /// Indexed by [`Slot`].
     compartments: Vec<Compartment>,
     free: Vec<Slot>,
-    /// Has each replica at most once, in the order of their first inputs.
+    /// The ready replicas, each listed at most once, in the order in which their first inputs arrived.
     ready: VecDeque<Slot>,
-    /// The latest batch is used first, because it is still in the processor's cache.
+    /// Empty batches for reuse. The most recent one is taken first, because it is still in the processor's
+    /// cache.
     #[expect(clippy::vec_box, reason = "a compartment takes a batch without an allocation")]
     spare: Vec<Box<Batch>>,
     worker: Option<Waker>,
@@ -86,7 +87,7 @@ impl Default for Reader {
     }
 }
 
-/// The compartment of one replica, while the mailbox is locked.
+/// One replica's part of the mailbox, while the mailbox is locked.
 pub(super) struct LockedSlot<'m> {
     inner: MutexGuard<'m, Inner>,
     slot: Slot,
@@ -99,7 +100,7 @@ impl Mailbox {
             return slot;
         }
         if inner.compartments.is_empty() {
-            // A single node needs only one.
+            // A single node has only one replica, so this avoids the spare capacity that `push` would allocate.
             inner.compartments.reserve_exact(1);
         }
         inner.compartments.push(Compartment::default());
@@ -138,7 +139,8 @@ impl Mailbox {
         Poll::Pending
     }
 
-    /// Makes the replicas ready whose deadlines have passed. Only the worker calls this, so it wakes no task.
+    /// Marks the replicas whose deadlines have passed as ready. Only the worker calls this, so it wakes no
+    /// task.
     pub(super) fn mark_due(&self, slots: impl Iterator<Item = Slot>) {
         let mut inner = lock(&self.0);
         for slot in slots {
@@ -232,7 +234,7 @@ impl LockedSlot<'_> {
         self.wake();
     }
 
-    /// Is ready if an input is queued. Only the task that starts the replica calls this.
+    /// Returns `Ready` if an input is queued. Only the task that starts the replica calls this.
     pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let compartment = self.compartment();
         if let Reader::Starter(starter) = &mut compartment.reader {

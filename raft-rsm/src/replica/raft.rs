@@ -459,13 +459,14 @@ impl<M: StateMachine> Raft<M> {
         }
     }
 
-    /// Calls `callback` once the replica has stopped. A task that waits for this would take more memory.
+    /// Calls `callback` once the replica has stopped. A callback takes less memory than a task that waits for
+    /// the stop.
     pub(crate) fn on_stop(&self, callback: impl FnOnce(StopReason) + Send + 'static) {
         *lock(&self.handle.on_stop) = Some(Box::new(callback));
         self.handle.call_back_if_stopped();
     }
 
-    /// Begins to stop the replica without a transfer of its leadership.
+    /// Begins to stop the replica without transferring its leadership.
     pub(crate) fn abort(&self) {
         self.handle.intake.complete(Completion::Stop(StopReason::Dropped));
     }
@@ -544,7 +545,7 @@ pub(crate) fn first_status(
     }
 }
 
-/// Programs of earlier releases may share these futures between threads.
+/// Code written for earlier releases may share these futures between threads, so they must stay `Sync`.
 #[cfg(test)]
 fn _futures_are_sync(raft: &Raft<()>) -> impl Send + Sync {
     (raft.propose(()), raft.query(()), raft.open_session(), raft.snapshot(), raft.stopped())

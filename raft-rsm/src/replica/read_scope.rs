@@ -12,8 +12,8 @@ thread_local! {
     static CURRENT: RefCell<Option<ReadScope>> = const { RefCell::new(None) };
 }
 
-/// The index of a database's latest commit, as its machine sees it. The applier holds the lock during each
-/// commit, so a view that begins under the lock shows exactly this index.
+/// The index of a database's latest commit, in the numbering that the state machine sees. The applier holds the
+/// lock during each commit, so a view that begins under the lock shows exactly this index.
 pub(crate) type LatestCommit = Arc<Mutex<LogIndex>>;
 
 /// One query of a database that [uses scopes](crate::Database::uses_read_scopes).

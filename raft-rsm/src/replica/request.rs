@@ -17,7 +17,7 @@ use crate::replica::responder::{
 };
 use crate::subscription::Position;
 
-/// Only the process of the node can ask for a confirmation.
+/// The caller of a leadership confirmation. It is always local, because remote clients cannot request one.
 pub(crate) type ConfirmCaller = oneshot::Sender<Result<(), ConfirmError>>;
 
 /// A request, with the responder that returns the result to its caller.
@@ -52,7 +52,7 @@ pub(crate) enum Request {
         respond: TransferCaller,
     },
     Snapshot(SnapshotCaller),
-    /// Confirms the leadership that has this number.
+    /// Confirms the leadership that has this fencing number.
     Confirm {
         fencing_number: u64,
         respond: ConfirmCaller,

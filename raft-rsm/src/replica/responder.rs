@@ -47,8 +47,8 @@ pub(crate) enum Output {
 }
 
 impl Form {
-    /// Brings `value` into this form. The applier does this, because the user's code that encodes a
-    /// value may be slow or may panic. No answer uses a later version than `active`.
+    /// Brings `value` into this form. The applier does this, because the user's code that encodes a value may
+    /// be slow or may panic. An answer is never encoded in a version later than `active`.
     ///
     /// # Errors
     /// The value cannot be serialized.
@@ -62,7 +62,7 @@ impl Form {
 }
 
 impl<T, E> Responder<T, E> {
-    /// Returns the responder to a client whose answer contains nothing of the state machine.
+    /// Returns a responder for a remote client whose answer contains no state machine value.
     pub(crate) fn remote(reply: Reply) -> Responder<T, E> {
         Responder::Remote { reply, version: versions::FIRST }
     }

@@ -210,8 +210,8 @@ impl Server {
                 return Err(ProtocolError::Body("it is no proposal".to_owned()).into());
             }
         };
-        // The request names the incarnation that the sender expects of the leader. If this node has another
-        // incarnation, it may lead another cluster with the same id, so it refuses the command.
+        // The request names the incarnation that the sender expects the leader to have. If this node has
+        // another incarnation, it may lead another cluster with the same id, so it refuses the command.
         let own = self.handle.published.read(|status| status.incarnation);
         match leader.is_none_or(|expected| expected == own) {
             true => self.handle.intake.request(request),

@@ -75,7 +75,7 @@ pub(crate) struct TableUsage {
     pub(crate) session_bytes: u64,
     pub(crate) names: u64,
     pub(crate) name_bytes: u64,
-    /// A log time at or before the last command of each session that has had a command.
+    /// A lower bound on the log time of each session's last command, among the sessions that have had one.
     oldest_session_nanos: Option<u64>,
     /// The log time at which the oldest session without any command was opened. This session
     /// expires before the other sessions that have had no command.
@@ -135,7 +135,7 @@ pub(crate) enum SessionRefusal {
     Full,
     /// The session has too many commands in flight.
     TooMany,
-    /// The command was applied earlier, or the client has given it up. Its response is not stored.
+    /// The command was applied earlier, or the client has abandoned it. Its response is not stored.
     Forgotten,
     /// The name belongs to another command.
     NameTaken,

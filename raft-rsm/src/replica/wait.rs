@@ -1,7 +1,7 @@
 //! The reasons why a node takes no part in its cluster yet.
 //!
-//! [`crate::Status::waits_for`] shows the reason as a text for people. The library decides only by the
-//! [`WaitKind`], which the handle stores beside the status.
+//! [`crate::Status::waits_for`] shows the reason as a text for people. The library's own decisions depend only
+//! on the [`WaitKind`], which the handle stores beside the status.
 //!
 //! Both the driver and the tasks in `start/` report waits. Invariant: those tasks never replace or clear a wait
 //! of the driver. Suppose that the driver reports that the node has led on an old copy of its data. The task in
@@ -47,7 +47,7 @@ impl WaitKind {
     }
 }
 
-/// An `Option<WaitKind>` in one byte. Its user holds the lock of the status, which orders all accesses.
+/// An `Option<WaitKind>` in one byte. It is accessed only under the status lock, which orders all accesses.
 #[derive(Default)]
 pub(super) struct AtomicWaitKind(AtomicU8);
 

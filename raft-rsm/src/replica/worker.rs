@@ -37,7 +37,8 @@ const VISITS_MAX: usize = 32;
 /// The least time between two calls of [`Worker::shrink`].
 const SHRINK_EACH: Duration = Duration::from_secs(1);
 
-/// Gives a worker its replicas. The worker ends when all handles are dropped, and all its replicas have stopped.
+/// A handle through which replicas are added to a worker. The worker ends when all handles are dropped, and all
+/// its replicas have stopped.
 #[derive(Clone)]
 pub(crate) struct WorkerHandle {
     mailbox: Arc<Mailbox>,
@@ -134,7 +135,7 @@ impl Worker {
         let intake = Arc::clone(driver.intake());
         let slot = intake.slot();
         if self.replicas.is_empty() {
-            // A single node needs only one.
+            // A single node has only one replica, so this avoids allocating spare capacity.
             self.replicas.reserve_exact(1);
         }
         if self.replicas.len() <= slot.0 {
@@ -146,7 +147,7 @@ impl Worker {
         self.running += 1;
     }
 
-    /// Is ready if further replicas may wait for a visit.
+    /// Returns `Ready` if more replicas may be waiting for a visit.
     fn visit_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut visits_left = VISITS_MAX;
         while visits_left > 0 {
@@ -172,7 +173,7 @@ impl Worker {
         Poll::Ready(())
     }
 
-    /// A panic drops the driver.
+    /// If the visit panics, the driver is dropped.
     fn visit(&mut self, mut replica: Replica, next: &Next) -> Outcome {
         let Replica { driver, waker, span } = &mut replica;
         let cx = &mut Context::from_waker(waker);
@@ -219,7 +220,7 @@ impl Worker {
         self.runtime.spawn_blocking("panic", Box::new(|| resume_unwind(panic)));
     }
 
-    /// Makes the replicas ready whose deadlines have passed.
+    /// Marks the replicas whose deadlines have passed as ready.
     fn poll_timer(&mut self, cx: &mut Context<'_>) {
         let now = self.runtime.now();
         // The deadline is also compared with the clock, because a timer can fire late after the computer was
@@ -233,7 +234,8 @@ impl Worker {
         }
     }
 
-    /// Starts a timer for the earliest deadline, unless an earlier one runs. Is ready if that deadline has passed.
+    /// Starts a timer for the earliest deadline, unless an earlier timer is already set. Returns `Ready` if
+    /// that deadline has passed.
     fn set_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let at = self.deadlines.earliest();
         if at >= self.timer.as_ref().map_or(Duration::MAX, |(fires_at, _)| *fires_at) {

@@ -12,7 +12,7 @@ use crate::{ClusterId, Identity, Status};
 #[derive(Clone, Debug)]
 pub(in crate::client) struct Tally {
     asked: Vec<Asked>,
-    /// The cluster that the client has used so far, and the number of its last known members.
+    /// The cluster that the client has used so far, and its last known number of members.
     current: Option<(ClusterId, usize)>,
     /// The clusters that the client has seen and rejected in an earlier round. The client chooses such a
     /// cluster only if a majority of the addresses belongs to it.
@@ -73,8 +73,8 @@ impl Tally {
         }
     }
 
-    /// Records the members that the node `of` reports. The members of a node without a leader may
-    /// be outdated, so they do not count.
+    /// Records the members that the node `of` reports. If that node knows no leader, its list may be outdated,
+    /// and is ignored.
     pub(super) fn record_members(&mut self, of: Identity, status: &Status) {
         if status.incarnation != of.incarnation || status.leader.is_none() {
             return;
@@ -128,7 +128,7 @@ impl Tally {
         self.clusters().len() > 1 || self.is_majority(self.failures(Obstacle::Denied))
     }
 
-    /// Names each address with its cluster, if the clusters differ.
+    /// If the addresses belong to different clusters, returns a text that lists each address with its cluster.
     pub(super) fn disagreement(&self) -> Option<String> {
         if self.clusters().len() < 2 {
             return None;

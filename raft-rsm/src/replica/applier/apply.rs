@@ -23,7 +23,7 @@ use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::{self, AnswerKey, SessionRefusal, Turn};
 use crate::{Context, versions};
 
-/// After a long response, the buffer for responses keeps this capacity.
+/// After a long response, the response buffer shrinks to this capacity.
 const RESPONSE_KEPT_BYTES: usize = 4096;
 
 /// The applier loads the sessions of this many entries into the processor's cache at once.
@@ -132,7 +132,7 @@ impl Applier {
         self.shared.queue.report(Report::Checksum(point));
     }
 
-    /// Puts `version` of the machine in force, and runs the migration of each version on the way.
+    /// Puts `version` of the machine in force, and runs the migration for each version up to it.
     #[cold]
     fn activate(&mut self, context: &Context, version: u32) {
         for next in (self.version.max(versions::FIRST)..version).map(|before| before + 1) {

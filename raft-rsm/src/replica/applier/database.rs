@@ -33,7 +33,7 @@ const EAGER_ENTRIES: u64 = 1000;
 /// machine, instead of passing it to the database's reader.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// The database of a machine, as a starting node has found it.
+/// The machine's database, as the node found it at startup.
 pub(crate) struct Opened {
     /// `None` if the database is new.
     pub(crate) bookmark: Option<Bookmark>,
@@ -46,7 +46,8 @@ pub(super) struct Commits {
     committed: LogIndex,
     /// The configuration in the bookmark.
     configuration: Configuration,
-    /// `None` until the bookmark has a form to which a commit can be appended.
+    /// The frames of the stored bookmark. `None` until the bookmark is in the framed format, which allows
+    /// appending.
     frames: Option<Frames>,
     /// Each commit appends a change to the bookmark, and a save rewrites it. The applier saves instead of
     /// committing once the changes exceed both this size, in bytes, and the size of the bookmark's base.
@@ -55,7 +56,7 @@ pub(super) struct Commits {
     marks_failures: bool,
     /// The result of [`crate::Database::uses_read_scopes`].
     uses_read_scopes: bool,
-    /// Whether the latest commit or save has found the disk full.
+    /// Whether the latest commit or save failed because the disk was full.
     is_full: bool,
     /// Until the applier has reached this entry, a leader applies no entry before it is on the leader's own
     /// disk. The database can then commit as soon as it asks to.

@@ -30,7 +30,7 @@ const READERS_MAX: usize = 8;
 pub(crate) enum Work {
     /// Replace the state with the newest stored snapshot, which is this one or a later one.
     Restore(SnapshotMeta),
-    /// Apply these entries. The list names the entries that have a caller, in ascending order.
+    /// Apply these entries. The list holds the indexes of the entries that have a caller, in ascending order.
     Apply(Applies, VecDeque<(LogIndex, Form)>),
     /// Answer this query. The work before it contains all entries that the answer must reflect.
     Query(Query),
@@ -44,7 +44,7 @@ pub(crate) enum Work {
     Save,
     /// Commit the state in the [`crate::Database`], if the log on disk has all its entries.
     Commit,
-    /// Commit, and send a view of the state for a follower.
+    /// Commit, and send back a frozen view of the state, for a snapshot transfer to a follower.
     Freeze(oneshot::Sender<Frozen>),
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    /// Whether any later state may answer the query.
+    /// Whether this is a plain query: one that may be answered from any later state.
     pub(super) fn is_plain(&self) -> bool {
         self.seen.is_none() && self.wait_until.is_none()
     }
@@ -178,7 +178,8 @@ impl Inner {
 }
 
 pub(crate) struct Progress {
-    /// Whether the applier and its readers are idle. No answer follows then until the next start.
+    /// Whether the applier and its readers are idle. If so, no more answers arrive until the applier is started
+    /// again.
     pub(crate) is_idle: bool,
     pub(crate) has_reports: bool,
 }
@@ -261,7 +262,7 @@ impl Queue {
         Some((applier, work.iter().map(items).sum()))
     }
 
-    /// Swaps the queued answers for the list `empty`, so that both lists keep their memory. The next report or
+    /// Swaps the queued answers with the list `empty`, so that both allocations are reused. The next report or
     /// urgent answer wakes the driver.
     pub(crate) fn take_answers(&self, cx: &mut Context<'_>, empty: &mut Vec<Answer>) -> Progress {
         let mut inner = lock(&self.inner);
@@ -273,8 +274,8 @@ impl Queue {
         }
     }
 
-    /// Moves the queued reports to `reports`. Is ready if there are any. The next report or urgent answer
-    /// wakes the driver. Answers that are queued already wake nothing, so the driver must call
+    /// Moves the queued reports to `reports`. Returns `Ready` if there are any. The next report or urgent
+    /// answer wakes the driver. Answers that are queued already cause no wake-up, so the driver must call
     /// [`Queue::take_answers`] afterwards.
     pub(crate) fn poll_reports(&self, cx: &mut Context<'_>, reports: &mut Vec<Report>) -> Poll<()> {
         let mut inner = lock(&self.inner);

@@ -29,7 +29,7 @@ pub(crate) struct Frozen {
     pub(super) header: ImageHeader,
     pub(super) sessions: Option<FrozenSessions>,
     pub(super) view: Box<dyn SnapshotView>,
-    /// The lowest version of the machine that has all fields which were serialized when `view` was created.
+    /// The lowest machine version that has every field that was serialized when `view` was created.
     pub(super) needs: u32,
 }
 
@@ -227,8 +227,8 @@ fn write_image(
     }
 }
 
-/// Checks that the snapshot's version can hold all fields of the state that have a value. `needs`
-/// is the lowest such version.
+/// Checks that the snapshot's version can hold every field that is set in the state. `needs` is the lowest such
+/// version.
 fn check_fields(needs: u32, header: ImageHeader) -> Result<(), StopReason> {
     let version = header.version.max(versions::FIRST);
     if needs <= version {

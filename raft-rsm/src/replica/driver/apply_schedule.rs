@@ -1,5 +1,5 @@
-//! Decides when the applier starts, and whether it runs in the driver's task. A follower collects
-//! entries for up to `Options::batch_delay_max`, so that they share a switch of threads.
+//! Decides when the applier starts, and whether it runs in the driver's task. A follower collects entries for
+//! up to `Options::batch_delay_max`, so that one thread switch serves all of them.
 
 use std::mem;
 use std::sync::Arc;
@@ -17,23 +17,25 @@ use crate::replica::applier::{Answer, Applier, Progress, Query, Queue, Work};
 /// not wait for a slow one in the same batch.
 const ANSWERS_EACH: Duration = Duration::from_millis(5);
 
-/// While a database answers queries, the driver looks this often whether their callers have gone.
+/// While a database answers queries, the driver checks at this interval whether their callers still wait.
 const CALLERS_EACH: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct ApplySchedule {
     pub(super) queue: Arc<Queue>,
-    /// Whether entries were queued since the last start.
+    /// Whether entries were queued since the applier was last started.
     has_entries: bool,
     /// Whether the applier must start at once. Only entries without callers can wait.
     is_urgent: bool,
     /// When a follower starts the applier for the queued entries.
     start_at: Duration,
-    /// Whether the applier may still work or have answers. The flag saves a lock in most rounds.
+    /// Whether the applier may still be running or have answers. While this is false, the driver need not lock
+    /// the applier's queue to look for answers.
     is_started: bool,
     /// The answers that the driver must send. It is empty between two visits.
     pub(super) answers: Vec<Answer>,
-    /// Whether the applier has run since the last call of [`ApplySchedule::free_lists`].
+    /// Whether the applier has run, and so may have allocated lists, since the last
+    /// [`ApplySchedule::free_lists`].
     has_lists: bool,
     /// The index that the log on disk must reach before a paused applier continues.
     pub(super) resume_at: Option<LogIndex>,
@@ -98,7 +100,7 @@ impl ApplySchedule {
         Some((applier, is_short.then(|| state.after(inline_max.saturating_mul(2)))))
     }
 
-    /// Ends the running queries of a database whose callers have gone or have timed out.
+    /// Cancels the database's running queries whose callers have stopped waiting or timed out.
     #[inline]
     pub(super) fn abandon_queries(&mut self, state: &State, callers: &Callers) {
         if let Some(commits) = self.commits.as_mut().filter(|it| it.callers_at <= state.now) {

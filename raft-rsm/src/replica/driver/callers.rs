@@ -41,7 +41,7 @@ const LEADERLESS_TIMEOUTS: u32 = 5;
 pub(crate) struct Callers {
     /// The callers of entries that are not committed yet.
     proposed: Waiters,
-    /// The callers of committed entries, which the applier has got.
+    /// The callers of committed entries, which were passed to the applier.
     committed: Waiters,
     pub(super) queries: Queries,
     /// The callers of operations, each with its deadline.
@@ -54,7 +54,7 @@ pub(crate) struct Callers {
 
 enum Operation {
     Change(ChangeCaller),
-    /// A transfer of the leadership, with the node that is to get it.
+    /// A leadership transfer, with its target node.
     Transfer(TransferCaller, NodeId),
     /// The caller waits for the next snapshot, because the one in progress could lack recent entries.
     NextSnapshot(SnapshotCaller),
@@ -125,8 +125,7 @@ impl Callers {
         self.operations.push((operation, deadline));
     }
 
-    /// Records that these entries are committed. Returns the index and the form of each entry that has a
-    /// caller.
+    /// Records that these entries are committed. Returns each waiting caller's index and result `Form`.
     pub(super) fn committed(&mut self, entries: &[Entry]) -> VecDeque<(LogIndex, Form)> {
         let before = self.committed.len();
         self.proposed.hand_over(entries, &mut self.committed);

@@ -12,7 +12,7 @@ use super::state::State;
 pub(super) struct CommitNotices {
     /// At most one notice for each peer.
     waiting: Vec<Envelope>,
-    /// When the first of them was added.
+    /// When the first waiting notice was added.
     added_at: Duration,
     /// The earliest time for the next notices, which is `batch_delay_max` after the previous ones.
     send_at: Duration,

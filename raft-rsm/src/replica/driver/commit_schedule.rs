@@ -17,9 +17,9 @@ use super::state::State;
 const PAUSE: Duration = Duration::from_millis(5);
 /// How long a durable entry may wait for a commit before the leader stops applying early.
 const LAG_MAX: Duration = Duration::from_millis(100);
-/// While the disk is behind, the applier checks this often whether a query has waited too long.
+/// While the disk lags behind, the applier checks at this interval whether a query has waited too long.
 const CHECK_EACH: Duration = Duration::from_millis(100);
-/// The pause after a commit that has found the disk full.
+/// The pause after a commit has failed because the disk was full.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
 /// All times are on the runtime's clock.
@@ -31,15 +31,15 @@ pub(super) struct CommitSchedule {
     uncovered_since: Option<Duration>,
     /// When the latest commit was queued.
     queued_at: Duration,
-    /// Whether the latest commit has found the disk full.
+    /// Whether the latest commit failed because the disk was full.
     pub(super) is_full: bool,
-    /// When the driver next looks for running queries whose callers have gone.
+    /// When the driver next looks for running queries whose callers have stopped waiting.
     pub(super) callers_at: Duration,
 }
 
 impl CommitSchedule {
-    /// Returns whether the applier must get a `Work::Commit` now. `is_awaited` tells whether it has work
-    /// that waits for a commit.
+    /// Returns whether the applier must get a `Work::Commit` now. `is_awaited` tells whether the applier has
+    /// work that waits for a commit.
     pub(super) fn take_due(&mut self, state: &State, is_awaited: bool) -> bool {
         if state.queued > self.covered {
             self.uncovered_since.get_or_insert(state.now);

@@ -13,15 +13,15 @@ use raft_core::Term;
 /// The wall clock is read again after this time.
 const READ_AGAIN: Duration = Duration::from_millis(100);
 
-/// The most by which the date of the replicas differs from the leader's clock.
+/// The maximum difference between the date that the replicas compute and the leader's wall clock.
 const ERROR_MAX: Duration = Duration::from_millis(50);
 
 /// A leader's view of the date. A date is a `Duration` since 1970.
 #[derive(Default)]
 pub(super) struct DateClock {
-    /// The latest reading of the wall clock, and its time on the runtime's clock.
+    /// The latest reading of the wall clock, and when it was taken, on the runtime's clock.
     read: Option<(Duration, Duration)>,
-    /// The latest entry of this node that has a date.
+    /// The latest entry into which this node has written a date.
     told: Option<Dated>,
 }
 
@@ -57,7 +57,7 @@ impl DateClock {
         (!self.told.is_some_and(is_right)).then_some(Dated { term, log_time, date })
     }
 
-    /// Records that the log has got an entry with this correction.
+    /// Records that an entry with this date was appended to the log.
     pub(super) fn told(&mut self, dated: Dated) {
         self.told = Some(dated);
     }

@@ -98,9 +98,11 @@ pub(crate) struct Duties {
     pub(super) followers: Followers,
     pub(super) routes: Routes,
     pub(super) divergence: Comparison,
-    /// The earliest deadline of the last run. `None` if the duties must run again at once.
+    /// The earliest deadline that the duties returned in their last run. `None` if the duties must run again at
+    /// once.
     deadline: Option<Duration>,
-    /// The earliest deadline for a replica that sleeps. It leaves out the periodic checks and questions.
+    /// The earliest deadline for a replica that sleeps. It leaves out the periodic checks and requests to
+    /// peers.
     deadline_asleep: Duration,
     /// When `versions.rs` next asks the members for their versions.
     versions_at: Duration,
@@ -163,8 +165,8 @@ impl Duties {
             || self.followers.has_work(state)
     }
 
-    /// Describes the results of the duties that the status or the core depends on. The simulator compares
-    /// them before and after a needless run, to check a light step.
+    /// Returns those results of the duties that affect the status or the core. To check a light step, the
+    /// simulator runs the duties anyway, and compares these results before and after that run.
     pub(super) fn findings(&self) -> impl PartialEq + Debug + use<> {
         (
             ("is removed", self.is_removed()),
@@ -182,8 +184,8 @@ impl Duties {
         }
     }
 
-    /// Runs the duties. `chunks` knows the snapshot that this node receives. `commit_waits` tells whether a
-    /// commit of the machine's database waits for the disk.
+    /// Runs the duties. `chunks` reports on the snapshot that this node is receiving. `commit_waits` tells
+    /// whether a commit of the machine's database waits for the disk.
     pub(super) fn run(
         &mut self,
         state: &mut State,
@@ -297,8 +299,8 @@ impl Duties {
         self.followers.heard(peer, at);
     }
 
-    /// Checks whether a leader may add this proposal to its log. Other nodes leave the refusal to the
-    /// core, which names the leader.
+    /// Checks whether a leader may add this proposal to its log. A node that does not lead leaves the refusal
+    /// to the core, whose error names the leader.
     pub(super) fn admit(
         &mut self,
         draft: &mut Draft,

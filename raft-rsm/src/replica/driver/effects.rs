@@ -153,7 +153,7 @@ impl Driver {
             self.meter.forget_proposals();
         }
         if new_write.is_some() {
-            // The status shows a new role before the node writes in that role.
+            // A new role is published in the status before the node starts a write in that role.
             if self.published_role != Some((state.node.role(), state.node.term())) {
                 self.publish();
             }

@@ -17,10 +17,10 @@ use crate::replica::intake::{Batch, Intake};
 use crate::sync::{Pace, Permits};
 use crate::transport::Packet;
 
-/// The limits for sending snapshots that all replicas of a host share.
+/// The host-wide limits on sending snapshots, which all replicas share.
 pub(crate) struct SnapshotLimits {
     pub(crate) pace: Arc<Pace>,
-    /// Each transfer holds one permit.
+    /// Limits the number of concurrent transfers, like a semaphore. Each transfer holds one permit.
     pub(crate) senders: Arc<Permits>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) trait Hosting: Send + Sync {
     /// Returns the span that adds the group and the node to the log lines of the driver.
     fn span(&self, node: NodeId) -> tracing::Span;
 
-    /// Takes the inputs from the host. Is ready if they need a round.
+    /// Takes the inputs from the host. Returns `Ready` if they need a round.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
     /// Is called before the core gets the time. May remove inputs from `batch`, and adds the lost peers to it.
@@ -82,7 +82,8 @@ pub(crate) trait Hosting: Send + Sync {
     /// Is called after the effects. Decides whether the replica sleeps.
     fn end_round(&mut self, state: &mut State, duties: &Duties, summary: RoundSummary);
 
-    /// Returns whether the replica has asked for a permit. Such a request needs a call of [`Hosting::poll`].
+    /// Returns whether the replica is waiting for a permit from the host. If so, the driver must call
+    /// [`Hosting::poll`], because the request makes progress only when it is polled.
     fn awaits_permit(&self) -> bool;
 
     /// Returns whether the host has so many replicas that they do not all fit into the processor's cache.
@@ -98,6 +99,6 @@ pub(crate) trait Hosting: Send + Sync {
     /// Frees the entries of a sleeping replica.
     fn shrink(&mut self, state: &mut State);
 
-    /// Gives back all permits and shares. It may be called twice.
+    /// Releases the replica's permits and its shares of the host's budgets. It is safe to call this twice.
     fn stop(&mut self);
 }

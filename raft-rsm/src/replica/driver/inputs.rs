@@ -50,7 +50,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Tells the core `State::now`, and that a write is durable. If the write has failed, the node
+    /// Passes `State::now` and the result of a finished write to the core. If the write has failed, the node
     /// stops: it does not repeat the write, and acknowledges nothing after it.
     pub(super) fn take_time_and_write_result(&mut self) -> Result<(), StopReason> {
         self.state.date.follow(self.state.now, || self.io.parts.runtime.wall_time());
@@ -270,8 +270,8 @@ impl Driver {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
             if let Some(hosting) = &mut self.hosting {
-                // The answer is not reported if it comes from another incarnation than the voter on that host.
-                // Promises of sleep name only a host, and no incarnation. So the answer of a new replica would
+                // The answer is not reported if it comes from an incarnation other than the voter on that host.
+                // Sleep promises name only a host, and no incarnation. So the answer of a new replica would
                 // count for the voter that the host has lost.
                 let members = state.node.configuration();
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {

@@ -53,16 +53,16 @@ pub(super) struct Written {
 pub(crate) struct Io {
     pub(super) parts: Parts,
     pub(super) tasks: Tasks,
-    /// The write in progress, or its result. The driver polls it, which saves a switch of tasks.
+    /// The write in progress, or its result. The driver polls the write itself, to avoid a task switch.
     write: MaybeDone<BoxFuture<'static, Result<Written, StorageError>>>,
-    /// The check of the storage. It keeps the data directory locked, so a shutdown waits for it.
+    /// The `Storage::check` in progress. It keeps the data directory locked, so a shutdown waits for it.
     check: Option<BoxFuture<'static, Completion>>,
     /// The other calls in progress. A shutdown drops them without waiting.
     calls: Option<FuturesUnordered<BoxFuture<'static, Completion>>>,
     /// The queue to the task that receives snapshots. The first chunk starts this task.
     chunks: Option<Arc<Chunks>>,
     pace: Arc<Pace>,
-    /// The permits to send a snapshot, if the replica shares its process with others.
+    /// On a host: the semaphore that limits how many snapshots its replicas send at once.
     shared_senders: Option<Arc<Permits>>,
     /// This field is the last one, so the storage is released before the node publishes that it has
     /// stopped. A caller that sees the reason may open the storage again.
@@ -106,7 +106,7 @@ impl Io {
         self.parts.runtime.now()
     }
 
-    /// Adds the results of calls to `completions`. Is ready if there are any, or a write has ended.
+    /// Adds the results of calls to `completions`. Returns `Ready` if there are any, or a write has ended.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,

@@ -33,8 +33,8 @@ pub(crate) struct LogClock {
     /// When the latest tick entry was proposed, on the leader's own clock. `None` at first, and
     /// again once that entry has had an effect.
     ticked_at: Option<Duration>,
-    /// The log time of the latest call of [`LogClock::disturbed`]. `None` if there was a moment
-    /// without a deadline since.
+    /// The log time of the latest call of [`LogClock::disturbed`]. Reset to `None` whenever the machine has no
+    /// deadline.
     disturbed_at: Option<Duration>,
 }
 
@@ -64,7 +64,7 @@ struct Anchor {
     term: Term,
     /// The log time when the clock was started.
     time: Duration,
-    /// The leader's own clock when the log clock was started.
+    /// The time on the leader's own clock when the log clock was started.
     at: Duration,
 }
 

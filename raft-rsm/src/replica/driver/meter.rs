@@ -11,7 +11,8 @@ use crate::replica::applier::Query;
 use crate::replica::metrics::Recorded;
 use crate::sync::lock;
 
-/// Beyond this number of groups, proposals join the newest group, which overstates their latency.
+/// The maximum number of `ProposalGroup`s. Further proposals join the newest group, which overstates their
+/// latency.
 const GROUPS_MAX: usize = 4096;
 
 pub(super) struct Meter {

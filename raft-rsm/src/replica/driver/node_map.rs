@@ -1,4 +1,5 @@
-//! A map for the few peers of a node. A `BTreeMap` would allocate room for eleven, in each replica of a host.
+//! A map for the few peers of a node. A `BTreeMap` would allocate space for at least eleven items, which adds
+//! up over a host's many replicas.
 
 use std::mem;
 

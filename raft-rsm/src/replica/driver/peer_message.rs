@@ -1,6 +1,6 @@
-//! The messages between drivers that are not part of Raft. All of them travel as a [`Checksum`]
-//! packet, because every release can carry that packet. No log reaches the greatest indexes,
-//! so these select the other messages. Programs that do not know such an index ignore the packet.
+//! The messages between drivers that are not part of Raft. All of them travel as a [`Checksum`] packet, because
+//! every release can carry that packet. No log ever reaches the highest index values, so those values are used
+//! as tags for the messages that are not checksums. Programs that do not know such an index ignore the packet.
 
 use raft_core::{LogIndex, NodeId};
 
@@ -34,7 +34,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Returns the program of a release without a version of the library.
+    /// Returns the `Program` for an older release, which has no library version.
     pub(crate) fn released(machine: u32) -> Program {
         Program { machine, library: 0, holds_library_back: false }
     }
@@ -63,7 +63,7 @@ pub(crate) enum PeerMessage {
     },
     /// An operator has chosen the receiver as the next leader.
     Chosen,
-    /// The sender has dropped entries of the receiver, and now has room for them.
+    /// The sender has dropped entries that the receiver sent it, and now has room for them.
     Resend,
 }
 

@@ -43,7 +43,7 @@ pub(super) struct Proposal {
 pub(super) struct Proposals {
     batch: VecDeque<Proposal>,
     batch_bytes: usize,
-    /// When the batch stops waiting for earlier ones.
+    /// When the batch stops waiting for earlier batches.
     release_at: Duration,
     /// The last index of each recent batch that may be uncommitted, oldest first.
     batch_ends: VecDeque<LogIndex>,
@@ -191,7 +191,7 @@ impl Proposals {
     }
 }
 
-/// Returns how many uncommitted batches make the next one wait.
+/// Returns the number of uncommitted batches at which the next batch has to wait.
 fn quick_batches_max(state: &State) -> usize {
     state.options.core.limits.inflight_messages_max.div_ceil(2)
 }

@@ -63,7 +63,7 @@ impl Facts {
     }
 }
 
-/// Returns whether a group sends this message while its leader and its members stay the same.
+/// Returns whether this message is routine: one that a group sends while its leader and members stay the same.
 pub(super) fn is_routine(message: &Message) -> bool {
     matches!(
         message,

@@ -18,8 +18,8 @@ use crate::replica::wait::Wait;
 use crate::status::Refused;
 use crate::versions;
 
-/// The core, and the facts around it. It is plain data, so a test can give it to any part of the
-/// driver. All times are on the runtime's clock.
+/// The core, and the related state. It is plain data, so a test can give it to any part of the driver. All
+/// times are on the runtime's clock.
 pub(crate) struct State {
     pub(crate) node: Node,
     /// Replicas of a host share this value if their options are equal. Their priorities often differ, so the
@@ -47,7 +47,7 @@ pub(crate) struct State {
     pub(super) usage: TableUsage,
     /// The active version of the state machine at `applied`.
     pub(super) active_version: u32,
-    /// The version of this node: that of its machine, unless the options hold it back.
+    /// The state machine version that this node offers. The options may cap it below the machine's own version.
     pub(super) own_version: u32,
     /// The version of the library that is in force at `applied`.
     pub(super) library_version: u32,

@@ -21,14 +21,14 @@ pub(super) struct Loaded {
     pub(super) home: Home,
 }
 
-/// Why the bookmark of a database is not known.
+/// Why a database's bookmark cannot be read.
 enum Unusable {
     Damaged(String),
     Other(StartError),
 }
 
 impl Loaded {
-    /// `lost` is the entry with which a damaged log has ended.
+    /// `lost` is the entry at which the log ended before it was damaged.
     pub(super) async fn open(
         mut machine: Box<dyn Machine>,
         own_version: u32,

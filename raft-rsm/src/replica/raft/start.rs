@@ -34,7 +34,7 @@ pub(crate) struct Starting<M: StateMachine> {
     pub(crate) raft: Raft<M>,
     options: Options,
     own_storage: Option<Arc<OwnStorage>>,
-    /// `None` once the worker has the driver.
+    /// The worker that will run the driver. `None` once the driver has been handed to it.
     worker: Option<WorkerHandle>,
     /// The worker of a single node, until it runs.
     own_worker: Option<Worker>,

@@ -16,7 +16,7 @@ const SHARDS: usize = 512;
 /// A map in parts. Two maps with the same content are iterated in the same order.
 #[derive(Clone, Debug)]
 pub(super) struct Shards<K, V, S = RandomState> {
-    /// An empty map has no parts, because their list alone takes 4 KiB.
+    /// The parts. An empty map allocates none, because the list of parts alone takes 4 KiB.
     shards: Box<[Arc<HashMap<K, V, S>>]>,
     len: usize,
 }

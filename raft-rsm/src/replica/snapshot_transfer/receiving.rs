@@ -40,7 +40,7 @@ const ALIVE_EACH: Duration = Duration::from_secs(1);
 /// chunk can take many seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Any other transfer may replace one of which no chunk has arrived for this long.
+/// If no chunk of a transfer has arrived for this long, any other transfer may replace it.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 
 /// After a snapshot did not fit on the disk, the receiver refuses all snapshots for this long.
@@ -267,8 +267,8 @@ impl Receiving {
         Ok(None)
     }
 
-    /// Refuses a chunk of an image that is too long. The counter `too_long` and the log contain
-    /// each transfer only once, at its first refused chunk.
+    /// Refuses a chunk of an image that is too long. Each transfer is logged and counted in `too_long` only
+    /// once, at its first refused chunk.
     fn refuse_too_long(&self, name: Name, chunk: &SnapshotChunk, over: &mut Over) {
         let image_bytes_max = self.image_bytes_max;
         self.respond(name, SnapshotStatus::TooLong { image_bytes_max });

@@ -31,7 +31,7 @@ struct Times {
 impl Deadlines {
     pub(super) fn set(&mut self, slot: Slot, deadline: Duration) {
         if self.times.is_empty() {
-            // A single node needs only one.
+            // A single node has only one replica, so this avoids allocating spare capacity.
             self.times.reserve_exact(1);
         }
         if self.times.len() <= slot.0 {
@@ -48,7 +48,7 @@ impl Deadlines {
         }
     }
 
-    /// Returns a time before which no deadline passes.
+    /// Returns a lower bound on the next deadline.
     pub(super) fn earliest(&self) -> Duration {
         self.queue.peek().map_or(NEVER, |Reverse((at, _))| *at)
     }

@@ -21,7 +21,7 @@ use crate::replica::responder::{Output, QueryCaller};
 /// The event that a group of queries waits for.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// The applier's queue gets this entry.
+    /// The entry at this index enters the applier's queue.
     Index(LogIndex),
     /// The core confirms this read.
     Read(ReadId),
@@ -142,7 +142,7 @@ impl Queries {
         Some(caller.respond)
     }
 
-    /// Returns whether the wait of a query for the machine has ended since the last call.
+    /// Returns whether any query's wait for the machine to become ready has expired since the last call.
     pub(super) fn end_waits(&mut self, now: Duration) -> bool {
         let mut has_ended = false;
         for caller in self.callers.iter_mut().chain(self.overtaken.values_mut()) {

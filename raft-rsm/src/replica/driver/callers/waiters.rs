@@ -36,7 +36,8 @@ impl Waiters {
         self.queue.len()
     }
 
-    /// Returns the index and the form of each caller after the first `count`.
+    /// Skips the first `count` callers, and returns the entry index and the result `Form` of each remaining
+    /// one.
     pub(super) fn forms_after(&self, count: usize) -> VecDeque<(LogIndex, Form)> {
         self.queue.range(count..).map(|waiter| (waiter.id.index, waiter.respond.form())).collect()
     }

@@ -32,21 +32,21 @@ pub(super) struct ApplyStall {
 /// The entry that the state machine is applying.
 #[derive(Debug)]
 struct Current {
-    /// The last entry that the state machine has completed before.
+    /// The last entry that the state machine completed before the current one.
     after: LogIndex,
     since: Duration,
     is_late: bool,
     /// The latest term in which this node has led during this entry, and when to transfer its
     /// leadership next.
     lead: Option<(Term, Duration)>,
-    /// How long this node leads during this entry before it transfers its leadership.
+    /// How long this node stays leader while this entry is being applied, before it transfers its leadership.
     lead_max: Duration,
 }
 
 /// The actions that the driver must take because the state machine takes too long.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 struct Stalled {
-    /// The entry has just become late.
+    /// Whether the entry has just exceeded the timeout.
     is_news: bool,
     transfers_leadership: bool,
 }

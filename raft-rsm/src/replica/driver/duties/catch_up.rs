@@ -1,4 +1,4 @@
-//! Shows the progress of followers that catch up, and warns of a follower that gains nothing.
+//! Shows the progress of followers that catch up, and warns about a follower that makes no progress.
 //!
 //! A leader watches its followers (`catch_up/follower.rs`), and a follower watches itself. The duty
 //! takes a few samples a second, when heartbeats wake the driver.
@@ -34,7 +34,7 @@ pub(crate) struct CatchUps {
     leads_in: Option<Term>,
     /// The other members, while this node leads.
     followers: Vec<Watched>,
-    /// The commit index in the latest entries that a leader has sent to this node.
+    /// The commit index in the latest message with entries that this node has received from a leader.
     leader_commit: LogIndex,
     /// Measures how long this node takes to reach `leader_commit`.
     own: Rounds,
@@ -47,19 +47,19 @@ pub(crate) struct CatchUps {
 
 struct Watched {
     id: NodeId,
-    /// The incarnation that the configuration names. If it changes, the follower is watched anew.
+    /// The follower's incarnation according to the configuration. If it changes, the tracking starts over.
     incarnation: Option<Incarnation>,
     follower: Follower,
     /// When the follower has last responded, on the runtime's clock.
     heard_at: Option<Duration>,
-    /// The next warning is logged at this time at the earliest.
+    /// The earliest time for the next warning.
     warn_at: Duration,
     /// Whether a warning was logged, and the follower has not caught up since.
     is_reported: bool,
 }
 
 impl CatchUps {
-    /// Records the response of a follower to a heartbeat, or the commit index of the leader.
+    /// Records a follower's heartbeat response, or the leader's commit index.
     pub(crate) fn take_message(&mut self, envelope: &Envelope, state: &State) {
         let Envelope { from, incarnation, term, message, .. } = envelope;
         self.has_heartbeat |= matches!(
@@ -109,8 +109,8 @@ impl CatchUps {
         self.followers.iter_mut().find(|watched| watched.id == id)
     }
 
-    /// Returns whether a node catches up, or a sample is due. A leader sends heartbeats as long as a follower is
-    /// behind.
+    /// Returns whether a node is catching up, or a sample is due. A leader sends heartbeats as long as a
+    /// follower is behind.
     pub(super) fn has_work(&self, state: &State) -> bool {
         !self.shown.is_empty() || (self.has_heartbeat && state.now >= self.sample_at)
     }

@@ -20,11 +20,12 @@ const MEASURE_EACH: Duration = Duration::from_millis(500);
 /// The node measures the free space again once its writes have used an eighth of the last result. Subtracting
 /// its own writes is not enough, because snapshots and other programs use the same disk.
 const MEASURE_EACH_PART: u64 = 8;
-/// How long the report of a full disk is valid. A node repeats its report after each measurement.
+/// How long a member's report that its disk is full stays valid. A node repeats its report after each
+/// measurement.
 const REPORT_LASTS: Duration = Duration::from_secs(2);
 /// The number of election timeouts between two attempts to transfer the leadership.
 const TRANSFER_EACH_TIMEOUTS: u32 = 4;
-/// The most space that commands leave to a database in the data directory, in bytes.
+/// The upper limit for `margin_bytes`, the space kept free for a database in the data directory.
 const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 #[derive(Default)]
@@ -41,10 +42,10 @@ pub(crate) struct DiskSpace {
     /// After a command was refused: the size of the commands that did not fit, in bytes. The disk
     /// counts as full until this much space is free.
     wanted_bytes: u64,
-    /// The space that the log leaves to the machine's database, in bytes. The database needs room to store
-    /// the commands that the leader has accepted.
+    /// The space that is kept free for the machine's database, in bytes. The database needs room to store the
+    /// commands that the leader has accepted.
     margin_bytes: u64,
-    /// Whether the latest commit of that database has found the disk full.
+    /// Whether the latest commit of that database failed because the disk was full.
     is_database_full: bool,
     /// The value of `written_bytes` at the start of the measurement in progress.
     measuring: Option<u64>,
@@ -67,8 +68,8 @@ impl DiskSpace {
         DiskSpace { claim, ..self }
     }
 
-    /// On a shared disk, claims room for the accepted commands, and reads how much room the other replicas
-    /// leave.
+    /// On a shared disk, reserves space for accepted commands, and reads how much space the other replicas
+    /// leave free.
     fn follow_shared_room(&mut self) {
         if let Some(claim) = &mut self.claim {
             claim.set(self.unwritten_bytes);
@@ -133,7 +134,7 @@ impl DiskSpace {
         self.heard_at.insert(member, now);
     }
 
-    /// Records that a member that sleeps was alive at the time `at`.
+    /// Records that a sleeping member was alive at the time `at`.
     pub(super) fn heard_beat(&mut self, member: NodeId, at: Duration) {
         if let Some(heard_at) = self.heard_at.get_mut(member) {
             *heard_at = at.max(*heard_at);
@@ -226,8 +227,8 @@ impl DiskSpace {
             self.run(state);
         }
         let fits = !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state));
-        // During a transfer of the leadership, the command is not refused here. The core refuses it instead,
-        // with an error that sends the client to the next leader.
+        // During a leadership transfer, the command is not refused here. The core refuses it instead, with an
+        // error that sends the client to the next leader.
         if fits || state.node.transferring().is_some() {
             Ok(())
         } else {

@@ -56,8 +56,8 @@ enum Finding {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Heard {
     findings: Vec<Finding>,
-    /// This node's checksum at the index of the received checksum, if the two differ. This node sends it to
-    /// the other member, which might not have received it yet.
+    /// This node's checksum at the index of the received checksum, if the two differ. This node sends the
+    /// checksum back, because the other member may have missed the first transmission.
     answer: Option<ChecksumPoint>,
 }
 
@@ -143,8 +143,7 @@ impl Comparison {
         Heard { findings, answer }
     }
 
-    /// Forgets all earlier checksums of this node, because its state was replaced by that of a
-    /// snapshot.
+    /// Forgets all earlier checksums of this node, because its state was replaced by a snapshot.
     pub(crate) fn restored(&mut self, last: LogIndex) {
         self.last = self.last.max(last);
         self.own.clear();
@@ -246,11 +245,11 @@ fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
     [configuration.voters(), configuration.outgoing()].into_iter().filter(|set| !set.is_empty())
 }
 
-/// Returns whether the divergence of a member is over: the member differed from this node at the
-/// index `since`, and agrees with it at `own`. Once the checksums of two nodes differ, they stay
-/// different while both nodes only apply entries. So one of the two nodes must have replaced its
-/// state, for example by that of a snapshot. If the checksum began anew between the two indexes,
-/// the agreement does not prove this, and the divergence is not over.
+/// Returns whether the divergence of a member is over: the member differed from this node at the index `since`,
+/// and agrees with it at `own`. Once the checksums of two nodes differ, they stay different while both nodes
+/// only apply entries. So one of the two nodes must have replaced its state, for example by that of a snapshot.
+/// If the checksum was reset between the two indexes, the agreement does not prove this, and the divergence is
+/// not over.
 fn is_over(since: LogIndex, own: ChecksumPoint) -> bool {
     let run = |index: LogIndex| index.0.saturating_sub(1) / ANEW_EACH_ENTRIES;
     since <= own.index && run(since) == run(own.index)

@@ -1,7 +1,7 @@
-//! Knows when each follower has last answered the leader, and which followers are silent.
+//! Tracks when each follower last answered the leader, and which followers are silent.
 //!
-//! Only answers to heartbeats count, and the beats of hosts. Acknowledgements of entries do not, so this duty
-//! adds no work to a write.
+//! Only heartbeat responses and the hosts' beats count as answers. Acknowledgements of entries do not, so this
+//! duty adds no work to a write.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(crate) struct Followers {
     watched: Vec<Watched>,
     /// Whether a follower has returned or has lost its connection since the last run.
     has_news: bool,
-    /// When the first follower that is not in contact becomes silent.
+    /// The earliest time at which a follower with `is_in_contact == false` will count as silent.
     deadline: Duration,
     /// The value of [`crate::Status::silent`].
     pub(crate) silent: Vec<NodeId>,
@@ -27,7 +27,7 @@ pub(crate) struct Followers {
 
 struct Watched {
     id: NodeId,
-    /// The time of its last answer, or else of the first moment at which it could have answered.
+    /// When the follower last answered. If it has not answered yet, the earliest time at which it could have.
     heard_at: Duration,
     has_answered: bool,
     /// Whether the follower has answered since its connection last closed. If not, the leader sets a timer for
@@ -42,7 +42,7 @@ fn silence_max(state: &State) -> Duration {
 }
 
 impl Followers {
-    /// Records the response to a heartbeat. A response from another incarnation than the member's does not
+    /// Records the response to a heartbeat. A response from an incarnation other than the member's does not
     /// count, because that node has lost its disk.
     pub(crate) fn answered(&mut self, from: NodeId, incarnation: Incarnation, state: &State) {
         if has_member(state.node.configuration(), from, incarnation) {

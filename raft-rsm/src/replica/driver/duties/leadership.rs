@@ -26,7 +26,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    /// `successor` is the leader if it is another node than this one.
+    /// `successor` is the current leader, unless that is this node.
     fn result(&self, successor: Option<NodeId>) -> Result<NodeId, TransferError> {
         let successor = successor.filter(|successor| !self.is_chosen || *successor == self.to);
         successor.ok_or(TransferError::TimedOut { to: self.to })
@@ -34,7 +34,7 @@ impl Transfer {
 }
 
 impl LeadershipTransfer {
-    /// Begins a transfer for a caller. `preferred` is used if the caller has chosen none.
+    /// Begins a transfer for a caller. `preferred` is used as the target if the caller has not chosen one.
     pub(crate) fn transfer(
         &mut self,
         chosen: Option<NodeId>,

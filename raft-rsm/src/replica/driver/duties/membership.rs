@@ -1,4 +1,4 @@
-//! Checks and begins changes of the members. The core carries them out.
+//! Checks and begins membership changes. The core carries them out.
 //!
 //! A change first waits until the leader knows the incarnations of its nodes
 //! (`membership/incarnation_lookup.rs`). The core then adds new voters as learners, and promotes them
@@ -24,7 +24,7 @@ use crate::replica::responder::ChangeCaller;
 
 #[derive(Default)]
 pub(crate) struct Membership {
-    /// The change that the core has not got yet, with its caller and the caller's deadline.
+    /// The change that has not been passed to the core yet, with its caller and the caller's deadline.
     lookup: Option<(Box<IncarnationLookup>, ChangeCaller, Duration)>,
     /// Checks the versions of the voters that the current change adds. `None` once the change ends.
     new_voters: Option<NewVoters>,
@@ -110,7 +110,7 @@ impl Membership {
         callers.add_change(caller, deadline);
     }
 
-    /// Records that a message of this node has arrived.
+    /// Records that a message has arrived from the node `from`.
     pub(crate) fn heard(&mut self, from: NodeId, incarnation: Incarnation) {
         if let Some((lookup, ..)) = &mut self.lookup {
             lookup.heard(from, incarnation);
@@ -152,7 +152,7 @@ impl Membership {
             || state.node.configuration().is_joint()
     }
 
-    /// Returns the members of which the transport must accept any incarnation.
+    /// Returns the members for which the transport must accept any incarnation.
     pub(super) fn looked_up(&self) -> &[Member] {
         self.lookup.as_ref().map_or(&[], |(lookup, ..)| &lookup.asked)
     }
@@ -177,7 +177,7 @@ impl Membership {
         }
     }
 
-    /// Takes the result of the core's change.
+    /// Handles the result that the core reports for a membership change.
     pub(crate) fn ended(
         &mut self,
         result: Result<Configuration, MembershipError>,

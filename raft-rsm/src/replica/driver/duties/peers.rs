@@ -40,7 +40,8 @@ pub(crate) struct Peers {
     has_forked: bool,
     check: StartCheck,
     calls: CallSchedule,
-    /// The text of the wait that the driver has last reported. It keeps the driver from logging a wait twice.
+    /// The text of the latest `Wait` that the driver has reported. It keeps the driver from logging a wait
+    /// twice.
     waits_for: Option<String>,
 }
 
@@ -52,7 +53,7 @@ pub(crate) fn was_member(id: NodeId, restored: &Restored) -> bool {
 }
 
 impl Peers {
-    /// `listed` are the nodes of the connector.
+    /// `listed` holds the nodes that the connector was created with.
     pub(super) fn new(listed: Vec<NodeId>, was_member: bool, state: &mut State) -> Peers {
         let node = &state.node;
         let timeout = state.election_timeout();

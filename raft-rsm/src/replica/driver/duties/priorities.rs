@@ -34,7 +34,7 @@ pub(crate) struct Priorities {
     /// The voters whose offers this leader gets.
     candidates: Vec<Candidate>,
     trial: Option<Trial>,
-    /// Until this time, this node keeps a leadership, because an operator has chosen it.
+    /// Until this time, this node ignores the priorities, because an operator has chosen it as the leader.
     chosen_until: Duration,
 }
 
@@ -55,8 +55,8 @@ struct Trial {
     until: Duration,
 }
 
-/// Notices that one index takes too long to reach another index, which keeps growing. For example, the match
-/// index of a follower chases the last index of the leader.
+/// Detects when one index lags for too long behind another index that keeps growing. For example, a follower's
+/// match index lags behind the leader's last index.
 #[derive(Default)]
 struct Lag {
     /// The value that the growing index had at the time `since`.
@@ -190,7 +190,7 @@ impl Priorities {
         }
     }
 
-    /// The peer may have crashed, so its wait begins anew.
+    /// The peer may have crashed, so the leader restarts its wait for that peer.
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
         self.candidates.retain(|candidate| candidate.id != peer);
     }
@@ -212,9 +212,8 @@ impl Priorities {
     }
 }
 
-/// Returns whether this leader may transfer its leadership now. It must not do so during a change of the
-/// members: the transfer would abort the change, and the change may be about to remove the target of the
-/// transfer.
+/// Returns whether this leader may transfer its leadership now. It must not do so during a membership change:
+/// the transfer would abort the change, and the change may be about to remove the target of the transfer.
 fn may_hand_over(state: &State, membership: &Membership) -> bool {
     state.leadership().is_some()
         && state.node.transferring().is_none()

@@ -20,12 +20,12 @@ pub(crate) struct Routes {
     configuration: Configuration,
     /// Members that have left recently, and until when each of them stays reachable.
     leaving: Vec<(Member, Duration)>,
-    /// The term and the sender of the last message of a leader.
+    /// The term and the sender of the latest message from a leader.
     heard: Option<(Term, NodeId, Incarnation)>,
     /// The leader at the time when the transport got its current list of peers.
     leader: Option<Leader>,
-    /// Members of which the transport must accept any incarnation, each with its address and
-    /// without an incarnation.
+    /// Members for which the transport must accept any incarnation, each with its address and without an
+    /// incarnation.
     any_incarnation: Vec<Member>,
     /// Whether `any_incarnation` has changed since the transport got its current list of peers.
     is_outdated: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Routes {
 type Leader = (NodeId, Option<Incarnation>);
 
 impl Routes {
-    /// Records a message of the current leader.
+    /// Records a message from the current leader.
     pub(crate) fn heard_leader(&mut self, term: Term, id: NodeId, incarnation: Incarnation) {
         self.heard = Some((term, id, incarnation));
     }

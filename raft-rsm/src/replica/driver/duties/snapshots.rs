@@ -29,9 +29,9 @@ use crate::status::Status;
 
 /// The pause after a snapshot that did not fit on the disk.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
-/// The shortest time between two attempts of a snapshot that seems too large for the disk.
+/// The shortest time between two attempts to take a snapshot that seems too large for the disk.
 const TRY_EACH: Duration = Duration::from_secs(30);
-/// The pause after a machine with a database had nothing to store.
+/// The pause after a snapshot was skipped because a machine with a database had nothing new to store.
 const SKIP_PAUSE: Duration = Duration::from_secs(1);
 
 /// All times are on the runtime's clock.
@@ -53,17 +53,17 @@ pub(crate) struct Snapshots {
     paused_until: Duration,
     /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
     database: Option<Database>,
-    /// The size at which the last snapshot has filled the disk, in bytes. 0 if that snapshot was stored
-    /// completely.
+    /// The size that the last snapshot had reached when the disk became full, in bytes. 0 if that snapshot was
+    /// stored completely.
     unfit_bytes: u64,
     /// From this time on, the node tries a snapshot that seems too large: the state may have shrunk.
     try_at: Duration,
-    /// The last entry of the snapshot that the applier must restore, and since when.
+    /// The last entry of the snapshot that the applier must restore, and when the restore was requested.
     restoring: Option<(EntryId, Duration)>,
     /// Whether a snapshot or a save has become due while the state was ahead of the disk, and the disk
     /// has not caught up since.
     waits_for_disk: bool,
-    /// Whether a snapshot or a stub may become due through time alone.
+    /// Whether a snapshot or a stub may become due merely because time passes, without new entries.
     pub(super) has_plans: bool,
 }
 
@@ -135,8 +135,8 @@ impl Snapshots {
         self.newest.is_some() && log.applied >= log.snapshot
     }
 
-    /// Returns the extent of the log. Also updates the limit for its growth, because a host changes the share
-    /// of each replica over time.
+    /// Returns the log's size and key indexes. Also updates the log's growth limit, because a host changes each
+    /// replica's share of its log budget over time.
     fn measure_log(&mut self, state: &State, disk: &DiskSpace) -> LogExtent {
         let growth_bytes_max = state.options.snapshot_log_bytes.min(state.log_share_bytes);
         self.compaction.set_growth_bytes_max(growth_bytes_max);

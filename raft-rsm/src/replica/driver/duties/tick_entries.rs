@@ -17,7 +17,7 @@ pub(crate) struct TickEntries {
     heard_at: NodeMap<Duration>,
     /// Whether a follower has returned since the last run. It may have restarted.
     has_returned: bool,
-    /// The latest term in which the clock of this node has run.
+    /// The latest term in which this node's `LogClock` was running.
     term: Term,
     /// When the next tick entry was due at the end of the last run.
     tick_at: Option<Duration>,
@@ -34,7 +34,7 @@ impl TickEntries {
         }
     }
 
-    /// Records that a follower that sleeps was alive at the time `at`.
+    /// Records that a sleeping follower was alive at the time `at`.
     pub(super) fn heard_beat(&mut self, follower: NodeId, at: Duration) {
         if let Some(heard_at) = self.heard_at.get_mut(follower) {
             *heard_at = at.max(*heard_at);

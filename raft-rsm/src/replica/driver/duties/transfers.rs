@@ -34,12 +34,12 @@ struct Running {
     /// The slot that passes the follower's answers to the task of the transfer.
     answers: Arc<Answers>,
     progress: Progress,
-    /// Whether the image comes from a read view.
+    /// Whether the image is streamed from a read view of the database, and not from a stored snapshot.
     is_streamed: bool,
 }
 
 impl Running {
-    /// Whether the task still counts the bytes of the image, and so has sent nothing.
+    /// Whether the task is still measuring the image's length, and so has sent nothing yet.
     fn is_counting(&self) -> bool {
         self.is_streamed && self.answers.streamed_bytes().is_none()
     }
@@ -92,7 +92,7 @@ impl Transfers {
         self.alive_until(peer, Duration::ZERO);
     }
 
-    /// Passes the answer of a follower to the task of its transfer, unless that one has ended.
+    /// Passes a follower's answer to the task that sends it the snapshot, unless the transfer has ended.
     pub(crate) fn take_response(&mut self, response: SnapshotResponse) {
         let running = self.running.get_mut(&response.from);
         let Some(running) = running.filter(|it| it.id == response.transfer) else { return };
@@ -202,8 +202,8 @@ impl Transfers {
         })
     }
 
-    /// If a follower needs the entries after a streamed snapshot, returns the size of its image. A size
-    /// that is not known yet counts as the greatest.
+    /// If a follower needs the entries after a streamed snapshot, returns the size of its image. A size that is
+    /// not known yet is treated as the largest possible size.
     pub(super) fn streamed_bytes(&self) -> Option<u64> {
         let running = self.running.values().filter(|running| running.is_streamed);
         let running = running.map(|running| running.answers.streamed_bytes().unwrap_or(u64::MAX));

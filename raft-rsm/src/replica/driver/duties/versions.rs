@@ -123,7 +123,7 @@ impl Versions {
             .is_some_and(|entry| entry.term == state.node.term() && entry.index > state.applied)
     }
 
-    /// Lets the entry of a named command have its fingerprint, if all members can read it.
+    /// Adds the fingerprint to a named command's entry, if all members can read fingerprints.
     pub(super) fn admit_fingerprint(
         &self,
         draft: &mut Draft,
@@ -142,7 +142,7 @@ impl Versions {
         Ok(())
     }
 
-    /// Refuses a command of a leader if it needs a version that is not active yet: some member may
+    /// Refuses a command at the leader if the command needs a version that is not active yet: some member may
     /// be unable to read the command.
     pub(super) fn admit(&mut self, needs: u32, state: &State) -> Result<(), ProposeError> {
         let own = state.own_version;
@@ -179,7 +179,7 @@ impl Versions {
         state.other_members().into_iter().filter(|id| self.lacks(*id, version)).collect()
     }
 
-    /// Returns the members that keep a version of this leader's program from being activated.
+    /// Returns the members that prevent the activation of a version that this leader offers.
     pub(super) fn awaited(&self, state: &State) -> Vec<NodeId> {
         let library = state.program().offered_library();
         if library <= state.library_version || !state.leads() {
@@ -194,7 +194,7 @@ impl Versions {
         state.other_members().into_iter().filter(|id| !has_all(*id)).collect()
     }
 
-    /// Returns whether a member has not told that it has `version`.
+    /// Returns whether a member has not reported that it supports `version`.
     fn lacks(&self, member: NodeId, version: u32) -> bool {
         self.told.get(member).is_none_or(|(told, _)| told.machine < version)
     }

@@ -20,18 +20,18 @@ use raft_core::{EntryId, Term};
 pub(super) struct Estimate {
     /// The estimated log time at `contact`.
     time: Duration,
-    /// The time with a leader from the last change of the log until `contact`.
+    /// How long the cluster had a leader between the last change to the log and `contact`.
     since_append: Duration,
     /// The last entry of the log.
     last: EntryId,
     /// The latest sign of a working leader. `None` before the first one.
     contact: Option<Contact>,
-    /// The most time without a message that counts as log time if the same leader is not heard again. A leader
-    /// sends nothing between two heartbeats, so it may have led for this long after its last message.
+    /// The longest silence that counts as log time if the same leader is not heard again. A leader sends
+    /// nothing between two heartbeats, so it may have led for this long after its last message.
     heartbeat_interval: Duration,
-    /// The most time without a message that counts as log time if the same leader is heard again. A longer gap
-    /// does not count in full: this process may have been paused, and the message may be an old one from a
-    /// leader that has failed since.
+    /// The longest silence that counts as log time if the same leader is heard again. A longer gap does not
+    /// count in full: this process may have been paused, and the message may be an old one from a leader that
+    /// has failed since.
     election_timeout: Duration,
 }
 

@@ -10,12 +10,12 @@ use raft_core::LogIndex;
 
 /// A portion ends once its commands have this many bytes.
 const PORTION_BYTES: usize = 512 * 1024;
-/// Beyond this total size, large commands do not wait.
+/// If the waiting large commands exceed this total size, they are no longer delayed.
 const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// The time for short commands after each portion.
+/// How long short commands have the log to themselves after each portion.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Large commands wait only for this time after the latest short command.
+/// Large commands are delayed only if a short command has arrived within this time.
 const SHARED: Duration = Duration::from_millis(100);
 
 /// The large commands that wait to enter the log. All times are on the runtime's clock.

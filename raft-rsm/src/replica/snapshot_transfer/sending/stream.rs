@@ -26,7 +26,7 @@ pub(super) struct Stream {
     /// The bytes from the offset `start` on, which the receiver may still need.
     kept: BytesMut,
     start: u64,
-    /// `None` only while this value is dropped.
+    /// `None` only while this value is being dropped.
     writer: Option<(Pieces, JoinHandle<()>)>,
 }
 

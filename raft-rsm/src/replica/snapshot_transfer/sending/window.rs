@@ -28,11 +28,11 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// is long because there is no progress while a receiver makes a large image durable.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The most chunks in flight after a loss. The loss may mean that the receiver runs release 0.1.1 or earlier,
-/// which drops the chunks beyond this number while its disk is busy.
+/// The maximum number of chunks in flight after a loss. The loss may mean that the receiver runs release 0.1.1
+/// or earlier, which drops the chunks beyond this number while its disk is busy.
 const CHUNKS_AFTER_LOSS: usize = 8;
 
-/// After a loss, one more chunk may be in flight whenever this many have arrived.
+/// After a loss, the limit on chunks in flight grows by one each time this many chunks are confirmed.
 const CHUNKS_FOR_ONE_MORE: usize = 64;
 
 /// The state of one transfer on the sender's side. All offsets are offsets in the image, in bytes.

@@ -1,4 +1,4 @@
-//! Decides whether one follower keeps up, catches up, or gains nothing.
+//! Decides whether one follower is keeping up, is catching up, or is making no progress.
 //!
 //! All times here are on a clock that runs only while the follower responds to heartbeats. So a dead follower
 //! causes no warning. If a follower is often disconnected, the warning comes later.
@@ -11,7 +11,7 @@ use super::super::transfers::Progress;
 use super::rounds::Rounds;
 use crate::replica::snapshot_transfer::sending::TransferResult;
 
-/// How long a follower may gain nothing, in addition to the time that a message needs on the link.
+/// How long a follower may go without progress, in addition to a message's transmission time.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The speed of the slowest link that is expected: half of 250 kbit/s. The leader sees no progress while one
@@ -24,8 +24,8 @@ const SYNC_MAX: Duration = Duration::from_secs(60);
 /// This many failed transfers in a row cause a warning.
 const FAILED_MAX: u32 = 3;
 
-/// A follower that needs another snapshot after this many causes a warning. A second snapshot is
-/// normal if the leader has compacted its log during the first transfer.
+/// The leader warns if a follower has received this many snapshots and needs yet another one. A second snapshot
+/// is normal if the leader has compacted its log during the first transfer.
 const DELIVERED_MAX: u32 = 2;
 
 /// The leader's view of a follower at one moment.
@@ -37,9 +37,9 @@ pub(super) struct Sample {
     pub(super) needs_snapshot: bool,
     /// The transfer of a snapshot that is in progress.
     pub(super) transfer: Option<Progress>,
-    /// Whether the leader still builds the snapshot, or is busy with other transfers.
+    /// Whether the leader is still building the snapshot, or is busy with other transfers.
     pub(super) waits_for_leader: bool,
-    /// The largest size of a chunk of a snapshot.
+    /// The maximum size of a snapshot chunk.
     pub(super) chunk_bytes: usize,
     /// The follower keeps up as long as it gets each entry within this time.
     pub(super) lag_max: Duration,
@@ -105,7 +105,7 @@ pub(super) struct Follower {
     previous_matched: LogIndex,
     /// The received part of the snapshot in the previous sample, in bytes.
     previous_received_bytes: u64,
-    /// When the follower has last gained something, or has had nothing to gain.
+    /// When the follower last made progress, or had nothing left to receive.
     gained_at: Duration,
     /// When the follower has last stored entries, or has had none to store.
     stored_at: Duration,
@@ -125,7 +125,7 @@ struct Failed {
     /// The most bytes that one of these transfers has delivered. A transfer that gets further ends the
     /// warning.
     received_bytes: u64,
-    /// Whether the latest one was refused as too long.
+    /// Whether the follower refused the latest transfer because the image was too long.
     is_too_long: bool,
 }
 
@@ -219,7 +219,7 @@ impl Follower {
         }
     }
 
-    /// Whether a step that may take the time `step` has taken too long.
+    /// Whether a step that began at `since`, and is expected to take up to `step`, is overdue.
     fn is_overdue(&self, since: Duration, step: Duration) -> bool {
         self.clock.saturating_sub(since) >= PATIENCE.saturating_add(step)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 
-/// The growth of a lag counts only if the rounds take at least this long.
+/// A growing lag is reported only if the catch-up rounds (see `Rounds`) take at least this long.
 const LONG_ROUND: Duration = Duration::from_secs(10);
 
 /// In each *round*, the node gets the entries that the leader had when the round began (diss. §4.2.1).
@@ -19,7 +19,7 @@ pub(super) struct Rounds {
     lacked: u64,
     /// The durations of the two previous rounds since `kept_up_at`, the later one first.
     took: [Duration; 2],
-    /// When the node has last had all entries, or has completed a round within the allowed lag.
+    /// When the node last had all entries, or completed a round within the allowed lag.
     kept_up_at: Duration,
 }
 

@@ -1,11 +1,10 @@
-//! Finds out which incarnation of a node a change of membership means, if the change does not name
-//! one.
+//! Finds out which incarnation of a node a membership change refers to, if the change does not name one.
 //!
-//! An incarnation identifies one data directory of a node. A node that has lost its disk runs with
-//! a new incarnation, but the configuration still names the old one. If the leader took a request
-//! to add this node literally, it would find the node in the configuration, and report success
-//! without an effect. So the leader first waits for a message of the node, which contains its
-//! incarnation. Meanwhile, the transport accepts any incarnation of the node.
+//! An incarnation identifies one data directory of a node. A node that has lost its disk runs with a new
+//! incarnation, but the configuration still names the old one. If the leader took a request to add this node
+//! literally, it would find the node in the configuration, and report success without an effect. So the leader
+//! first waits for a message from the node, which contains its incarnation. Meanwhile, the transport accepts
+//! any incarnation of the node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,17 +15,17 @@ use crate::error::MembershipError;
 use crate::membership::MembershipChange;
 use crate::replica::driver::state::State;
 
-/// How long the leader waits for a message of each node. A node that runs needs up to two or three
-/// seconds to connect to the leader, because it pauses between its attempts.
+/// How long the leader waits for a message from each node. A node that is up needs up to two or three seconds
+/// to connect to the leader, because it pauses between its attempts.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
 
-/// A change of membership that waits until the leader has heard the nodes that it names.
+/// A membership change that waits until the leader has heard from the nodes in `asked`.
 pub(super) struct IncarnationLookup {
     pub(super) change: MembershipChange,
-    /// The nodes to hear, with their addresses and without an incarnation. These are the members for
-    /// which the configuration names an incarnation, and the change does not.
+    /// The nodes that the leader waits to hear from, with their addresses and without an incarnation. These are
+    /// the members for which the configuration names an incarnation, and the change does not.
     pub(super) asked: Vec<Member>,
-    /// The incarnation of each node that was heard.
+    /// The incarnation of each node that the leader has heard from.
     heard: BTreeMap<NodeId, Incarnation>,
     /// When to stop waiting, on the runtime's clock.
     pub(super) until: Duration,
@@ -56,7 +55,7 @@ impl IncarnationLookup {
         self.heard.len() == self.asked.len() || self.until <= state.now || !state.leads()
     }
 
-    /// Returns the change with the incarnations that were heard. A silent member keeps the
+    /// Returns the change with the incarnations that the nodes have reported. A silent member keeps the
     /// incarnation that it has in the configuration.
     pub(super) fn result(self, state: &State) -> Result<MembershipChange, MembershipError> {
         let configuration = state.node.configuration();

@@ -18,14 +18,14 @@ use crate::versions;
 /// The leader repeats its question after this time.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
 
-/// An answer counts for this long, because the node may restart with another program.
+/// An answer is valid only for this long, because the node may restart with another program.
 const ANSWER_LASTS: Duration = Duration::from_secs(2);
 
-/// A node that has acknowledged entries must tell its version within this time. Release 0.1.0 never
-/// tells one, and other old programs may stop before they can answer.
+/// A node that has acknowledged entries must report its version within this time. Release 0.1.0 never reports
+/// one, and other old programs may stop before they can answer.
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
 
-/// The leader's knowledge of the programs of the voters that a change adds.
+/// What the leader knows about the program versions of the voters that a change adds.
 #[derive(Debug, Default)]
 pub(super) struct NewVoters {
     programs: BTreeMap<NodeId, Knowledge>,
@@ -37,9 +37,9 @@ pub(super) struct NewVoters {
 enum Knowledge {
     /// The node has acknowledged no entry. Perhaps it has not been started yet.
     Unheard,
-    /// The node had acknowledged an entry at this time, but has told no version.
+    /// The node had acknowledged an entry at this time, but has not reported a version.
     Silent(Duration),
-    /// The node has told these versions at this time.
+    /// The node reported these versions at this time.
     Told(Program, Duration),
 }
 
@@ -75,15 +75,15 @@ impl NewVoters {
         Ok(self.ask_at.unwrap_or(NEVER))
     }
 
-    /// Records the version that a node has told, if the leader has asked it as a new voter.
+    /// Records the version that a node has reported, if the leader has asked it as a new voter.
     pub(super) fn heard(&mut self, from: NodeId, told: Program, now: Duration) {
         if let Some(program) = self.programs.get_mut(&from) {
             *program = Knowledge::Told(told, now);
         }
     }
 
-    /// Returns whether all new voters have recently told at least the versions `active` and `library`, or why one
-    /// of them is refused.
+    /// Returns whether all new voters have recently reported at least the versions `active` and `library`, or
+    /// why one of them is refused.
     fn judge(&self, active: u32, library: u32, now: Duration) -> Result<bool, String> {
         let mut all = true;
         for (id, program) in self.programs.iter().filter(|_| active > versions::UNKNOWN) {

@@ -12,7 +12,7 @@ const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
 
 pub(super) struct CallSchedule {
     pause: Duration,
-    /// The end of the pause of each node. `Duration::MAX` while its call is in progress.
+    /// When each node's pause ends. `Duration::MAX` while its call is in progress.
     busy_until: NodeMap<Duration>,
     /// The nodes that were passed to [`CallSchedule::want`] since the last [`CallSchedule::begin`].
     wanted: BTreeSet<NodeId>,
@@ -26,7 +26,7 @@ impl CallSchedule {
         CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
     }
 
-    /// Returns when a node of the last [`CallSchedule::begin`] may be asked again.
+    /// Returns when the next of the nodes from the last [`CallSchedule::begin`] may be asked again.
     pub(super) fn next_deadline(&self) -> Duration {
         self.next_deadline
     }

@@ -30,8 +30,8 @@ pub(super) struct History {
     is_member: bool,
     /// Whether the node has started with a damaged log, which may lack its latest configurations.
     pub(super) has_lost_entries: bool,
-    /// Whether a committed configuration has the incarnations of a majority of its voters. Each
-    /// later leader has this configuration.
+    /// Whether a committed configuration records an incarnation for a majority of its voters. Each later leader
+    /// has this configuration.
     is_founded: bool,
     configuration: Configuration,
     /// The nodes that are known to have this node's history.
@@ -39,7 +39,7 @@ pub(super) struct History {
     /// The last leader that this node followed while it could not yet tell clusters apart. This
     /// node's log may still lack the configuration that names this leader.
     first_leader: Option<Named>,
-    /// The nodes that may belong to another cluster, and whether their status has confirmed this.
+    /// The *suspects*: nodes that may belong to another cluster, each with whether its status confirms this.
     suspects: BTreeMap<NodeId, (Incarnation, bool)>,
 }
 
@@ -65,7 +65,7 @@ pub(super) enum Relation {
 }
 
 impl Relation {
-    /// Whether the term and the log of the peer say something about this node's cluster.
+    /// Whether the peer's term and log are evidence about this node's cluster.
     pub(super) fn is_witness(self) -> bool {
         self == Relation::Witness
     }

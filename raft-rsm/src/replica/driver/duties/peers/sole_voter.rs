@@ -13,14 +13,14 @@ use super::history::names;
 use crate::status::Status;
 use crate::transport::Packet;
 
-/// How long a sole voter with `verify_start` waits for unknown nodes to dial it. Nodes that have a
-/// leader dial at least once a second. Nodes without one dial only at an election.
+/// How long a sole voter with `verify_start` waits for unknown nodes to dial it (connect to it). Nodes that
+/// have a leader dial at least once a second. Nodes without one dial only at an election.
 pub(super) const DIALED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct SoleVoter {
     own: (NodeId, Incarnation),
-    /// The last index at the start, or when the node became the only voter. `None` while there are
-    /// other voters.
+    /// The last log index at startup, or when the node became the only voter. `None` while there are other
+    /// voters.
     since: Option<LogIndex>,
     has_led: bool,
 }

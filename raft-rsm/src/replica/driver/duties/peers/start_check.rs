@@ -33,15 +33,15 @@ const PREFERRED_TIMEOUTS: u32 = 4;
 
 pub(super) struct StartCheck {
     own: NodeId,
-    /// The last entry of this node at its start.
+    /// This node's last entry at startup.
     start_last: EntryId,
-    /// The configuration of this node at its start.
+    /// This node's configuration at startup.
     start_configuration: Configuration,
     /// The nodes that the connector was created with.
     listed: Vec<NodeId>,
     /// The nodes that have sent packets to a sole voter, each with the time of its last packet.
     dialers: BTreeMap<NodeId, Duration>,
-    /// When the node stops waiting for silent nodes. `None` if it verifies its start.
+    /// When the node stops waiting for silent nodes. `None` with `verify_start`, which waits indefinitely.
     wait_until: Option<Duration>,
     /// The node waits at least until this time, even if no answer is missing.
     not_before: Duration,
@@ -175,7 +175,7 @@ impl StartCheck {
         self.newest().members().into_iter()
     }
 
-    /// Returns the nodes that a verified start needs, and that did not answer when they were asked.
+    /// Returns the nodes whose answer `verify_start` requires, but that did not answer when they were asked.
     pub(super) fn overdue(&self) -> Vec<NodeId> {
         if !self.is_waiting() || self.wait_until.is_some() {
             return Vec::new();
@@ -270,7 +270,8 @@ impl StartCheck {
             return false;
         }
         self.has_news = false;
-        // Forgets nodes that no longer dial this one: a removed node may stop without ever answering.
+        // Forgets nodes that no longer send packets to this one: a removed node may stop without ever
+        // answering.
         self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
         let targets = self.targets();
         let has_waited = match self.wait_until {
@@ -327,7 +328,8 @@ impl StartCheck {
         (last, index)
     }
 
-    /// Returns the configuration of the most up-to-date log among those of this node and the witnesses.
+    /// Returns the configuration from the most up-to-date log, comparing this node's log and the witnesses'
+    /// logs.
     fn newest(&self) -> &Configuration {
         let theirs = self.witnesses.values().map(|it| (it.last, &it.configuration));
         let all = theirs.chain([(self.start_last, &self.start_configuration)]);

@@ -10,7 +10,7 @@ use raft_core::{NodeId, Term};
 
 use crate::replica::driver::state::State;
 
-/// The wait of a node without recent attempts, in election timeouts.
+/// How long a node without recent attempts must be healthy before it gets the leadership, in election timeouts.
 const WAIT_MIN_TIMEOUTS: u32 = 6;
 const DOUBLINGS_MAX: u32 = 5;
 /// The attempts of a node are forgotten this many election timeouts after the last one has begun.
@@ -49,7 +49,7 @@ impl Attempts {
         }
     }
 
-    /// Counts a hand-over by this node, whether it will succeed or not.
+    /// Counts this node's leadership transfer as an attempt by `to`, whether or not it succeeds.
     pub(super) fn begin(&mut self, to: NodeId, state: &State) {
         self.expected = Some(to);
         self.count(to, state);

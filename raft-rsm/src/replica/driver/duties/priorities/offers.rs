@@ -1,4 +1,4 @@
-//! A healthy follower with a priority regularly offers its leader to take over.
+//! A healthy follower with a priority regularly sends its leader an offer to take over the leadership.
 
 use std::time::Duration;
 

@@ -25,10 +25,10 @@ use crate::versions;
 const KEPT: Duration = Duration::from_secs(60);
 /// The shortest time between two attempts to replace a whole snapshot by a stub.
 const REPLACE_AGAIN: Duration = Duration::from_secs(1);
-/// A stub replaces a whole snapshot at once if the free space is less than a 16th of its size.
+/// A stub replaces a whole snapshot at once if the free space is less than a 16th of the snapshot's size.
 const FREE_MIN_PART: u64 = 16;
 
-/// The state of a node on which the decisions depend.
+/// The facts about the node that this file's decisions depend on.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Situation {
     pub(super) now: Duration,
@@ -39,7 +39,7 @@ pub(super) struct Situation {
     pub(super) image_bytes: Option<u64>,
     /// Whether the log has grown enough for a compaction.
     pub(super) has_grown: bool,
-    /// Whether a follower that answers waits for a snapshot.
+    /// Whether a responsive follower is waiting for a snapshot.
     pub(super) is_awaited: bool,
     /// The size of the log, in bytes.
     pub(super) log_bytes: u64,
@@ -131,7 +131,7 @@ impl Database {
         self.unsaved_bytes = self.unsaved_bytes.saturating_add(bytes as u64);
     }
 
-    /// Records that the applier's queue has got work that includes a save.
+    /// Records that work which includes a save was queued for the applier.
     pub(super) fn saving(&mut self) {
         self.unsaved_bytes = 0;
     }

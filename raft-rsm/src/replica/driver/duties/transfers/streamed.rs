@@ -31,7 +31,7 @@ impl Streamed {
         self.followers.insert(to, Follower { image_bytes, until, goal });
     }
 
-    /// Forgets the followers that need the log no longer.
+    /// Forgets the followers that no longer need the log.
     pub(super) fn update(&mut self, state: &State) {
         if self.followers.is_empty() {
             return;
