@@ -1,14 +1,16 @@
-//! The two tasks of a host that replace the timers of its sleeping replicas. One task sends the *beats*, which
-//! tell the other hosts that this host works. The other task wakes the affected replicas after a host session
-//! has begun or ended. `raft_core::sleep` explains these terms.
+//! Two tasks that replace the timers of a host's sleeping replicas. One task sends the *beats*, which tell
+//! the other hosts that this host is up. The other task wakes the affected replicas when a host session
+//! begins or ends. `raft_core::sleep` explains these terms.
 //!
-//! Invariant: the beats keep a host session open only while the replicas of this host can act. Suppose that
-//! the disk hangs, or that a state machine blocks a lane, while the beats go on as usual. The followers on
-//! other hosts would keep sleeping, and would never replace the leaders that are stuck here. So the task
-//! watches the lanes and the disk, and the beats of a stuck host end its host sessions.
+//! Invariant: the beats keep a host session open only while this host's replicas can make progress. Suppose
+//! that the disk hangs, or that a state machine blocks a lane, while the beats go on as usual. The followers
+//! on other hosts would keep sleeping, and would never replace the leaders that are stuck here. So the beat
+//! task monitors the lanes and the disk. If either is stuck, the beats carry a flag that ends this host's
+//! sessions.
 //!
-//! Invariant: after a change of a host session, each replica with a peer on that host is woken with a permit.
-//! A sleeping replica has no timer, so it would not notice the change in any other way.
+//! Invariant: when the session with another host begins or ends, each replica with a peer on that host is
+//! woken with a *permit*. A sleeping replica has no timer, so it would not notice the change in any other
+//! way. The permits come from a semaphore, which limits how many woken replicas are active at once.
 
 use std::collections::BinaryHeap;
 use std::pin::pin;
@@ -28,21 +30,23 @@ use crate::Runtime;
 use crate::host::link::HostSet;
 use crate::sync::{Permits, Watcher, lock};
 
-/// Normally the host wakes replicas as fast as it gets permits. But for this time after a change of a host
-/// session, or after a request to a replica without a leader, it pauses for [`STEP_PAUSE`] after every
-/// [`STEP`] replicas. Otherwise the messages of the woken replicas would fill the queues, and would delay the
-/// elections for which clients wait.
+/// How long the host slows down its wake-ups after a host session begins or ends, or after a leaderless
+/// replica receives a request.
+///
+/// Normally the host wakes replicas as fast as permits become free. During this period, it pauses for
+/// [`STEP_PAUSE`] after every [`STEP`] replicas. Otherwise the woken replicas would fill the queues with
+/// messages, and so delay the elections that clients are waiting for.
 const SLOW_FOR: Duration = Duration::from_millis(50);
 const STEP: usize = 16;
 const STEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// A host counts as stuck if a lane has run no new task for this many election timeouts. The limit is high
-/// because an overloaded lane is late too. If an overloaded host counted as stuck, its groups would start
-/// elections, and these would add to the load.
+/// because a lane that is merely overloaded also runs its tasks late. If an overloaded host counted as stuck,
+/// its groups would start elections, and these would add to the load.
 const STUCK_TIMEOUTS: u32 = 8;
 
-/// A disk counts as hanging if one write of the log takes this many election timeouts. With the default
-/// options, this time equals `write_stall_max`.
+/// A disk counts as hanging if one write to the shared log takes this many election timeouts. With the
+/// default options, this time equals `write_stall_max`.
 const HANGING_TIMEOUTS: u32 = 10;
 
 /// Starts both tasks. They end after [`Routes::stop`].
@@ -82,19 +86,20 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         host.contacts.beat_all(timeout, is_stuck || disk_hangs);
         drop(parts);
         // Send beats at least as often as the default heartbeat interval, even if the replicas here have a
-        // longer one. Another host that has no replicas yet uses the default timing, and would otherwise take
-        // this host for silent.
+        // longer one. Another host that has no replicas yet uses the default timing, and would otherwise time
+        // out between two beats.
         runtime.sleep(interval.min(defaults.heartbeat_interval)).await;
     }
 }
 
-/// Wakes the replicas that have a peer on a host whose host session has changed. Each woken replica gets a
-/// permit, which it holds for at most one turn. So only a limited number of them work at the same time.
+/// Whenever the session with another host begins or ends, wakes the replicas that have a peer on that host.
+/// Each woken replica gets a permit, which it holds for at most one turn. This limits how many of these
+/// replicas are active at once.
 async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     let changed = &routes.host.contacts.changed;
     let permits = Permits::new(routes.host.turns_max);
     let has_changed = async || Watcher::new(changed).until(|it| !it.is_empty()).await;
-    // The changed hosts whose replicas have not all been woken yet.
+    // The hosts whose sessions have changed. The set is cleared once all affected replicas have been woken.
     let mut hosts = HostSet::default();
     loop {
         if hosts.is_empty() {
@@ -107,8 +112,8 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
         let changed_at = runtime.now();
         let mut remaining = wake_awaited(&routes, hosts, changed_at);
         let wake_all = async {
-            // Each host wakes its replicas with the highest priorities first. So the preferred voter of a group
-            // usually campaigns before the others.
+            // Every host wakes its replicas in descending order of priority, so a group's preferred voter
+            // usually campaigns before the other voters.
             while let Some((_, group)) = remaining.pop() {
                 let permit = permits.acquire().await.ok();
                 match routes.link(group) {
@@ -131,12 +136,13 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     }
 }
 
-/// Wakes two kinds of urgent replicas at once, without permits. The first kind is each replica whose timers
-/// run. The second kind is each replica that has a peer on one of `hosts` and has had a recent request. Of
-/// the second kind, only the `turns_max` replicas with the latest requests are woken.
+/// Wakes the urgent replicas immediately, without permits. A replica is urgent if its timers are running. It
+/// is also urgent if it has a peer on one of `hosts` and has recently received a request. At most `turns_max`
+/// replicas are woken for this second reason, starting with the most recent request.
 ///
-/// Returns all replicas that have a peer on one of `hosts`, with their priorities. The result includes the
-/// woken replicas, because a leader may ignore a new host session until it gets a permit (`driver/returns.rs`).
+/// Returns all replicas that have a peer on one of `hosts`, with their priorities. The result includes those
+/// that were just woken without a permit, because a leader may ignore a new host session until it gets a
+/// permit (`driver/returns.rs`).
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
     let mut awake = Vec::new();
     let mut awaited = BinaryHeap::new();

@@ -1,8 +1,8 @@
 //! Gives each group a [`Connector`] on the shared connections to the hosts.
 //!
-//! The connector puts the id of its group before each request. If a host has no replica of the group, the
-//! connector reports the request as not sent, so an ordinary client tries the next host. In this way the
-//! client follows a group that has moved.
+//! The connector prefixes each request with its group's id. If a host has no replica of the group, the
+//! connector reports the request as not sent, so an ordinary client tries the next host. This is how a client
+//! finds a group that has moved to other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -23,15 +23,15 @@ use crate::transport::{CallError, Connector};
 /// The connections to all hosts.
 pub(super) struct Hosts {
     pub(super) connector: Arc<dyn Connector>,
-    /// The hosts in the user's list. For these, the connector ignores the addresses in the configurations of
-    /// groups, which may be older than the list.
+    /// The hosts in the user's host list. The connector ignores the addresses that the groups' configurations
+    /// give for these hosts, because a configuration may be older than the list.
     pub(super) listed: Vec<NodeId>,
     addresses: Mutex<Addresses>,
 }
 
 #[derive(Default)]
 struct Addresses {
-    /// The hosts outside of the list that the configurations of groups name.
+    /// The addresses of hosts that are not in `Hosts::listed`, as found in the groups' configurations.
     named: BTreeMap<NodeId, String>,
     /// The addresses that other hosts have reported when they connected. They take precedence over `named`,
     /// because a host knows its current address, whereas a configuration may have an old one.
@@ -59,7 +59,7 @@ impl Hosts {
         self.connector.learn(&Vec::from_iter(all));
     }
 
-    /// Returns the answer of a host, and the bytes after it.
+    /// Sends `request` to `host`. Returns the decoded answer, and the remaining bytes of the response.
     pub(super) async fn ask(
         &self,
         host: NodeId,
@@ -72,7 +72,7 @@ impl Hosts {
         Ok((outcome?, rest))
     }
 
-    /// Asks `host` for the backup label of a group.
+    /// Asks `host` for a group's backup label.
     async fn label(
         &self,
         host: NodeId,
@@ -94,7 +94,7 @@ impl Hosts {
         Ok(GroupLabel { cluster: status.cluster, id, machine })
     }
 
-    /// Returns the connector for the replica of a group, or for one of its clients.
+    /// Returns a connector for `group`, for use by a replica or a client.
     pub(super) fn of_group(self: &Arc<Self>, group: GroupId) -> Arc<dyn Connector> {
         Arc::new(GroupConnector {
             hosts: Arc::clone(self),
@@ -107,14 +107,14 @@ impl Hosts {
 struct GroupConnector {
     hosts: Arc<Hosts>,
     group: GroupId,
-    /// The hosts that have answered that they have no replica of the group. The answer of any replica empties
-    /// the set.
+    /// The hosts that have reported that they have no replica of the group. The set is cleared as soon as any
+    /// replica responds.
     without_replica: Mutex<BTreeSet<NodeId>>,
 }
 
 impl GroupConnector {
-    /// Records the refusal of `host`, and returns whether the client should stop trying other hosts. It
-    /// should if the refusal is permanent, or if all hosts have answered that they have no replica.
+    /// Records that `host` has refused a request. Returns `true` if the client should stop trying other
+    /// hosts, either because the error is permanent or because no host has a replica of the group.
     fn is_final(&self, host: NodeId, error: &GroupError) -> bool {
         let mut without = lock(&self.without_replica);
         let is_final = match error {

@@ -1,10 +1,10 @@
-//! The part of the driver that only a replica on a host has: [`OnHost`] implements the driver's hooks in
-//! [`Hosting`]. It lets the replica sleep, by the rules of `raft_core::sleep`, and keeps the replica within
-//! the budgets that all replicas of the host share.
+//! The host-specific part of a replica's driver: [`OnHost`] implements the driver's [`Hosting`] hooks. It
+//! lets the replica sleep, following the rules in `raft_core::sleep`, and keeps the replica within the
+//! budgets that all of the host's replicas share. Several budgets are semaphores, which hand out *permits*.
 //!
-//! Invariant: a replica that stops its timers gets a round after each change of a host session with one of
-//! its peers. Suppose that the leader's host fails just while a follower falls asleep, and that the follower
-//! gets no further round. The follower has no election timer, so it would never campaign.
+//! Invariant: a replica whose timers are stopped runs a driver round whenever the session with a peer's host
+//! begins or ends. Suppose that the leader's host fails just while a follower falls asleep, and that the
+//! follower runs no further round. The follower has no election timer, so it would never campaign.
 //!
 //! The host decides which replicas to wake from their [`Published`] values (`beats.rs`), and may read these
 //! just before a replica updates them. So a replica first publishes its values, and then checks whether a
@@ -12,7 +12,7 @@
 //!
 //! | a replica is | if | its timers |
 //! |---|---|---|
-//! | asleep | the beats of the hosts replace its heartbeats | are stopped |
+//! | asleep | the hosts' beats replace its heartbeats | are stopped |
 //! | throttled | it cannot sleep, but has neither a request nor a turn (`driver/turn.rs`) | are stopped |
 //! | running | it has a request or a turn, or it leads and cannot do without timers | run as on a single node |
 //!
@@ -46,10 +46,10 @@ use crate::replica::request::{Refusal, Request};
 use crate::sync::{Pace, Permit, lock};
 use crate::transport::Packet;
 
-/// The replicas of a host share this budget for the growth of their logs between two snapshots. The budget
-/// is needed because the host keeps the position of each write in memory, and reads the whole log at its start.
+/// How much the logs of all replicas on a host may grow between snapshots, in total. The limit is needed
+/// because the host keeps the position of each write in memory, and reads the whole shared log at startup.
 const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// The least share of a replica, however many replicas the host has.
+/// Each replica's minimum share of [`LOG_BYTES_MAX`], regardless of the number of replicas.
 const LOG_SHARE_BYTES_MIN: u64 = 8 * 1024;
 
 pub(super) struct OnHost {
@@ -57,40 +57,48 @@ pub(super) struct OnHost {
     sleeper: Sleeper,
     /// The signals and the wake-up that the host has delivered, and that no round has handled yet.
     inputs: HostInputs,
-    /// The host's count of begun and ended host sessions, as it was before this round read any host session.
+    /// The value of `Contacts::changes` at the start of this round, before the round looked at any host
+    /// session.
     changes: u64,
     turn: Turn,
-    /// The permit for a turn that has arrived from the host's queue. The turn begins with the next round.
+    /// A permit for a turn, which the host has granted after the replica queued for it. The turn begins in
+    /// the next round.
     granted: Option<Permit>,
     returns: Returns,
-    /// A heartbeat that has arrived while the starting replica still waited for the answers of its peers: see
-    /// [`OnHost::hold`]. As long as a heartbeat is held, `take_signals` leaves the signals queued. A follower
-    /// accepts a promise only from a leader that it knows, and it learns its leader from this heartbeat.
+    /// A heartbeat that arrived while the replica was starting and still waiting for its peers to answer: see
+    /// [`OnHost::hold`]. While a heartbeat is held, `take_signals` leaves the signals queued. The reason is
+    /// that a follower accepts a promise only from its known leader, and this heartbeat is what identifies
+    /// the leader.
     held: Option<Box<Packet>>,
-    /// Whether a follower has promised since this leader last sent an early heartbeat in order to fall asleep.
+    /// Whether this leader has received a follower's promise since the last call of
+    /// `Sleeper::confirm_at_once` that scheduled a heartbeat. The leader sends such an early heartbeat so
+    /// that it can fall asleep sooner.
     has_new_promise: bool,
-    /// The priority that the leader has named in its latest signal. It is `u32::MAX` before the first one, so
-    /// that the replica does not offer to take over.
+    /// The leader's priority, as reported in its latest signal. Until the first signal arrives, the value is
+    /// `u32::MAX`, so that this replica does not offer to take over.
     leader_priority: u32,
     offering: Offering,
-    /// The values by which the host decides when to wake this replica. [`OnHost::plan_sleep`] publishes them.
+    /// The state that the host uses to decide when to wake this replica. [`OnHost::plan_sleep`] publishes it.
     published: Published,
-    /// This replica's share of `HostParts::busy_leaders`: 1 if it is a busy leader, and otherwise 0.
+    /// This replica's contribution to `HostParts::busy_leaders`: 1 if it is a busy leader (see
+    /// [`OnHost::pace`]), and otherwise 0.
     busy_leaders: usize,
-    /// This replica's share of `HostParts::tail`: the bytes of the entries that it keeps in memory.
+    /// This replica's contribution to `HostParts::tail`: the size of the entries that it keeps in memory.
     tail_bytes: usize,
-    /// The leader whose entries this replica has dropped, because the host had no room for them.
+    /// The leader whose entries this replica has dropped, because the host's memory budget was exceeded.
     resend_from: Option<NodeId>,
-    /// Whether the replica has had packets or requests since it last freed its memory.
+    /// Whether the replica has received packets or requests since `shrink` last freed its unused memory.
     has_worked: bool,
-    /// Whether this round has got a request, or a report that a caller waits for the group's leader.
+    /// Whether this round's inputs include a request or a `Completion::Awaited`, which means that a caller is
+    /// waiting for the group to have a leader.
     has_new_request: bool,
-    /// When the first request arrived in the present period in which this replica is awake without a leader.
+    /// When callers began to wait for an election: the time of the first request that found this replica
+    /// awake and leaderless. Reset when the replica learns of a leader or falls asleep.
     awaited_since: Option<Duration>,
 }
 
-/// Whether a follower may send its leader *offers* to take over the leadership (`duties/priorities.rs`).
-/// Each offer wakes the group, so the host has only a limited number of permits for this.
+/// Whether a follower may send its leader *offers* to take over the leadership (`duties/priorities.rs`). Each
+/// offer wakes the group, so a follower must first get one of the host's limited number of permits.
 enum Offering {
     /// The replica does not want to lead.
     No,
@@ -162,9 +170,9 @@ impl Hosting for OnHost {
         self.count_beats(state, duties, batch);
     }
 
-    /// Keeps a heartbeat that arrives while the starting replica still waits for the answers of its peers
-    /// (`Options::verify_start`). The replica handles the heartbeat afterwards, so the leader need not
-    /// retransmit it.
+    /// Holds back a heartbeat that arrives while the replica is starting and still waiting for its peers to
+    /// answer (`Options::verify_start`). The replica handles the heartbeat after the wait, so the leader need
+    /// not retransmit it.
     fn hold(&mut self, packet: Packet) {
         let Packet::Raft(Envelope { message, .. }) = &packet else { return };
         if matches!(message, Message::Heartbeat { round: Some(_), .. }) {
@@ -183,8 +191,8 @@ impl Hosting for OnHost {
         self.sleeper.answered(follower, now);
     }
 
-    /// Runs after the node has got the packets, because a follower accepts a promise only from a leader that it
-    /// knows, and one of the packets may introduce this leader.
+    /// Runs after the node has received this round's packets. A follower accepts a promise only from its
+    /// known leader, and may learn who the leader is from one of those packets.
     fn take_signals(&mut self, state: &mut State, duties: &mut Duties) {
         if self.held.is_some() {
             return;
@@ -214,8 +222,8 @@ impl Hosting for OnHost {
         self.link.host.contacts.opened_at(host)
     }
 
-    /// Returns whether this leader sends nothing to `host`, because it delays the catch-up of the follower on
-    /// this host: see `driver/returns.rs`.
+    /// Returns whether this leader is withholding all messages from `host`, in order to delay the catch-up of
+    /// the follower there: see `driver/returns.rs`.
     fn ignores(&self, host: NodeId) -> bool {
         self.returns.are_ignored() && self.sleeper.closed_session(host).is_some()
     }
@@ -235,8 +243,8 @@ impl Hosting for OnHost {
     }
 
     /// Returns whether the host has so many replicas that their data does not fit into the processor's cache.
-    /// The exact threshold does not matter. `turns_max` is used instead of a constant because the simulator
-    /// lowers it, and so tests both results with few groups.
+    /// The exact threshold does not matter. The threshold is `turns_max` rather than a constant because the
+    /// simulator lowers `turns_max`, and can thus test both cases with only a few groups.
     fn has_many_replicas(&self) -> bool {
         self.link.host.replicas.load(Ordering::Relaxed) >= self.link.host.turns_max
     }
@@ -244,8 +252,8 @@ impl Hosting for OnHost {
     fn next_deadline(&self, state: &State, duties: &Duties) -> Duration {
         let Published { is_asleep, is_throttled, .. } = self.published;
         let may_ask = |peer| !is_throttled && self.sleeper.reaches(peer);
-        // A busy leader, like a sleeping or throttled replica, sets no timer for the periodic checks of its
-        // duties. It runs these checks at its next heartbeat.
+        // A busy leader, like a sleeping or throttled replica, sets no timer for its duties' periodic checks.
+        // The leader runs these checks with its next heartbeat instead.
         let duties_at = match is_asleep || is_throttled || self.busy_leaders > 0 {
             true => duties.next_deadline_asleep(state, may_ask),
             false => duties.next_deadline(),
@@ -264,7 +272,8 @@ impl Hosting for OnHost {
         if self.sleeper.is_asleep() && has_queued_all(state) {
             self.evict(state);
         }
-        // A replica whose timers run will allocate again, so it must shrink once more later.
+        // If the replica's timers are still running, it will allocate again, so `shrink` must run once more
+        // later.
         self.has_worked = !self.sleeper.is_asleep() && !self.published.is_throttled;
     }
 
@@ -308,7 +317,7 @@ impl OnHost {
         })
     }
 
-    /// Lets the duties and `returns` know if a host session has begun or ended since the previous round.
+    /// Notifies the duties and `self.returns` if a host session has begun or ended since the previous round.
     fn note_changed_contacts(&mut self, state: &State, duties: &mut Duties) {
         let changes = self.link.host.contacts.changes();
         if changes != self.changes {
@@ -325,7 +334,7 @@ impl OnHost {
         state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
     }
 
-    /// Records whether callers need the replica, because the host serves such replicas first.
+    /// Records whether callers are waiting for this replica, because the host gives such replicas precedence.
     fn note_requests(&mut self, state: &State, duties: &mut Duties, batch: &Batch) {
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
         let is_awaited = batch.completions.iter().any(|it| matches!(it, Completion::Awaited));
@@ -335,7 +344,7 @@ impl OnHost {
         }
         if self.has_new_request && state.leads() {
             // Tell the leader which members have a full disk. A sleeping follower does not report this
-            // itself, so the leader relies on the beats of the follower's host.
+            // itself, so the leader learns it from the beats that the follower's host sends.
             for host in self.link.host.contacts.full_hosts() {
                 duties.disk_space.heard_of_disk(host, state.is_member(host), state);
             }
@@ -345,8 +354,8 @@ impl OnHost {
         }
     }
 
-    /// Refuses new entries while the host has too many in memory. Once there is room again, a follower asks
-    /// its leader for the entries that it has dropped.
+    /// Refuses new entries while the host's memory budget for entries is exceeded. Once there is room again,
+    /// a follower asks its leader to resend the entries that it has dropped.
     fn refuse_entries_over_budget(&mut self, state: &mut State, batch: &mut Batch) {
         let budget = &self.link.host.tail;
         if budget.is_exceeded() {
@@ -360,7 +369,8 @@ impl OnHost {
         }
     }
 
-    /// Begins a turn if a permit has arrived, either from the queue for turns or with a wake-up by the host.
+    /// Begins a turn if a permit has arrived, either because the replica queued for one or as part of a
+    /// wake-up from the host.
     fn accept_permits(&mut self, state: &State) {
         if let Some(permit) = self.granted.take() {
             self.turn.begin(permit, state);
@@ -380,7 +390,8 @@ impl OnHost {
         }
     }
 
-    /// Decides whether this round hides new host sessions from a leader: see `driver/returns.rs`.
+    /// Decides whether a leader keeps ignoring newly opened host sessions in this round: see
+    /// `driver/returns.rs`.
     fn decide_on_returns(&mut self, state: &State, batch: &Batch) {
         if self.returns == Returns::Seen {
             return;
@@ -391,8 +402,8 @@ impl OnHost {
         self.returns.decide(&self.sleeper, state, batch, has_news, session_of);
     }
 
-    /// Keeps the timers of a throttled replica from firing in this round, unless it has got a turn meanwhile,
-    /// or needs none.
+    /// Keeps a throttled replica's timers from firing in this round, unless the replica has since been
+    /// granted a turn or no longer needs one.
     fn throttle_timers(&mut self, state: &mut State, batch: &Batch) {
         let now = state.now;
         let was_throttled = self.published.is_throttled;
@@ -409,8 +420,8 @@ impl OnHost {
         }
     }
 
-    /// Counts the beats as messages of the peers that have promised. Adds each peer whose host session has
-    /// ended to the disconnected peers in `batch`.
+    /// Treats each beat as a message from the peer on the sending host, if this replica holds that peer's
+    /// promise. Adds each peer whose host session has ended to `batch.disconnected`.
     fn count_beats(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
         let link = &*self.link;
         let now = state.now;
@@ -432,8 +443,8 @@ impl OnHost {
         });
     }
 
-    /// Asks the host for a permit to send offers if this follower should lead, and otherwise returns the
-    /// permit.
+    /// Requests a permit to send offers if this follower should take over the leadership. Otherwise releases
+    /// any permit that the follower holds.
     fn plan_offers(&mut self, state: &State, duties: &Duties) {
         let node = &state.node;
         let at = duties.priorities.silent_until();
@@ -452,9 +463,9 @@ impl OnHost {
     }
 
     /// Lets the voters of a new group campaign in the order of their priorities. The preferred voter then
-    /// wins the first election, which saves a transfer of the leadership.
+    /// wins the first election, which avoids a leadership transfer.
     ///
-    /// A replica does not know the priorities of the others, so it assumes the defaults
+    /// A replica does not know the other voters' priorities, so it assumes the defaults
     /// (`GroupId::priority_on`). If its own priority is not the default, that assumption is probably wrong,
     /// and this method does nothing.
     fn plan_first_election(&self, state: &mut State) {
@@ -464,18 +475,20 @@ impl OnHost {
         if voters.len() > 1 && own == group.priority_on(state.node.id()) {
             let preferred = voters.iter().filter(|it| group.priority_on(it.id) > own).count();
             let rank = u32::try_from(preferred).unwrap_or(u32::MAX);
-            // The first voter waits for half an election timeout, and each further one for four more.
+            // The first voter waits for half an election timeout, and each subsequent voter waits four
+            // election timeouts longer than the previous one.
             let at = state.after((state.election_timeout() / 2).saturating_mul(1 + 8 * rank));
             Sleeper::begin_first_election(&mut state.node, at);
         }
     }
 
-    /// Delays the heartbeats and commit notices of a leader while the host has several *busy* leaders. A leader
-    /// is busy if it is awake after a recent request, or has a commit notice to send.
+    /// Delays a leader's heartbeats and commit notices while the host has several *busy* leaders. A leader is
+    /// busy if it is awake after a recent request, or has a commit notice to send.
     ///
     /// If writes are spread over many groups, these messages would cost more than the writes. So with `n`
     /// busy leaders, each one delays them by `n` times `Options::batch_delay_max`. On average, only one
-    /// leader of the host then sends them in each `batch_delay_max`. Call this after [`OnHost::plan_sleep`].
+    /// leader on the host then sends such messages per `batch_delay_max`. Call this after
+    /// [`OnHost::plan_sleep`].
     fn pace(&mut self, state: &mut State, has_commit_notices: bool) {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
         let is_awaited = !is_asleep && !is_throttled && state.now < awaited_until;
@@ -494,8 +507,8 @@ impl OnHost {
         }
     }
 
-    /// Returns whether this is a sleeping follower whose sleep this round cannot have changed. A light step can
-    /// then leave out [`OnHost::plan_sleep`].
+    /// Returns whether this replica is a sleeping follower, and nothing in this round can have woken it. A
+    /// light step can then skip [`OnHost::plan_sleep`].
     fn keeps_following(&self, state: &State) -> bool {
         self.published.is_asleep
             && state.node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
@@ -504,7 +517,7 @@ impl OnHost {
             && self.turn.ends_at() == Duration::MAX
     }
 
-    /// Keeps the entries in memory within the budget of the host.
+    /// Keeps the entries in memory within the host's budget.
     fn limit_tail(&mut self, state: &mut State) {
         self.count_tail(state.node.tail_bytes());
         let budget = &self.link.host.tail;
@@ -525,8 +538,8 @@ impl OnHost {
         self.turn.end_if_due(is_settled, state.now);
         self.published.is_throttled = false;
         if is_asleep {
-            // `shrink` frees the entries in memory only if the replica sleeps, so it has not freed them while
-            // the replica was throttled. Setting `has_worked` makes `shrink` run again.
+            // `shrink` evicts entries from memory only while the replica sleeps, so it evicted none while the
+            // replica was throttled. Setting `has_worked` makes `shrink` run again.
             self.has_worked |= was_throttled;
             return;
         }
@@ -536,9 +549,11 @@ impl OnHost {
         }
     }
 
-    /// Tells the host that a request waits for an election of this group. The host then wakes other replicas
-    /// slowly, so that the election finds short queues. The reports end after one election timeout, because a
-    /// group that cannot elect a leader must not slow down the others for ever.
+    /// Tells the host that a request is waiting for this group to elect a leader. The host then wakes other
+    /// replicas more slowly, so that their messages do not delay the election.
+    ///
+    /// The replica does this only during the first election timeout of the wait. Otherwise a group that
+    /// cannot elect a leader would slow down the other groups indefinitely.
     fn report_awaited_election(&mut self, state: &State) {
         if self.published.is_asleep || state.node.leader().is_some() {
             self.awaited_since = None;
@@ -578,8 +593,8 @@ impl OnHost {
         self.published.peers = self.sleeper.peers().collect();
         self.plan_turn(state, duties);
         self.link.publish(self.published);
-        // If a host session has changed during this round, the host may have chosen the replicas to wake by
-        // the values of the previous round, and left this one out. So the replica wakes itself.
+        // If a host session has changed during this round, the host may have read the values published in the
+        // previous round, and wrongly decided not to wake this replica. So the replica wakes itself.
         if self.link.host.contacts.changes() != self.changes {
             self.returns.accept();
             self.link.wake(None);
@@ -588,17 +603,17 @@ impl OnHost {
     }
 }
 
-/// Returns whether `packet` asks for a vote that this replica refuses, because this replica leads or has a
-/// newer log. The candidate then gets a leader only if this replica sends a heartbeat, or campaigns itself.
-/// Both need timers, so the caller stops throttling this replica.
+/// Returns whether `packet` requests a vote that this replica will refuse, because this replica is the leader
+/// or has a newer log. The candidate then depends on this replica either to send a heartbeat or to campaign.
+/// Both need running timers, so the caller stops throttling this replica.
 fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }
         if state.leads() || *last < state.node.last())
 }
 
-/// Returns whether the applier has got all durable entries. If it has not, entries that are freed now would
-/// soon have to be read from the disk again.
+/// Returns whether all durable entries have been passed to the applier. If not, evicting the entries from
+/// memory now would mean reading them back from disk soon.
 fn has_queued_all(state: &State) -> bool {
     state.queued >= state.node.durable()
 }
@@ -624,7 +639,8 @@ fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
     leader
 }
 
-/// Replaces a replica's `share` of `total` by `new`, and returns the total.
+/// Sets `share`, one replica's contribution to `total`, to `new`. Updates `total` to match, and returns the
+/// updated total.
 fn count(total: &AtomicUsize, share: &mut usize, new: usize) -> usize {
     let before = mem::replace(share, new);
     // If the share shrinks, `wrapping_sub` yields a huge number. `fetch_add` wraps around too, so adding that
@@ -635,7 +651,8 @@ fn count(total: &AtomicUsize, share: &mut usize, new: usize) -> usize {
     }
 }
 
-/// Returns a handler for the events of a [`Sleeper`] that sends its signals, and ignores all other events.
+/// Returns a [`Sleeper`] event handler that sends the signal of each `Event::Send`, and ignores all other
+/// events.
 fn send(link: &HostLink, priority: u32) -> impl Fn(Event) {
     move |event| {
         if let Event::Send { to, session, signal } = event {
@@ -655,9 +672,9 @@ mod tests {
     use crate::replica::driver::fixtures::leader;
     use crate::testing::fakes::{Manual, NoPeers};
 
-    /// A leader that cannot do without its timers is neither asleep nor throttled while it waits for a turn.
-    /// If it dropped the granted permit, it would join the queue again in the same round. Two such leaders would
-    /// then pass the permit back and forth for ever.
+    /// A leader that must keep its timers running is neither asleep nor throttled while it waits for a turn.
+    /// If it dropped the granted permit, it would join the queue again in the same round. Two such leaders
+    /// would then pass the permit back and forth for ever.
     #[test]
     fn running_leader_begins_the_turn_that_the_queue_grants() {
         let contacts =

@@ -1,9 +1,9 @@
-//! The runtime of the replicas on a host.
+//! The runtime for a host's replicas.
 //!
-//! A host has one *lane* for each core. A lane runs a worker with the drivers of many replicas, and polls the
-//! other tasks of these replicas, such as their starts and their transfers of snapshots. Blocking work runs
-//! in a pool for each kind of work. So slow queries and snapshots take no thread from commands, and slow
-//! commands take none from the log.
+//! A host has one *lane* for each CPU core. A lane runs one worker, which drives many replicas. The lane also
+//! polls the replicas' other tasks, such as startup and snapshot transfers. Each kind of blocking work has
+//! its own thread pool, so slow queries and snapshots cannot starve commands, and slow commands cannot starve
+//! disk I/O.
 
 use std::future::poll_fn;
 use std::num::NonZero;
@@ -24,11 +24,12 @@ use crate::Runtime;
 use crate::replica::worker::{Worker, WorkerHandle};
 use crate::runtime::Job;
 
-/// The number of lanes in the simulator. It is fixed, because a run must not depend on the number of real
-/// cores.
+/// The number of lanes in the simulator. It is fixed, because a simulated run must not depend on the
+/// machine's number of CPU cores.
 const SIMULATED_LANES: usize = 4;
 
-/// A lane yields after it has polled this many tasks, so that the connections, the log and the beats can run.
+/// A lane yields after it has polled this many tasks, so that the tasks for the connections, the shared log
+/// and the beats can run.
 const POLLS_MAX: usize = 32;
 
 /// Each pool runs at most this many jobs at the same time.
@@ -37,19 +38,21 @@ const RUNNING_MAX: usize = 32;
 /// How a host runs its lanes.
 #[derive(Copy, Clone)]
 pub(super) enum Threads {
-    /// The runtime of the user spreads the lanes over its threads.
+    /// The lanes are tasks on the user's runtime, which distributes them over its threads.
     OfRuntime,
-    /// The first lane shares the thread of the connections, and each other lane has its own thread.
+    /// The first lane runs on the same thread as the network connections. Every other lane has its own
+    /// thread.
     Own,
-    /// A fixed number of lanes run as tasks of the simulator.
+    /// The lanes are tasks in the simulator, and their number is fixed.
     Simulated,
 }
 
-/// All lanes of a host. A lane ends when this value has been dropped, and its replicas and tasks have ended.
+/// All lanes of a host. After this value is dropped, each lane keeps running until all of the lane's replicas
+/// and tasks have ended.
 pub(super) struct Lanes {
     /// There is always at least one lane.
     lanes: Vec<Lane>,
-    /// The number of calls of [`Lanes::next_worker`].
+    /// How many times [`Lanes::next_worker`] has been called.
     assigned: AtomicUsize,
 }
 
@@ -62,7 +65,8 @@ struct Lane {
 /// pools.
 struct LaneRuntime {
     runtime: Arc<dyn Runtime>,
-    /// Each replica has only a few tasks, so the number of groups limits this queue.
+    /// Sends newly spawned tasks to the lane. The channel can be unbounded because each replica has only a
+    /// few tasks.
     tasks: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
     pools: Arc<Pools>,
 }
@@ -72,7 +76,7 @@ struct Pools {
     queries: Arc<Pool>,
     /// Runs work whose duration grows with the size of the state, such as snapshots and backups.
     bulk: Arc<Pool>,
-    /// Runs all other blocking work, which is mainly the access to files.
+    /// Runs all other blocking work, which is mainly file I/O.
     disk: Arc<Pool>,
 }
 
@@ -104,7 +108,7 @@ impl Lanes {
         Lanes { lanes, assigned: AtomicUsize::new(0) }
     }
 
-    /// Returns the runtime for the tasks of a group, apart from its driver.
+    /// Returns the runtime for all of a group's tasks except its driver, which runs on a worker.
     pub(super) fn runtime_of(&self, group: GroupId) -> &Arc<dyn Runtime> {
         let index = hash([group.0]) % self.lanes.len() as u64;
         &self.lanes[usize::try_from(index).unwrap_or_default()].runtime
@@ -114,9 +118,9 @@ impl Lanes {
         self.lanes.iter().map(|lane| &lane.runtime)
     }
 
-    /// Returns the worker for a starting replica. The replicas go to the workers in rotation, so even a few
-    /// groups use all cores. A host with only one group uses the first lane, which by default shares the
-    /// thread of the connections.
+    /// Returns the worker for a starting replica. Workers are assigned round-robin, so even a few groups use
+    /// all CPU cores. A host with only one group uses the first lane, which by default runs on the same
+    /// thread as the network connections.
     pub(super) fn next_worker(&self) -> WorkerHandle {
         let assigned = self.assigned.fetch_add(1, Ordering::Relaxed);
         self.lanes[assigned % self.lanes.len()].worker.clone()
@@ -134,8 +138,8 @@ impl Lane {
     }
 }
 
-/// Runs `work` to its end on the current thread. It does not use [`crate::block_on`], because that function
-/// panics if it is nested, and a state machine may call it within a lane.
+/// Runs `work` to completion on the current thread. [`crate::block_on`] cannot be used for this: a state
+/// machine may itself call `block_on` within a lane, and nested calls panic.
 fn run_on_thread(mut work: BoxFuture<'static, ()>) {
     struct Parked {
         thread: Thread,
@@ -168,9 +172,9 @@ async fn run(queued: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>) {
             if polled < POLLS_MAX {
                 return task.poll_unpin(cx);
             }
-            // The lane has used up its polls, so do not poll this task now, but wake it for later. This also
-            // makes the lane yield: `for_each_concurrent` keeps its tasks in a `FuturesUnordered`, which
-            // returns `Pending` as soon as two of them have woken themselves.
+            // The lane has reached `POLLS_MAX`. Skip this task for now, and wake it so that it is polled
+            // later. This also makes the lane yield: `for_each_concurrent` keeps its tasks in a
+            // `FuturesUnordered`, which returns `Pending` as soon as two tasks have woken themselves.
             cx.waker().wake_by_ref();
             Poll::Pending
         })

@@ -1,9 +1,12 @@
-//! Connects the driver of a replica with its host.
+//! Connects a replica's driver with its host.
 //!
-//! [`HostParts`] exists once, and has the contacts with other hosts and the budgets that all replicas share.
-//! Each replica has a [`HostLink`]. Through it, the host wakes the replica and delivers *signals*, which are
-//! the promises and withdrawal notices of `raft_core::sleep`. In the other direction, the replica publishes
-//! whether it sleeps, and on which hosts it depends.
+//! Each host has one [`HostParts`], which holds the contacts with other hosts and the budgets that all
+//! replicas share. Several budgets are semaphores: a replica must hold a *permit* while it does the limited
+//! work.
+//!
+//! Each replica has a [`HostLink`]. The host uses the link to wake the replica and to deliver *signals*,
+//! which are the promises and withdrawal notices of `raft_core::sleep`. The replica uses the link to publish
+//! whether it is asleep, and which hosts it depends on.
 
 pub(super) mod beat;
 pub(super) mod contacts;
@@ -23,44 +26,50 @@ use crate::Options;
 use crate::identity::{GroupId, GroupMap};
 use crate::sync::{Pace, Permit, Permits, lock};
 
-/// The most snapshots that a host sends at the same time.
+/// The maximum number of snapshots that a host sends at the same time.
 const SNAPSHOTS_SENDING_MAX: usize = 16;
-/// The most distinct options that a host remembers.
+/// The maximum number of distinct `Options` values that a host keeps for reuse: see [`HostParts::share`].
 const SHARED_OPTIONS_MAX: usize = 16;
-/// The most peers whose signals wait for one replica. Only a leader and its members send signals.
+/// The maximum number of signals queued for one replica. The queue holds at most one signal per peer, and
+/// signals travel only between a leader and the other members of its group.
 const SIGNALS_MAX: usize = 4 * raft_core::Configuration::MEMBERS_MAX;
 
 /// The parts that all replicas of a host share.
 pub(crate) struct HostParts {
     pub(crate) contacts: Contacts,
-    /// The number of permits in `awake`. The numbers of permits for offers, starts and wake-ups derive from it.
+    /// The number of permits in `awake`. The limits for `offering`, `joining` and wake-ups are derived from
+    /// this number.
     pub(crate) turns_max: usize,
-    /// The permits for the turns of replicas that are awake without a request (`driver/turn.rs`).
+    /// The permits for turns. A replica needs a turn to run its timers when it has no request
+    /// (`driver/turn.rs`).
     pub(crate) awake: Arc<Permits>,
     /// The permits for followers that offer to take over the leadership of their groups.
     pub(crate) offering: Arc<Permits>,
-    /// The permits for starting replicas that look for their leaders without a request.
+    /// The permits that let a starting replica look for its leader. A replica that receives a request or a
+    /// packet needs no permit.
     pub(crate) joining: Arc<Permits>,
     /// The permits for sending a snapshot to another host.
     pub(crate) sending: Arc<Permits>,
-    /// Limits the speed of all transfers of snapshots together. The first replica that starts sets the limit,
-    /// with its `Options::snapshot_bytes_per_second_max`.
+    /// Limits the combined bandwidth of all snapshot transfers. The limit is taken from
+    /// `Options::snapshot_bytes_per_second_max` of the first replica that starts.
     pub(crate) pace: OnceLock<Arc<Pace>>,
     /// The number of replicas, including those that are being added.
     pub(crate) replicas: AtomicUsize,
-    /// The number of leaders that are awake for their callers, or delay a commit notice.
+    /// The number of *busy* leaders: those that are awake after a recent request, or have a commit notice to
+    /// send.
     pub(crate) busy_leaders: AtomicUsize,
     pub(crate) tail: TailBudget,
-    /// When a request last arrived at a replica that has no leader, but could elect one. For a short time
-    /// afterwards, the host wakes other replicas slowly.
+    /// The last time that a request arrived at a replica that was waiting for an election. For a short time
+    /// afterwards, the host slows down its wake-ups of other replicas (`beats.rs`).
     pub(crate) awaited_election_at: Mutex<Duration>,
-    /// The values that each replica has published. Each link has them too, but the host can read this one table
-    /// much faster than it could lock all links.
+    /// The values that each replica has published. Each `HostLink` also holds its replica's values, but
+    /// reading this one table is much faster than locking every link.
     pub(crate) published: Mutex<GroupMap<Published>>,
     /// The distinct options of the most recently started replicas: see [`HostParts::share`].
     options: Mutex<Vec<Arc<Options>>>,
-    /// The shortest heartbeat interval and the shortest election timeout of all replicas since the host's
-    /// start. They set the time between two beats, and the silence that ends a host session.
+    /// The shortest heartbeat interval and the shortest election timeout that any replica has used since the
+    /// host started. The first sets the interval between beats. The second is how long another host may send
+    /// no beat before its host session ends.
     pub(crate) timing: Mutex<Option<(Duration, Duration)>>,
 }
 
@@ -92,8 +101,8 @@ impl HostParts {
         lock(&self.published).get(&group).is_some_and(|it| it.is_asleep)
     }
 
-    /// Replaces `options` by a reference to the equal options of another replica, if the host knows such
-    /// options. This saves memory, because most replicas have the same ones.
+    /// If another replica has equal options, makes `options` point to the same allocation. This saves memory,
+    /// because most replicas have identical options.
     pub(crate) fn share(&self, options: &mut Arc<Options>) {
         let mut known = lock(&self.options);
         if let Some(equal) = known.iter().find(|it| **it == *options) {
@@ -105,8 +114,8 @@ impl HostParts {
     }
 }
 
-/// A set of hosts, with one bit for each host id modulo 64. Two hosts may share a bit, so the set may seem to
-/// contain further hosts. The only cost is that a replica is woken needlessly.
+/// A bit set of hosts, indexed by host id modulo 64. Two hosts may map to the same bit, so false positives
+/// are possible. They only cause unnecessary wake-ups.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostSet(u64);
 
@@ -142,7 +151,7 @@ pub(crate) struct Delivered {
     pub(crate) priority: u32,
 }
 
-/// The connection between the host and the driver of one replica.
+/// The connection between the host and one replica's driver.
 pub(crate) struct HostLink {
     pub(crate) group: GroupId,
     pub(crate) host: Arc<HostParts>,
@@ -159,12 +168,13 @@ struct State {
     published: Published,
 }
 
-/// The inputs that the host has for the next round of a replica.
+/// The inputs that the host has queued for a replica's next round.
 #[derive(Default)]
 pub(crate) struct HostInputs {
-    /// The latest signal of each peer.
+    /// The latest signal from each peer.
     pub(crate) signals: Vec<Delivered>,
-    /// The permit of a wake-up. When the replica drops it, the host wakes the next replica.
+    /// The permit that came with a wake-up. When the replica drops the permit, the host can wake the next
+    /// replica.
     pub(crate) waking: Option<Permit>,
 }
 
@@ -177,17 +187,19 @@ impl HostInputs {
     }
 }
 
-/// The values by which the host decides whether and when to wake a replica after a change of a host session.
+/// The state that a replica publishes to its host. When a host session begins or ends, the host uses this
+/// state to decide which replicas to wake, and in what order.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) is_asleep: bool,
     /// Whether the replica is awake, but waits for its turn.
     pub(crate) is_throttled: bool,
-    /// The hosts of the replica's leader and of the other members.
+    /// The hosts on which the replica's leader and the other members run.
     pub(crate) peers: HostSet,
     /// The replica's [`Options::priority`]. The host wakes replicas with a higher priority first.
     pub(crate) priority: u32,
-    /// Until this time, on the runtime's clock, a caller may wait for the replica.
+    /// The time at which the latest request times out, on the runtime's clock. Until then, a caller may be
+    /// waiting for the replica.
     pub(crate) awaited_until: Duration,
 }
 
@@ -200,7 +212,7 @@ impl HostLink {
         self.change(|inputs| inputs.add_signal(signal));
     }
 
-    /// Asks the driver to run a round. If the link holds a permit already, it drops the new one.
+    /// Asks the driver to run a round. If the link already holds a permit, `permit` is dropped.
     pub(crate) fn wake(&self, permit: Option<Permit>) {
         self.change(|inputs| inputs.waking = inputs.waking.take().or(permit));
     }
@@ -219,7 +231,7 @@ impl HostLink {
         }
     }
 
-    /// Adds the new inputs to `taken`. Is ready if the host has asked for a round.
+    /// Moves the new inputs into `taken`. Returns `Ready` if the host has asked for a round.
     pub(crate) fn poll_take(&self, cx: &mut Context<'_>, taken: &mut HostInputs) -> Poll<()> {
         let mut state = lock(&self.state);
         if state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
@@ -236,9 +248,9 @@ impl HostLink {
     }
 
     pub(crate) fn publish(&self, mut published: Published) {
-        // Publish `awaited_until` only for a sleeping replica, because the host needs it for no other. The
-        // value changes with each request. If a busy leader published it, the leader would have to lock the
-        // host's table each time.
+        // Publish `awaited_until` only for a sleeping replica, because the host does not need it for an awake
+        // one. The value changes with each request. If a busy leader published it, the leader would have to
+        // lock the host's table each time.
         if !published.is_asleep {
             published.awaited_until = Duration::ZERO;
         }
@@ -248,7 +260,7 @@ impl HostLink {
         }
     }
 
-    /// Drops all inputs, now and later, because the driver has stopped.
+    /// Drops the queued inputs and ignores all future ones. Called when the driver stops.
     pub(crate) fn close(&self) {
         *lock(&self.state) = State { is_closed: true, ..State::default() };
         lock(&self.host.published).remove(&self.group);

@@ -6,8 +6,8 @@
 //!
 //! The files of this folder use these terms:
 //!
-//! - The *list* of a record describes its changes, with one section for each. The entries themselves, and
-//!   small images of snapshots, follow the list as *pieces*, each with its own checksum.
+//! - The *list* of a record describes its changes, with one *section* per change. The entries, and
+//!   small snapshot images, follow the list as *pieces*, each with its own checksum.
 //! - A *base* is a section that holds a group's label and the whole state of its log, without the entries.
 //! - Data is *live* while a group still needs it. It is *dead* after it was compacted, replaced or deleted.
 //! - A *move* copies live data from the oldest segment into a new record, so that the segment can be
@@ -15,21 +15,21 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `record.rs` | the binary form of a record |
+//! | `record.rs` | the binary format of a record |
 //! | `segments.rs` | the files of the log |
-//! | `lists.rs` | a third copy of each record's list, for the case that the disk loses a sector |
-//! | `index.rs` | the state of each group, and the places of its data |
+//! | `lists.rs` | a third copy of each record's list, in case the disk loses a sector |
+//! | `index.rs` | each group's state, and the locations of its data |
 //! | `replay.rs` | reads the log when the host starts |
 //! | `request.rs` | a change that waits in the queue |
-//! | `writer.rs` | appends and syncs records, also on a full disk |
+//! | `writer.rs` | appends and syncs records, and handles a full disk |
 //! | `lengths.rs` | the lengths of the older segments |
-//! | `space.rs` | keeps room for votes, moves and deletions |
+//! | `space.rs` | reserves disk space for votes, moves and deletions |
 //! | `moves.rs` | moves the live data out of the oldest segment |
 //! | `group.rs` | the [`crate::Storage`] of one replica |
 //! | `images.rs` | the snapshots of a replica: small ones in the log, and large ones in files |
 //! | `damage.rs` | finds and removes the damaged data of one replica |
 //! | `copies.rs` | turns a replica into an ordinary data directory and back, for backups |
-//! | `stopped.rs` | reads the log of a host that does not run |
+//! | `stopped.rs` | reads the log of a stopped host |
 
 mod copies;
 mod damage;
@@ -86,36 +86,35 @@ use crate::storage::{Env, StorageError, file, file_check, reserve};
 use crate::sync::{Watch, Watcher, lock};
 use crate::{Quoted, with_causes};
 
-/// The name of the folder that holds the folders of the groups. A group has a folder only if it has a large
+/// The name of the parent folder of the per-group folders. A group has its own folder only if it has a large
 /// snapshot or a database.
 const GROUPS: &str = "groups";
 
-/// The time between two checks of the files and the free space.
+/// How often the log checks its files and the free disk space.
 const CHECK_EACH: Duration = Duration::from_millis(500);
 
-/// The advice for an operator if the log no longer shows what the replicas have voted for.
+/// The advice that an operator gets if damage to the log may have erased the replicas' votes.
 const DISK_IS_LOST: &str = "the host may have lost votes; start it with an empty directory, and it gets \
                             its replicas back; restore a backup of each group that has no majority without it";
 
 pub(crate) struct SharedLog {
-    /// The directory in these options is the folder [`SHARED`] within the directory of the host.
+    /// `env.options.dir` is the [`SHARED`] folder inside the host's directory.
     env: Env,
     pub(crate) identity: Identity,
     segments: Segments,
     queue: Mutex<Queue>,
-    /// `None` after the log has stopped. This mutex is held during a whole write. Code that needs both
-    /// locks takes this one before that of `index`.
+    /// `None` after the log has stopped. This mutex is held for the whole duration of a write. Code that
+    /// locks both `writer` and `index` must lock `writer` first.
     writer: Mutex<Option<Writer>>,
-    /// The locked directory. The writer and each [`GroupClaim`] hold a strong reference, so no other
-    /// process can use the directory until all of them are gone.
+    /// The locked directory. The writer and each [`GroupClaim`] hold a strong reference, so no other process
+    /// can use the directory until they have all been dropped.
     dir: Weak<DataDir>,
     index: Mutex<Index>,
     usage: Mutex<Usage>,
     room: Arc<SharedRoom>,
     /// The total size of the backups that are being written to this disk at the moment.
     exporting_bytes: AtomicU64,
-    /// The time at which the task of the log began its current write or check. `None` while the task is
-    /// idle.
+    /// When the log's task began its current write or check. `None` while the task is idle.
     busy_since: Mutex<Option<Duration>>,
     /// Why the log has stopped, if an error was the cause.
     failure: Arc<Watch<Option<String>>>,
@@ -128,44 +127,44 @@ struct Queue {
     requests: VecDeque<Request>,
     /// Set when the log stops. The queue then accepts no further change.
     is_closed: bool,
-    /// Wakes the task of the log when a change arrives.
+    /// Wakes the log's task when a change arrives.
     waker: Option<Waker>,
 }
 
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Usage {
-    /// The length of all segments.
+    /// The total length of all segments.
     pub(crate) bytes: u64,
     /// An estimate of how much of `bytes` the groups still need.
     pub(crate) live_bytes: u64,
     /// How many more bytes of entries or snapshots fit on the disk.
     pub(crate) room_bytes: u64,
-    /// The number of syncs that the writes have needed since the log was opened.
+    /// The number of syncs done for writes since the log was opened.
     pub(crate) syncs: u64,
 }
 
 /// A replica's exclusive right to change the data of its group.
 ///
-/// The replica's storage and each of its queued changes hold the claim, and the group cannot start again
-/// until all of them are gone. Otherwise a new replica could load the state of the group, and a late write of
+/// The replica's storage and each of its queued changes hold the claim, and the group cannot restart until
+/// they have all been dropped. Otherwise a new replica could load the state of the group, and a late write of
 /// the old replica could then change the stored state without the new replica noticing.
 struct GroupClaim {
     group: GroupId,
-    /// The result of [`crate::Storage::log_bytes`]. The writer updates it, so that the replica can read it
-    /// without locking the index.
+    /// The value that [`crate::Storage::log_bytes`] returns. The writer keeps it up to date, so that the
+    /// replica can read it without locking the index.
     log_bytes: AtomicU64,
-    /// Held while the files of the group's snapshots are changed or opened, so that no file is removed just
-    /// before a reader opens it.
+    /// Held while the group's snapshot files are changed or opened, so that no file is removed just before a
+    /// reader opens it.
     files: Mutex<()>,
     flags: Flags,
-    /// Keeps the directory of the host locked. `None` if the log was opened only for reading.
+    /// Keeps the host's directory locked. `None` if the log was opened only for reading.
     _dir: Option<Arc<DataDir>>,
 }
 
 /// The result of one attempt to write the waiting changes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum Flushed {
-    /// One record is durable, and its changes are answered.
+    /// One record has been written and synced, and its changes have been answered.
     Record,
     /// No change was waiting, and no move was due.
     Nothing,
@@ -176,7 +175,7 @@ enum Flushed {
 }
 
 impl SharedLog {
-    /// Opens or creates the log. The directory of `env` is that of the host. This function blocks.
+    /// Opens or creates the log. `env.options.dir` must be the host's directory. This function blocks.
     pub(crate) fn open(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
         let host = &env.options;
         let mut env = env.clone();
@@ -186,8 +185,8 @@ impl SharedLog {
             true => create(&env)?,
             false => DataDir::open_or_advise(&*env.fs, &env.options.dir, DISK_IS_LOST)?,
         });
-        // `check_belongs` gets the options of the host instead of `env.options`, so that an error names the
-        // directory of the host, and not the log's folder within it.
+        // Pass the host's options instead of `env.options`, so that an error message shows the host's
+        // directory rather than the log's subfolder.
         check_belongs(dir.owner.identity, host)?;
         let identity = dir.owner.identity;
         let (segments, replay) = read_log(&env, identity, Mending::write)?;
@@ -231,9 +230,9 @@ impl SharedLog {
 
     /// Writes records until the log stops.
     ///
-    /// This loop is a task, which the runtime runs after the replicas that are ready to run. One record
-    /// therefore collects the changes of all these replicas. A dedicated thread would instead wake at the
-    /// first change, and write that change alone.
+    /// This loop is an async task, so the runtime first runs all replicas that have work to do. All their
+    /// changes then go into one record. A dedicated thread would instead wake at the first change, and write
+    /// that change alone.
     async fn write_all(self: &Arc<Self>) {
         let runtime = &*self.env.runtime;
         let mut check_at = runtime.now() + CHECK_EACH;
@@ -274,7 +273,7 @@ impl SharedLog {
 
     /// Returns whether the log has enough dead data to free its oldest segment. Freeing a segment means
     /// writing its live data again, so the log normally waits until more than half of all data is dead. If
-    /// the disk is nearly full, about a third is enough.
+    /// the disk is nearly full, it waits only until about a third is dead.
     fn may_free(&self) -> bool {
         let usage @ Usage { bytes, live_bytes, .. } = self.usage();
         let segment_bytes = self.env.options.segment_bytes;
@@ -284,13 +283,13 @@ impl SharedLog {
         }
     }
 
-    /// Returns whether the disk has room for less than one segment. The log then saves space, even if that
-    /// makes it slower.
+    /// Returns whether the disk has room for less than one segment. The log then favours saving space over
+    /// speed.
     fn is_short(&self, usage: Usage) -> bool {
         usage.room_bytes < self.env.options.segment_bytes
     }
 
-    /// Answers each queued change that has [`IfFull::Fail`] with the error of a full disk.
+    /// Sends a disk-full error to each queued change whose `if_full` is [`IfFull::Fail`].
     fn fail_requests_that_cannot_wait(&self) {
         let mut queue = lock(&self.queue);
         let all = mem::take(&mut queue.requests).into_iter();
@@ -313,8 +312,8 @@ impl SharedLog {
         Poll::Pending
     }
 
-    /// Writes at most one record, and stops the log after any error. `slot` is the locked field `writer`.
-    /// With `checks`, the writer first checks its files and measures the free space.
+    /// Writes at most one record, and stops the log after any error. `slot` is the content of the locked
+    /// `self.writer`. If `checks` is true, the writer first checks its files and measures the free space.
     fn flush(&self, slot: &mut Option<Writer>, checks: bool) -> Flushed {
         let Some(writer) = slot.as_mut() else { return Flushed::Stopped };
         let has_panicked = mem::replace(&mut writer.is_busy, true);
@@ -345,7 +344,7 @@ impl SharedLog {
         let closed = Queue { is_closed: true, ..Queue::default() };
         let Queue { requests, waker, .. } = mem::replace(&mut *lock(&self.queue), closed);
         *slot = None;
-        // The caller of a dropped request gets the error of `SharedLog::stopped`.
+        // Dropping a request makes its caller return the error from `SharedLog::stopped`.
         drop(requests);
         self.failure.close();
         if let Some(waker) = waker {
@@ -353,7 +352,7 @@ impl SharedLog {
         }
     }
 
-    /// Completes when the log has stopped, with the error that was the cause.
+    /// Completes when the log has stopped. Yields the error that stopped the log, if any.
     pub(crate) fn failure(&self) -> impl Future<Output = Option<String>> + use<> {
         let watcher = Watcher::new(&self.failure);
         async move { watcher.until(Option::is_some).await.flatten() }
@@ -363,7 +362,7 @@ impl SharedLog {
         self.failure.read(Clone::clone)
     }
 
-    /// Returns the error for a change that the log has dropped because it has stopped.
+    /// Returns the error to report for a change that was dropped because the log has stopped.
     fn stopped(&self) -> StorageError {
         let Some(problem) = self.problem() else { return StorageError::Stopped };
         StorageError::refused(&self.env.options.dir, format!("{problem}; restart the host"))
@@ -374,13 +373,13 @@ impl SharedLog {
     }
 
     /// Returns how long the current write or check has taken so far. A long time indicates that the disk
-    /// hangs. A full disk does not cause a long time, because each attempt to write fails at once, and the
-    /// pauses between the attempts are not counted.
+    /// hangs. A full disk is not mistaken for a hanging one, because each attempt to write fails at once, and
+    /// the pauses between the attempts are not counted.
     pub(crate) fn busy_for(&self, now: Duration) -> Duration {
         lock(&self.busy_since).map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
-    /// Returns the label of each group, in the order of the groups.
+    /// Returns each group's label, sorted by group id.
     pub(crate) fn labels(&self) -> Vec<(GroupId, Box<[u8]>)> {
         let index = lock(&self.index);
         let bases = index.groups.iter().filter_map(|(id, group)| Some((*id, group.base.as_ref()?)));
@@ -389,14 +388,14 @@ impl SharedLog {
         labels
     }
 
-    /// Returns the last entry and the latest configuration in the log of a replica.
+    /// Returns the last entry and the latest configuration in a replica's log.
     pub(crate) fn end_of(&self, group: GroupId) -> Option<(EntryId, Configuration)> {
         let index = lock(&self.index);
         let state = &index.groups.get(&group)?.log()?.state;
         Some((state.terms.last(), state.configuration().clone()))
     }
 
-    /// Returns the addresses that the configurations of the groups record for this host.
+    /// Returns every address under which this host appears in a group's configuration.
     pub(crate) fn own_addresses(&self) -> BTreeSet<String> {
         let index = lock(&self.index);
         let logs = index.groups.values().filter_map(|group| group.log());
@@ -404,7 +403,7 @@ impl SharedLog {
         BTreeSet::from_iter(own.map(|member| &member.address)).into_iter().cloned().collect()
     }
 
-    /// Returns the folder that holds the folders of the groups.
+    /// Returns the parent folder of the per-group folders.
     pub(crate) fn groups_dir(&self) -> PathBuf {
         self.env.options.dir.with_file_name(GROUPS)
     }
@@ -413,7 +412,7 @@ impl SharedLog {
         self.groups_dir().join(group.to_string())
     }
 
-    /// Returns the storage of a group, which need not have a replica yet. This function blocks.
+    /// Returns a group's storage, even if this host has no replica of the group yet. This function blocks.
     ///
     /// # Errors
     /// [`StorageError::InUse`] if an earlier storage of this group, or one of its queued changes, still
@@ -471,8 +470,8 @@ impl SharedLog {
     }
 
     /// Like [`SharedLog::write`], but blocks, and fails on a full disk. The calling thread writes the records
-    /// itself, instead of waiting for the task of the log. Such a wait would never end in the simulator,
-    /// which runs no task while blocking work is in progress.
+    /// itself, instead of waiting for the log's task. Such a wait would never end in the simulator, which
+    /// runs no task while blocking work is in progress.
     fn write_now(&self, sections: Sections, claim: &Arc<GroupClaim>) -> Result<(), StorageError> {
         let mut answer = self.submit(sections, Some(claim), IfFull::Fail);
         let mut slot = lock(&self.writer);
@@ -506,9 +505,8 @@ impl SharedLog {
 }
 
 impl ReplicaStorage {
-    /// Stores a new replica of the group, in place of any earlier data. `first` is its first configuration,
-    /// which has members only if the replica is one of the founders of the group. The future fails on a
-    /// full disk.
+    /// Stores a new replica of the group, in place of any earlier data. `first` is the replica's initial
+    /// configuration, which is empty unless the replica is a founder. The future fails on a full disk.
     pub(crate) fn create(
         &self,
         label: &[u8],
@@ -528,8 +526,8 @@ impl ReplicaStorage {
     }
 }
 
-/// Lists and reads the segments. For each segment, `mend` is called with the writes that would restore its
-/// damaged headers and lists. A caller that only reads the log ignores these writes.
+/// Lists and reads the segments. For each segment, `mend` is called with the writes that would restore the
+/// segment's damaged headers and lists. A read-only caller passes a `mend` that does nothing.
 fn read_log(
     env: &Env,
     identity: Identity,

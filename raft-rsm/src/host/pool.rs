@@ -1,7 +1,7 @@
 //! Limits how much blocking work of one kind runs at the same time.
 //!
-//! A pool owns no threads. It borrows up to `running_max` of them from the runtime, and each of these runs
-//! the waiting jobs one after the other, until none is left.
+//! A pool owns no threads. It borrows up to `running_max` of them from the runtime, and each borrowed thread
+//! runs queued jobs until the queue is empty.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -21,9 +21,10 @@ pub(super) struct Pool {
 struct State {
     /// How many more threads the pool may borrow.
     free: usize,
-    /// Whether the pool has asked the runtime for a thread that has not begun to run yet.
+    /// Whether the pool has requested a thread from the runtime, and that thread has not started yet.
     is_starting: bool,
-    /// Each replica has only a few jobs at a time, so the number of groups limits this queue.
+    /// The queued jobs, with their names. The queue needs no explicit limit, because each replica has only a
+    /// few jobs at a time.
     waiting: VecDeque<(String, Work)>,
 }
 
@@ -40,11 +41,11 @@ impl Pool {
         self.start_thread(state);
     }
 
-    /// Asks the runtime for another thread, if a job waits and the limit allows it.
+    /// Asks the runtime for another thread, if a job is queued and `running_max` allows it.
     ///
     /// Only one thread starts at a time, so a burst of short jobs needs only a few threads. Each thread calls
-    /// this method again before it runs a job, so no job waits behind a slow one while the pool could have
-    /// another thread.
+    /// this method again before it runs a job, so queued jobs do not wait behind a slow job as long as the
+    /// pool is below its limit.
     fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let next = state.waiting.front().filter(|_| state.free > 0 && !state.is_starting);
         let Some(name) = next.map(|(name, _)| name.clone()) else { return };
@@ -83,9 +84,9 @@ impl Drop for Worker {
         if self.has_started {
             return self.pool.start_thread(state);
         }
-        // The runtime has dropped this worker without running it, because it has stopped or cannot start a
-        // thread. If the pool has no other thread, drop the waiting jobs too, so that their callers do not
-        // wait for ever.
+        // The runtime has dropped this worker without running it, because the runtime has shut down or cannot
+        // spawn a thread. If the pool has no other thread, drop the waiting jobs too, so that their callers
+        // do not wait for ever.
         state.is_starting = false;
         let dropped = (state.free == self.pool.running_max).then(|| mem::take(&mut state.waiting));
         drop((state, dropped));

@@ -1,7 +1,8 @@
 //! Gives each replica a [`Transport`] on the shared connections of its host.
 //!
-//! Each packet between hosts names its group. [`Routes`] passes an arriving packet to the replica of this
-//! group. The packets of the reserved group [`GroupId::HOST`] are for the host itself: see `link/beat.rs`.
+//! Each packet between hosts carries a group id, which [`Routes`] uses to deliver the packet to the right
+//! replica. Packets with the reserved id [`GroupId::HOST`] are addressed to the host itself: see
+//! `link/beat.rs`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,14 +23,15 @@ use crate::{Cluster, TlsStatus, Transport};
 pub(super) struct Routes {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) host: Arc<HostParts>,
-    /// The queue of the task in `tombstones.rs`, once that task has started.
+    /// The channel to the task in `tombstones.rs`. `None` until that task has started.
     pub(super) tombstones: Mutex<Option<mpsc::Sender<Arrival>>>,
     /// Whether the host's disk hangs. The replicas then send nothing, because the heartbeats of a leader that
-    /// cannot write would keep the other hosts from electing a new one.
+    /// cannot write would keep its followers from electing a new leader.
     pub(super) disk_hangs: AtomicBool,
     is_stopped: Arc<Watch<bool>>,
-    /// The listed hosts, and all others that a configuration has named since the start. These members have no
-    /// incarnations, because an incarnation belongs to one replica, and the connections serve all groups.
+    /// The hosts in the user's host list, plus every host that has appeared in a group's configuration since
+    /// this host started. The `Member`s carry no incarnation, because an incarnation belongs to one replica,
+    /// whereas the connections serve all groups.
     peers: Mutex<Vec<Member>>,
     receivers: Mutex<GroupMap<Receiver>>,
 }
@@ -73,7 +75,7 @@ impl Routes {
         async move { _ = watcher.until(|is_stopped| *is_stopped).await }
     }
 
-    /// Returns the transport for the replica of `link`.
+    /// Returns the transport for the replica that `link` belongs to.
     pub(super) fn transport_of(self: &Arc<Self>, link: Arc<HostLink>) -> Arc<dyn Transport> {
         Arc::new(GroupTransport { routes: Arc::clone(self), group: link.group, link })
     }
@@ -100,7 +102,8 @@ impl Routes {
 }
 
 impl Inbox for Routes {
-    /// Ignores a packet without a group. Only a single node would send one, and the handshake keeps those out.
+    /// Ignores a packet that has no group id. Only a single node would send such a packet, and the handshake
+    /// rejects single nodes.
     fn deliver(&self, _: Packet) {}
 
     fn deliver_in_group(&self, group: GroupId, packet: Packet) {

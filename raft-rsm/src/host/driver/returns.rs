@@ -1,16 +1,16 @@
 //! Lets a leader delay the catch-up of a follower whose host has *returned*, which means that a new host
 //! session with this host has begun.
 //!
-//! Invariant: a leader ignores a return only while a wake-up with a permit is still to come from its own
-//! host. That wake-up ends the delay. Without it, the leader could sleep for ever although a follower lacks
-//! entries.
+//! Invariant: a leader ignores a returned host only while the leader's own host still owes it a wake-up with
+//! a permit (`host/beats.rs`). That wake-up ends the delay. Without the wake-up, the leader could sleep for
+//! ever although a follower lacks entries.
 //!
 //! The delay is needed because a catch-up costs as much as several writes. Suppose that a host returns while
 //! the writes are spread evenly over 50,000 groups. If each write began the catch-up of its group, the hosts
 //! would lose most of their throughput. So a leader that has a quorum without the follower keeps seeing the
 //! old, closed host session, and sends nothing to this follower. To the follower, this looks like lost
-//! messages, which Raft tolerates. The host wakes only a few leaders at a time with a permit
-//! (`host/beats.rs`), and only these leaders begin their catch-ups.
+//! messages, which Raft tolerates. The host has a limited number of permits for wake-ups, and a leader begins
+//! its catch-up when it gets one. So only a few catch-ups run at a time.
 
 use raft_core::NodeId;
 use raft_core::sleep::{Session, Sleeper};
@@ -29,9 +29,9 @@ pub(super) enum Returns {
     /// A host session has begun or ended. The replica ignores the new host sessions for as long as
     /// [`Returns::decide`] allows it.
     Ignored,
-    /// The next round must see the current host sessions, because no further wake-up from the host may
-    /// follow. `contacts_changed` leaves this state as it is, so that the round does not begin to ignore the
-    /// change for which it was woken.
+    /// The next round must use the current host sessions, because the host may not wake the replica again.
+    /// `contacts_changed` leaves this state unchanged. Otherwise the round could ignore the very change that
+    /// the replica was woken for.
     Accepted,
 }
 
@@ -46,9 +46,9 @@ impl Returns {
         *self = Returns::Accepted;
     }
 
-    /// Decides whether this round keeps ignoring the returned hosts. `has_news` tells whether a signal has
-    /// arrived or a host has a full disk. In both cases, the other followers may no longer be enough for a
-    /// quorum.
+    /// Decides whether this round keeps ignoring the returned hosts. `has_news` is true if a signal has
+    /// arrived or some host has a full disk. In either case, the leader may no longer have a quorum without
+    /// the returned hosts.
     pub(super) fn decide(
         &mut self,
         sleeper: &Sleeper,
@@ -82,7 +82,8 @@ impl Returns {
     }
 }
 
-/// Returns whether the host of a peer is in contact now, but was not in the replica's last round.
+/// Returns whether some peer's host is in contact now, but was out of contact in the replica's previous
+/// round.
 pub(super) fn has_returned_peer(sleeper: &Sleeper, session_of: impl Fn(NodeId) -> Session) -> bool {
     sleeper.peers().any(|peer| !sleeper.reaches(peer) && session_of(peer).is_open)
 }

@@ -1,14 +1,16 @@
 //! Limits how many replicas of a host run their timers without a request.
 //!
-//! Invariant: a replica that no caller needs sends heartbeats and starts elections only during its *turn*,
-//! and each turn ends after a limited time. The host has a fixed number of permits for turns.
+//! Invariant: unless a caller is waiting for it, a replica sends heartbeats and starts elections only during
+//! its *turn*, and each turn has a time limit. A turn requires a *permit*, and the host has a fixed number of
+//! permits.
 //!
 //! Heartbeats and elections repeat until they succeed. Suppose that thousands of replicas wake at once
 //! because a host has failed. Without turns, their messages would fill the queues, the responses would come
-//! too late, more leaders would step down, and the host would never recover. Without the limit on the time,
-//! a few groups that cannot elect a leader would keep all permits.
+//! too late, more leaders would step down, and the host would never recover. Without the time limit, a few
+//! groups that cannot elect a leader would hold all permits for ever.
 //!
-//! `Sleeper::throttle` makes an exception for a leader that cannot do without its timers.
+//! `Sleeper::throttle` makes an exception for a leader that must keep its timers running, for example during
+//! a read or a leadership transfer.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use crate::replica::driver::state::State;
 use crate::replica::intake::Intake;
 use crate::sync::{Permit, Permits};
 
-/// The longest turn, in election timeouts.
+/// The maximum length of a turn, in election timeouts.
 const TURN_TIMEOUTS: u32 = 4;
 
 /// After a request, the replica's timer may expire this many times before the replica needs a turn. A leader
@@ -31,8 +33,9 @@ const TURN_TIMEOUTS: u32 = 4;
 const FREE_TIMERS: u8 = 2;
 
 /// Waits until the host lets a starting replica take part in Raft, or until a packet or a request arrives for
-/// the replica. Without this wait, the calls and elections of all replicas together would overload a host
-/// after its restart. The permit goes to the replica's first round, which begins a turn with it.
+/// the replica. Without this wait, all replicas of a restarted host would contact their peers and campaign at
+/// once, and overload the host. If a permit is granted, the replica uses it to begin a turn in its first
+/// round.
 pub(super) async fn await_turn(link: &HostLink, intake: &Intake) {
     let mut turn = link.host.joining.acquire();
     poll_fn(|cx| match turn.poll_unpin(cx) {
@@ -57,7 +60,7 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Returns the permit for which the replica has queued, if it has arrived.
+    /// Returns the permit that the replica has queued for, if the host has granted it.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Option<Permit> {
         let Poll::Ready(permit) = self.next.as_mut()?.poll_unpin(cx) else { return None };
         self.next = None;
@@ -68,7 +71,7 @@ impl Turn {
         self.next.is_some()
     }
 
-    /// Begins a turn. If one is in progress, it is not extended, and `permit` goes back to the host.
+    /// Begins a turn. If a turn is already in progress, that turn is not extended, and `permit` is released.
     pub(super) fn begin(&mut self, permit: Permit, state: &State) {
         let length = state.election_timeout().saturating_mul(TURN_TIMEOUTS);
         self.current.get_or_insert((permit, state.after(length)));
@@ -96,8 +99,8 @@ impl Turn {
         self.current.is_some() || self.free_timers > 0 || now < self.exempt_until
     }
 
-    /// Returns whether the replica may run its timers. If it needs a turn for this, it takes a free permit, or
-    /// else joins the host's queue.
+    /// Returns whether the replica may run its timers. If the replica needs a turn to do so, this method
+    /// takes a free permit, or joins the host's queue if none is free.
     pub(super) fn acquire(&mut self, permits: &Arc<Permits>, state: &State) -> bool {
         if self.may_run_timers(state.now) {
             return true;

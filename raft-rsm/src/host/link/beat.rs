@@ -1,8 +1,8 @@
 //! Encodes the messages that hosts send each other on their own behalf: beats, promises, withdrawal notices and
 //! tombstones. `raft_core::sleep` and `host/tombstones.rs` explain them, and `docs/formats.md` has the format.
 //!
-//! [`Packet`] is public, so it cannot get a new variant. These messages therefore travel in the numeric fields
-//! of a [`SnapshotResponse`] for the reserved group [`GroupId::HOST`].
+//! [`Packet`] is public, so adding a variant would be a breaking change. These messages are therefore encoded
+//! in the numeric fields of a [`SnapshotResponse`] for the reserved group [`GroupId::HOST`].
 
 use raft_core::sleep::{Epoch, Signal, Stamp};
 use raft_core::{NodeId, Term};
@@ -11,7 +11,7 @@ use crate::codec::packet::{Packet, SnapshotResponse, SnapshotStatus};
 use crate::identity::GroupId;
 use crate::transport::net::groups::BEAT;
 
-// The kinds of messages besides `BEAT`. The field `transfer` carries the kind.
+// The message kinds other than `BEAT`. The kind is stored in the `transfer` field.
 const PROMISE: u64 = 2;
 const NOTICE: u64 = 3;
 const TOMBSTONE: u64 = 4;
@@ -19,16 +19,17 @@ const TOMBSTONE: u64 = 4;
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HostMessage {
     Beat {
-        /// Whether the sender gets the receiver's beats, and is not stuck.
+        /// Whether the sending host is receiving beats from the destination host. Always `false` while the
+        /// sending host is stuck.
         hears: bool,
         /// Whether the sender's disk has no room for commands.
         is_full: bool,
-        /// Whether the followers on the sender send reminders.
+        /// Whether the followers on the sending host send reminders.
         reminds: bool,
     },
     /// A promise or a withdrawal notice. `priority` is the [`crate::Options::priority`] of the sending replica.
     Signal { group: GroupId, signal: Signal, priority: u32 },
-    /// Tells that the group was destroyed. The receiver ignores the stamp of this message.
+    /// Reports that the group was destroyed. The receiver ignores the stamp of this message.
     Tombstone(GroupId),
 }
 
@@ -52,7 +53,7 @@ impl HostMessage {
         Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
     }
 
-    /// Returns `None` if the packet is no such message, or has a kind that only a later release knows.
+    /// Returns `None` if the packet is not a `HostMessage`, or if its kind is unknown to this release.
     pub(crate) fn decode(packet: &Packet) -> Option<(Stamp, HostMessage)> {
         let Packet::SnapshotResponse(SnapshotResponse { transfer, status, .. }) = packet else {
             return None;

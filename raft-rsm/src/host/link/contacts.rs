@@ -1,13 +1,14 @@
-//! The contacts of a host with all other hosts. This file sends and receives their beats, promises and
-//! withdrawal notices. `raft_core::sleep` has the rules, and explains the terms.
+//! Tracks a host's contact with each other host, and sends and receives the beats, promises and withdrawal
+//! notices. `raft_core::sleep` defines the rules and explains the terms. Each message carries a *stamp*: a
+//! header with both hosts' epochs and the number of withdrawal notices sent so far.
 //!
-//! Invariant: each message to a host gets its stamp and is sent under one lock, and each signal from a host is
+//! Invariant: an outgoing message is stamped and sent while one lock is held, and an incoming signal is
 //! checked and delivered under the same lock. Suppose that two threads could deliver a promise and its later
-//! withdrawal notice in the wrong order. The replica would keep a promise that no longer holds, and would sleep
-//! although its leader is gone.
+//! withdrawal notice in the wrong order. The replica would keep a promise that no longer holds, and would
+//! sleep although its leader has stopped.
 //!
-//! Invariant: each begin and each end of a host session is reported, by [`Contacts::watch`]. Sleeping replicas
-//! have no timers, so they depend on this report.
+//! Invariant: [`Contacts::watch`] reports every time that a host session begins or ends. Sleeping replicas
+//! have no timers, so they cannot notice the change themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,13 +25,13 @@ use crate::identity::GroupId;
 use crate::sync::{Watch, lock};
 use crate::transport::{Packet, Transport};
 
-/// A host that has this many contacts ignores the beats of further unknown hosts. The groups that it shares
-/// with these hosts do not sleep.
+/// Once a host has this many contacts, it ignores beats from hosts that it does not know yet. Groups with a
+/// replica on such a host then cannot sleep.
 const UNKNOWN_HOSTS_MAX: usize = 4096;
 
 pub(crate) struct Contacts {
     own: NodeId,
-    /// The random number that all host epochs of this process contain.
+    /// A random number that is drawn at startup, and is part of every host epoch of this process.
     run: u64,
     /// Whether the followers on this host send reminders. Only a test unsets this, to imitate an earlier release.
     pub(crate) reminds: bool,
@@ -40,18 +41,19 @@ pub(crate) struct Contacts {
     by_host: Mutex<BTreeMap<NodeId, Contact>>,
     /// When the latest host session with each host began.
     opened_at: Mutex<BTreeMap<NodeId, Duration>>,
-    /// Whether the replicas of this host cannot keep their promises, because a lane or the disk hangs. This
-    /// host then sends its beats with `hears: false`, which ends all its host sessions.
+    /// Whether a lane or the disk hangs, so that this host's replicas cannot keep their promises. This host
+    /// then sends its beats with `hears: false`, which ends all its host sessions.
     is_stuck: AtomicBool,
-    /// Whether the disk of this host has no room for commands.
+    /// Whether this host's disk has no room for commands.
     pub(crate) is_full: AtomicBool,
     /// The hosts whose latest beats have reported a full disk. The beats carry this fact because a sleeping
     /// follower does not report it to its leader.
     full_hosts: Mutex<BTreeSet<NodeId>>,
-    /// Whether `full_hosts` has any host. It saves the lock in each round of a leader.
+    /// Whether `full_hosts` is non-empty. Leaders check for full disks very often, and this flag lets them do
+    /// so without locking `full_hosts`.
     has_full_hosts: AtomicBool,
-    /// Grows whenever a host session begins or ends. A replica compares it with the value of its previous
-    /// round.
+    /// Incremented whenever a host session begins or ends. A replica detects such a change by comparing this
+    /// counter with the value that it read in its previous round.
     changes: AtomicU64,
     /// The hosts whose host sessions have begun or ended. The task that wakes the replicas empties the set.
     pub(crate) changed: Arc<Watch<HostSet>>,
@@ -120,7 +122,7 @@ impl Contacts {
         self.has_full_hosts.store(!full_hosts.is_empty(), Ordering::Relaxed);
     }
 
-    /// Returns since when this host is in contact with `host`.
+    /// Returns when the current session with `host` began, or `None` if no session is open.
     pub(crate) fn opened_at(&self, host: NodeId) -> Option<Duration> {
         self.session(host).is_open.then(|| lock(&self.opened_at).get(&host).copied())?
     }
@@ -129,7 +131,7 @@ impl Contacts {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// Ends the host sessions with the hosts that were silent for `timeout`, and sends a beat to each host.
+    /// Ends the session with each host that has sent no beat for `timeout`, and sends a beat to every host.
     pub(crate) fn beat_all(&self, timeout: Duration, is_stuck: bool) {
         let was_stuck = self.is_stuck.swap(is_stuck, Ordering::Relaxed);
         if is_stuck && !was_stuck {
@@ -149,8 +151,8 @@ impl Contacts {
         }
     }
 
-    /// Sends the signal of a replica. Without an open host session it sends nothing, because all promises have
-    /// ended anyway. It also drops a promise that was made for another host session than the current one.
+    /// Sends a replica's signal. Does nothing if no host session is open, because all promises have then
+    /// expired anyway. A promise that was made for an earlier host session is also dropped.
     pub(crate) fn send(
         &self,
         (to, session, signal): (NodeId, u64, Signal),
@@ -169,8 +171,8 @@ impl Contacts {
         self.transport.send_in_group(GroupId::HOST, packet);
     }
 
-    /// Handles a packet of [`GroupId::HOST`]. If it is a valid signal, calls `deliver` while it holds the
-    /// lock, so the replicas get their signals in the order of the stamps.
+    /// Handles a packet for [`GroupId::HOST`]. If the packet is a valid signal, `deliver` is called with
+    /// `by_host` still locked, so that replicas receive their signals in stamp order.
     pub(crate) fn receive(&self, packet: &Packet, deliver: impl FnOnce(GroupId, Delivered)) {
         let Some((stamp, message)) = HostMessage::decode(packet) else { return };
         let from = packet.from();
@@ -202,9 +204,9 @@ impl Contacts {
                 }
             }
         });
-        // If the message has changed the stamp or the `hears` flag that this host sends, send a beat at once
-        // instead of at the next interval. A new host session then opens within a few round trips, and not
-        // only after several heartbeat intervals.
+        // The received message may have changed the stamp or the `hears` flag for this host's own beats. If
+        // so, send a beat at once instead of at the next interval. A new host session then opens within a few
+        // round trips, and not only after several heartbeat intervals.
         if before != (contact.stamp(), contact.hears()) {
             self.beat(from, contact);
         }

@@ -1,10 +1,13 @@
-//! A host's budget for the log entries that its replicas keep in memory, which are the *tails* of their logs.
+//! A host's memory budget for the *tails* of its replicas' logs, which are the entries that the replicas keep
+//! in memory.
 //!
-//! While the budget is exceeded, a follower drops the entries that arrive. The budget wakes the follower when
-//! there is room again, and the follower then asks its leader for these entries. Suppose that the follower
-//! waited for the next heartbeat instead, and that many groups catch up at once. After each heartbeat, the
-//! entries would fill the budget, and the rest would be dropped again. The host would thus store only one
-//! budget of entries in each heartbeat interval, even with a fast disk.
+//! While the budget is exceeded, a follower drops incoming entries. When there is room again, the budget
+//! wakes the follower, which then asks its leader to resend the entries.
+//!
+//! Suppose that followers waited for the next heartbeat instead, and that many groups were catching up at
+//! once. After each heartbeat, the first entries to arrive would fill the budget, and the rest would be
+//! dropped again. Even with a fast disk, the host would store only one budget's worth of entries per
+//! heartbeat interval.
 
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +18,7 @@ use crate::identity::GroupMap;
 use crate::sync::lock;
 
 pub(crate) struct TailBudget {
-    /// The sum of the shares of all replicas.
+    /// The total size of all replicas' tails.
     bytes: AtomicUsize,
     bytes_max: usize,
     /// The replicas that have dropped entries, and wait for room.
@@ -31,18 +34,19 @@ impl TailBudget {
         self.bytes() > self.bytes_max
     }
 
-    /// While this is true, a replica frees the durable entries that its applier has got.
+    /// Returns whether more than half of the budget is in use. A replica then evicts its durable entries from
+    /// memory, provided that it has passed them all to its applier.
     pub(crate) fn is_half_full(&self) -> bool {
         self.bytes() > self.bytes_max / 4 * 2
     }
 
-    /// While this is true, a replica frees all its durable entries. So the budget is no longer nearly full when
-    /// the disk has caught up.
+    /// Returns whether more than three quarters of the budget are in use. A replica then evicts all its
+    /// durable entries from memory, so usage falls below this threshold once the disk has caught up.
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.bytes() > self.nearly_full_bytes()
     }
 
-    /// Replaces a replica's `share` of the budget by `bytes`.
+    /// Sets `share`, the number of bytes that one replica uses, to `bytes`, and updates the total.
     pub(crate) fn set_share(&self, share: &mut usize, bytes: usize) {
         let before = mem::replace(share, bytes);
         if bytes > before {
@@ -60,7 +64,8 @@ impl TailBudget {
     /// Wakes the replica as soon as the budget is no longer nearly full.
     pub(crate) fn await_room(&self, link: &Arc<HostLink>) {
         lock(&self.waiting).insert(link.group, Arc::downgrade(link));
-        // Another thread may have freed the room just before the insertion, and so has not woken this replica.
+        // Another thread may have freed memory just before the insertion above. That thread did not see this
+        // replica in `waiting`, so check again here.
         if !self.is_nearly_full() {
             self.wake_waiting();
         }

@@ -1,5 +1,5 @@
-//! Exports a replica for a backup, and imports a restored backup as a replica. A backup of a group has the
-//! format of a single node's data directory. All functions block.
+//! Exports a replica for a backup, and imports a restored backup as a replica. A group's backup has the same
+//! format as a single node's data directory. All functions block.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -45,14 +45,14 @@ impl Original for ReplicaStorage {
 }
 
 impl ReplicaStorage {
-    /// Writes a temporary copy of the replica, and opens it as the source of a backup. The files of the
-    /// copy are gone when the result is dropped.
+    /// Writes a temporary copy of the replica, and opens it as the source of a backup. The copy's files are
+    /// removed when the result is dropped.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
         self.export_with(None)
     }
 
-    /// Like [`ReplicaStorage::export`], for a replica that does not run. Without a running state machine,
-    /// no snapshot can be taken of its database, so the files of the database are copied instead.
+    /// Like [`ReplicaStorage::export`], but for a stopped replica. A snapshot of the replica's database would
+    /// need a running state machine, so the database files are copied instead.
     pub(crate) fn export_stopped(&self) -> Result<Source, StorageError> {
         self.export_with(Some(&self.state_folder()))
     }
@@ -74,9 +74,9 @@ impl ReplicaStorage {
         export(self, database, &self.log.env, &self.log.groups_dir())
     }
 
-    /// Turns a restored backup into the group's replica. The backup must be in the folder of the group. Its
-    /// entries are copied into the shared log, while its snapshot and its database stay in their files. The
-    /// base is written last, so a crash leaves a whole replica or none.
+    /// Turns a restored backup into the group's replica. The backup must be in the group's folder. The
+    /// backup's entries are copied into the shared log, while its snapshot and its database stay in their
+    /// files. The base is written last, so a crash leaves either a complete replica or no replica.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
         // On a full disk, the writer writes changes with `Purpose::Deletion` before the others. `Clear` gets
         // this purpose too, so that it keeps its place in the queue. Otherwise a later deletion of the group

@@ -2,11 +2,11 @@
 //!
 //! A repaired replica must remember how far its log once reached, and must not vote again in an old term.
 //! Otherwise it could help to elect a leader that lacks an entry which the replica has acknowledged. So a
-//! repair stores the last entry as `lost`, and begins a new term.
+//! repair records the id of the log's former last entry as `lost`, and begins a new term.
 //!
-//! `storage/repair.rs` does the same for a single node. The work is simpler here for two reasons. Damage to
-//! a piece leaves the lists intact, so the term and the last entry are known. And one record makes the
-//! whole repair, so a crash cannot leave half of it.
+//! `storage/repair.rs` does the same for a single node. The work is simpler here for two reasons. Damage to a
+//! piece leaves the lists intact, so the term and the last entry are known. And the whole repair is a single
+//! record, so a crash cannot leave it half done.
 
 use std::sync::atomic::Ordering;
 
@@ -22,12 +22,12 @@ use crate::storage::data_dir::STATE;
 use crate::storage::log_state::LogState;
 use crate::storage::{StorageError, snapshots};
 
-/// Damage that only the data of another voter can replace.
+/// Damage that the replica can repair only with data from another voter.
 pub(crate) struct Damage {
     pub(crate) error: StorageError,
-    /// The last entry that the log had.
+    /// The last entry that the log had before it was damaged.
     pub(crate) last: EntryId,
-    /// The addresses of the members.
+    /// The members' addresses.
     pub(crate) members: Vec<(NodeId, String)>,
     /// The change that removes the damaged data.
     repair: Sections,
@@ -96,12 +96,13 @@ impl ReplicaStorage {
         Ok(Some(Damage { error, last, members, repair }))
     }
 
-    /// Removes the damaged data. The replica then gets it again from the leader.
+    /// Removes the damaged data. The leader then sends that data again.
     pub(crate) fn repair(&self, damage: Damage) -> impl Future<Output = Result<(), StorageError>> {
         self.log.write(damage.repair, Some(&self.claim), IfFull::Wait)
     }
 
-    /// Returns the first damage in the entries or the snapshot, and changes nothing. This function blocks.
+    /// Returns the first damage found in the entries or the snapshot, without repairing it. This function
+    /// blocks.
     pub(crate) fn first_damage(&self) -> Result<Option<StorageError>, StorageError> {
         let state = self.with(|_, log| log.state.clone())?;
         if let Some((_, damage)) = self.first_damaged_entry(&state)? {
@@ -113,7 +114,8 @@ impl ReplicaStorage {
         }
     }
 
-    /// Returns the index of the first entry that is missing or lies in a damaged piece, with the damage.
+    /// Returns the index of the first entry that is missing or lies in a damaged piece, and an error that
+    /// describes the damage.
     fn first_damaged_entry(
         &self,
         state: &LogState,

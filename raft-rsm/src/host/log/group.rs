@@ -1,4 +1,4 @@
-//! The [`Storage`] of one replica, on the shared log of its host.
+//! The [`Storage`] of one replica, backed by its host's shared log.
 
 use std::io;
 use std::path::PathBuf;
@@ -38,12 +38,12 @@ pub(super) struct Flags {
     is_writing: AtomicBool,
     /// Whether the group has its own files, which an operator could remove.
     pub(super) has_files: AtomicBool,
-    /// Whether an earlier check has seen files of a database.
+    /// Whether an earlier check has found database files in the group's folder.
     has_seen_database: AtomicBool,
 }
 
 impl ReplicaStorage {
-    /// Returns the folder of the group, which need not exist.
+    /// Returns the path of the group's folder. The folder may not exist.
     pub(super) fn dir(&self) -> PathBuf {
         self.log.dir_of(self.claim.group)
     }
@@ -56,7 +56,7 @@ impl ReplicaStorage {
         found.ok_or_else(|| StorageError::refused(&self.dir(), "the replica is deleted"))
     }
 
-    /// Does the work of [`Storage::load_partial`].
+    /// The synchronous implementation of [`Storage::load_partial`].
     pub(crate) fn stored(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         self.with(|group, log| {
             let snapshot = group.snapshot.as_ref().map(|it| it.meta.clone());
@@ -64,7 +64,7 @@ impl ReplicaStorage {
         })
     }
 
-    /// Removes the folder of the group, if it exists. This function blocks.
+    /// Removes the group's folder, if it exists. This function blocks.
     pub(crate) fn remove_files(&self) -> Result<(), StorageError> {
         let fs = &self.log.env.fs;
         let dir = self.dir();
@@ -76,7 +76,7 @@ impl ReplicaStorage {
         fs.sync_dir(&parent).map_err(StorageError::io("sync", &parent))
     }
 
-    /// Does the work of [`Storage::read`]. This function blocks.
+    /// The blocking implementation of [`Storage::read`].
     pub(crate) fn read_now(
         &self,
         first: LogIndex,
@@ -84,7 +84,7 @@ impl ReplicaStorage {
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
         // A segment may be removed during the read, after its live pieces were moved to a newer segment. The
-        // read then starts over, and looks up the new places of the pieces in the index.
+        // read then starts over, and looks up the pieces' new locations in the index.
         'moved: loop {
             let mut entries = Vec::new();
             let mut bytes = 0_usize;
@@ -109,8 +109,8 @@ impl ReplicaStorage {
         }
     }
 
-    /// Returns the pieces that hold the entries from `first` to `last`, or enough of them for `bytes_max`.
-    /// Also returns `last`, lowered to the end of the log if necessary.
+    /// Returns the locations of the pieces that hold the entries from `first` to `last`, but stops early once
+    /// the pieces are enough to fill `bytes_max`. Also returns `last`, clamped to the end of the log.
     fn extents(
         &self,
         first: LogIndex,
@@ -127,8 +127,8 @@ impl ReplicaStorage {
             }
             for (key, extent) in group.extents_from(first) {
                 // `bytes_max` limits the sum of `Entry::cost_bytes`. On the disk, an entry takes less than
-                // twice its cost, so pieces of twice `bytes_max` always hold enough entries. The first
-                // piece is not counted, because the read may need only a part of it.
+                // twice its cost, so pieces with a total size of twice `bytes_max` always hold enough
+                // entries. The first piece is not counted, because the read may need only a part of it.
                 if key > last || bytes / 2 > bytes_max as u64 {
                     break;
                 }
@@ -217,7 +217,7 @@ impl Storage for ReplicaStorage {
         Some(self.log.usage().room_bytes)
     }
 
-    /// Checks only the group's own files. The writer of the shared log checks the files of that log.
+    /// Checks only the group's own files. The shared log's files are checked by its writer.
     async fn check(&self) -> Result<(), StorageError> {
         if !self.has_files() {
             return Ok(());

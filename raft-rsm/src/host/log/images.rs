@@ -1,9 +1,10 @@
-//! The snapshots of a group. A small image is a piece of the shared log. A larger one is a file in the
-//! folder of the group, in the format of a single node. In both cases, the log names the newest snapshot.
+//! Stores a group's snapshots. A small image is stored as a piece in the shared log. A larger image gets its
+//! own file in the group's folder, in the same format as on a single node. In both cases, the shared log
+//! records which snapshot is the newest.
 //!
-//! The file that the log names must always exist. So a new file is durable before the log names it, and
-//! older files are removed only afterwards. In any other order, a crash could leave a compacted log without
-//! its snapshot.
+//! The snapshot file that the log refers to must always exist. So a new file is made durable before the log
+//! refers to it, and older files are removed only afterwards. In any other order, a crash could leave a
+//! compacted log without its snapshot.
 
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -21,8 +22,8 @@ use crate::storage::snapshots::{self, ImageWriter};
 use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
 use crate::sync::lock;
 
-/// The maximum length of an image that is stored in the shared log. If a sixteenth of a segment is less
-/// than this, that is the limit instead.
+/// The maximum length of an image that is stored in the shared log. The limit is also capped at one sixteenth
+/// of the segment size.
 const SMALL_BYTES_MAX: u64 = 64 * 1024;
 
 impl ReplicaStorage {
@@ -50,8 +51,8 @@ impl ReplicaStorage {
         Ok(None)
     }
 
-    /// Removes the files of all snapshots except the newest one. `is_idle` says that no snapshot is being
-    /// written, so that unfinished files can be removed too.
+    /// Removes all snapshot files except the newest snapshot's. If `is_idle` is true, no snapshot is being
+    /// written, so unfinished files are removed too.
     pub(super) fn remove_old_images(&self, is_idle: bool) -> Result<(), StorageError> {
         let fs = &self.log.env.fs;
         let dir = self.snapshots_dir();
@@ -72,11 +73,11 @@ impl ReplicaStorage {
 pub(super) struct Writer {
     storage: ReplicaStorage,
     meta: SnapshotMeta,
-    /// The image so far, while it is short enough for the shared log.
+    /// Buffers the image while it is still small enough for the shared log.
     small: Vec<u8>,
     /// Writes the image into a file, once it has become too long for the shared log.
     large: Option<ImageWriter>,
-    /// The file of `large`, until it has its final name.
+    /// The temporary path that `large` writes to. `None` again once the file has been renamed.
     temporary: Option<PathBuf>,
 }
 
@@ -147,9 +148,9 @@ impl SnapshotWriter for Writer {
         let gains = self.small.len() as u64 <= claim.log_bytes.load(Ordering::Relaxed);
         let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
         let written = log.write_now(sections.with_purpose(purpose), claim);
-        // `remove_old_images` keeps only the file of the snapshot that the log names. That is the new
-        // snapshot after a success, and still the old one if the disk was full. After any other error, it is
-        // unknown until a restart whether the record is stored, so both files must stay.
+        // `remove_old_images` keeps only the snapshot file that the log refers to. That is the new snapshot
+        // after a success, and still the old one if the disk was full. After any other error, it is unknown
+        // until a restart whether the record is stored, so both files must stay.
         let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
         if is_known && claim.flags.has_files.load(Ordering::Relaxed) {
             storage.remove_old_images(false)?;
@@ -163,7 +164,7 @@ impl Drop for Writer {
         if let Some(path) = &self.temporary
             && let Err(error) = self.storage.log.env.fs.remove(path)
         {
-            // The next start of the replica tries again.
+            // The replica retries the removal when it next starts.
             tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished snapshot");
         }
     }

@@ -1,13 +1,14 @@
-//! The state of each group, and the places of its data in the segments.
+//! The in-memory index of the shared log: each group's state, and where the group's data is stored. The
+//! location of one piece in a segment is called an *extent*.
 //!
 //! A running host and a starting host both build the index with [`Index::apply`], from the same sections in
-//! the same order. So a restart finds the state that the replicas saw before it.
+//! the same order. So a restart rebuilds the same state that the replicas saw before the restart.
 //!
 //! A group's base, its snapshot and its pieces of entries are moved independently of each other. So a moved
-//! base can lie later in the log than entries of its group. Once the segment with the old base is removed, a
-//! start reads these entries before any base of the group. The index keeps such entries, and the moved base
-//! later says which of them are still valid. If the index rejected entries without a base, a restart after a
-//! move would lose them.
+//! base can end up after some of its group's entries in the log. Once the segment with the old base is
+//! removed, a starting host reads those entries before it has seen any base for the group. The index keeps
+//! such entries, and the moved base later says which of them are still valid. If the index rejected entries
+//! without a base, a restart after a move would lose them.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -20,13 +21,14 @@ use super::record::{Change, Piece, Section, StoredLog, Written, listed_bytes};
 use crate::identity::{GroupMap, Identity};
 use crate::storage::log_state::{LogState, StoredState};
 
-/// An estimate of the space that a piece takes in the two lists of a record.
+/// An estimate of the space needed to describe one piece in both copies of a record's list.
 const LISTED_PIECE_BYTES: u64 = 48;
 
 #[derive(Default)]
 pub(super) struct Index {
     pub(super) groups: GroupMap<Box<Group>>,
-    /// An estimate of the size of all live data, including its share of the lists.
+    /// An estimate of the size of all live data, including the sections that describe it in the records'
+    /// lists.
     pub(super) live_bytes: u64,
     /// The number of groups that have a replica.
     pub(super) replicas: u64,
@@ -38,12 +40,14 @@ pub(super) struct Index {
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) base: Option<Base>,
-    /// The pieces with entries, by their first index. The first piece may begin with compacted entries.
+    /// The extents that hold the group's entries, keyed by the index of their first entry. The first extent
+    /// may begin with entries that have been compacted.
     pub(super) extents: BTreeMap<LogIndex, Extent>,
     /// The total length of the pieces in `extents`.
     entry_bytes: u64,
     pub(super) snapshot: Option<Box<Snapshot>>,
-    /// The claim of the replica that uses this data, while there is one.
+    /// The claim held by the replica that uses this data. `upgrade` returns `None` if there is no such
+    /// replica.
     pub(super) claim: Weak<GroupClaim>,
 }
 
@@ -52,7 +56,7 @@ pub(super) struct Base {
     pub(super) label: Box<[u8]>,
     /// The current state of the replica's log. `None` if the host has no replica of the group.
     pub(super) log: Option<Log>,
-    /// The segment that holds the latest stored form of this base.
+    /// The segment that holds the most recently written version of this base.
     pub(super) segment: u64,
     /// The size of the base as it is stored in `segment`.
     written_bytes: u64,
@@ -63,27 +67,28 @@ pub(super) struct Base {
 #[derive(Clone)]
 pub(super) struct Log {
     pub(super) identity: Identity,
-    /// The identities that the data had before it was restored.
+    /// The identities that the data had before it was restored from a backup.
     pub(super) former: Vec<Identity>,
     pub(super) state: LogState,
-    /// The last entry that the log had before it was damaged, until the log is repaired.
+    /// The last entry that the log had before it was damaged. Reset to `None` once the log has caught up to
+    /// that entry again.
     pub(super) lost: Option<EntryId>,
 }
 
 #[derive(Clone)]
 pub(super) struct Snapshot {
     pub(super) meta: SnapshotMeta,
-    /// `None` if the image is in a file.
+    /// The image's location in the shared log, or `None` if the image is in a separate file.
     pub(super) image: Option<Extent>,
-    /// The segment that holds the section of this snapshot.
+    /// The segment that holds this snapshot's section.
     pub(super) segment: u64,
-    /// The size of that section, with the image if it is in the log.
+    /// The size of the snapshot's section, plus the size of the image if the image is in the shared log.
     bytes: u64,
 }
 
-/// The place of a piece in a segment. When the group truncates its log within a piece, only `piece.entries`
-/// is lowered, and the bytes on the disk stay as they are. So the stored piece may end with entries that are
-/// no longer in the log.
+/// The location of a piece in a segment. When the group truncates its log within a piece, only
+/// `piece.entries` is lowered, and the bytes on the disk stay as they are. So the stored piece may end with
+/// entries that are no longer in the log.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) segment: u64,
@@ -102,11 +107,11 @@ impl Extent {
 }
 
 impl Index {
-    /// Applies the sections of a record in `segment`, whose data begins at `offset`.
+    /// Applies a record's sections. The record is in `segment`, and its data begins at `offset`.
     ///
     /// # Errors
-    /// The reason why a section does not follow from the state of its group. The index must not be used
-    /// afterwards, because a part of the record is applied.
+    /// Fails if a section is inconsistent with its group's state. The index must not be used afterwards,
+    /// because the record has been partly applied.
     pub(super) fn apply(
         &mut self,
         sections: impl IntoIterator<Item = Section>,
@@ -160,11 +165,12 @@ impl Group {
         base + snapshot + self.entry_bytes + LISTED_PIECE_BYTES * self.extents.len() as u64
     }
 
-    /// The result of [`crate::Storage::log_bytes`].
+    /// Computes the value that [`crate::Storage::log_bytes`] returns.
     pub(super) fn log_bytes(&self) -> u64 {
         let Some(log) = self.log() else { return 0 };
         let Some((first, extent)) = self.extents.first_key_value() else { return 0 };
-        // The first piece may begin with compacted entries. Their size is estimated from their number.
+        // The first piece may begin with compacted entries. Estimate their size by assuming that all entries
+        // in the piece are equally long.
         let Piece { entries, bytes, .. } = extent.piece;
         let compacted = log.state.start.last.index.next().0.saturating_sub(first.0);
         let share = u64::from(bytes) * compacted.min(entries.into()) / u64::from(entries.max(1));
@@ -189,7 +195,7 @@ impl Group {
                 self.base =
                     Some(Base { label: label.into(), log, segment, written_bytes: bytes, bytes });
             }
-            // A task of a deleted replica may still finish a write or a snapshot. Such a change is ignored.
+            // A deleted replica's task may still finish a write or a snapshot. Such a change is ignored.
             Change::Write(_) | Change::Entries(_) | Change::Snapshot(_) if is_deleted => {}
             Change::Write(written) => self.write(&written, extents)?,
             Change::Entries(first) => self.insert(first, extents),
@@ -247,7 +253,8 @@ impl Group {
         }
     }
 
-    /// Removes the pieces that begin in `first..end`, and cuts the previous one off at `first`.
+    /// Removes the pieces that begin in `first..end`, and truncates the preceding piece so that it ends
+    /// before `first`.
     fn remove(&mut self, first: LogIndex, end: LogIndex) {
         let is_after_all =
             |(key, last): (&LogIndex, &Extent)| *key < first && last.end(*key) <= first;

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 pub(super) struct Lengths {
-    /// The length of each segment in bytes, by the number of the segment.
+    /// The length of each segment in bytes, by segment number.
     bytes: BTreeMap<u64, u64>,
     total: u64,
     longest: u64,
-    /// The first segment that the next call of `Writer::check_files` looks at.
+    /// The segment at which the next call of `Writer::check_files` resumes.
     unchecked: u64,
 }
 
@@ -42,13 +42,13 @@ impl Lengths {
         self.longest
     }
 
-    /// Returns the segments, the oldest first.
+    /// Returns the segment numbers, oldest first.
     pub(super) fn segments(&self) -> impl Iterator<Item = u64> {
         self.bytes.keys().copied()
     }
 
-    /// Returns up to `count` segments with their lengths. Each call continues where the previous one has
-    /// ended, and after the last segment the next call begins with the first one again.
+    /// Returns up to `count` segments with their lengths. Each call continues where the previous call
+    /// stopped. After the last segment, the next call starts over with the first.
     pub(super) fn next_to_check(&mut self, count: usize) -> Vec<(u64, u64)> {
         let mut rest = self.bytes.range(self.unchecked..).map(|(segment, it)| (*segment, *it));
         let next = Vec::from_iter(rest.by_ref().take(count));

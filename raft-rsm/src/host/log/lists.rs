@@ -1,17 +1,19 @@
-//! A third copy of the header and the list of each record, in another file.
+//! Keeps a third copy of each record's header and list. Each segment has a separate *file of copies* for
+//! this.
 //!
-//! A record has its header and its list at both ends. But most records are shorter than a sector, so one
-//! lost sector destroys both ends of several records. Only their lists say which groups had terms, votes
-//! and entries in these records. Without the third copy, any group might have lost a vote, so no replica of
-//! the host could trust its data.
+//! A record has its header and its list at both ends. But most records are shorter than a sector, so one lost
+//! sector destroys both ends of several records. Only the lists show which groups had terms, votes and
+//! entries in those records. Without the third copy, any group might have lost a vote, so no replica of the
+//! host could trust its data.
 //!
-//! A list is copied only after its record is synced, because a start takes the copy as proof that the record
-//! was synced. If the copy were written before the sync, it could describe a record that a crash has torn. It
-//! could also describe a record that did not fit on the disk, and was replaced by another record.
+//! A list is copied only after its record is synced, because a starting host treats the copy as proof that
+//! the record was synced. If the copy were written before the sync, it could describe a record that a crash
+//! has torn. It could also describe a record that did not fit on the disk, and was replaced by another
+//! record.
 //!
 //! The copies are synced twice a second, and not after each record. If a power failure loses the latest
 //! copies, the next start writes them again from the segments. The delay therefore does harm only if a power
-//! failure erases a copy, and the disk also loses the sector with that copy's record.
+//! failure erases a copy, and the disk also loses the sector that holds the original record.
 //!
 //! Release 0.1.2 neither reads nor writes copies. The first start after an upgrade writes the missing ones.
 
@@ -28,8 +30,8 @@ use crate::storage::append::{self, AppendError};
 use crate::storage::data_dir::{create_dirs, try_create_dirs};
 use crate::storage::fs::{File, FileSystem, empty_if_missing, open_or_create};
 
-/// The name of the folder for the copies, beside the folder of the segments. It has one file for each
-/// segment, with the same name as the segment.
+/// The name of the folder for the copies, which is next to the segments' folder. Each segment has one file
+/// there, with the same name as the segment.
 const LISTS: &str = "lists";
 
 fn folder(segments: &Segments) -> PathBuf {
@@ -49,8 +51,8 @@ pub(super) fn read(segments: &Segments, segment: u64) -> Result<Contents, Storag
     }
 }
 
-/// Returns the intact copies in `bytes`, the contents of a file of copies, by their sequence numbers. After
-/// a damaged copy, the search continues at the next byte.
+/// Parses a file of copies, and returns the intact copies by sequence number. After a damaged copy, parsing
+/// advances byte by byte until it finds the next intact one.
 pub(super) fn parse(mut bytes: &[u8], salt: u64) -> BTreeMap<u64, Frame<'_>> {
     let mut frames = BTreeMap::new();
     while !bytes.is_empty() {
@@ -99,7 +101,7 @@ fn write_whole(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()>
 pub(super) struct Lists {
     /// The number of the newest segment, and its open file of copies.
     open: Option<(u64, Arc<dyn File>)>,
-    /// The length of the file for each segment that has one.
+    /// The length of each file of copies, by segment number.
     lengths: BTreeMap<u64, u64>,
     has_unsynced_copies: bool,
     has_unsynced_name: bool,
@@ -124,7 +126,7 @@ impl Lists {
         Ok(lists)
     }
 
-    /// Appends the copy of a synced record. The call can be repeated on a full disk.
+    /// Appends the copy of a synced record. The call is safe to retry after a disk-full error.
     pub(super) fn append(
         &mut self,
         segments: &Segments,
@@ -156,8 +158,7 @@ impl Lists {
     }
 
     /// Syncs the copies. Some file systems report a full disk only at the sync. That error is ignored,
-    /// because no change is acknowledged on the basis of a copy, and the next start writes any missing copies
-    /// again.
+    /// because no acknowledgement depends on a copy, and the next start writes any missing copies again.
     pub(super) fn sync(&mut self, segments: &Segments) -> Result<(), StorageError> {
         self.try_sync(segments).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
     }
@@ -176,7 +177,7 @@ impl Lists {
         Ok(())
     }
 
-    /// Fails if an operator has removed or shortened the file for a segment.
+    /// Fails if an operator has removed or truncated a segment's file of copies.
     pub(super) fn check(&self, segments: &Segments, segment: u64) -> Result<(), StorageError> {
         let Some(length) = self.lengths.get(&segment).filter(|length| **length > 0) else {
             return Ok(());

@@ -1,10 +1,10 @@
 //! Frees the oldest segment, by copying its live data into the next records. Without these moves, one idle
 //! group that never compacts its log would keep the segment, and the shared log would grow forever.
 //!
-//! A move must write the data as it is at the time of the move. Suppose that a group replaces an entry
-//! after the log has begun to free the segment. If the old entry were copied later, it would overwrite the
-//! new one. So [`Moves`] remembers only which items to move, and each step looks them up in the index
-//! again.
+//! A move must write the data as it is at the time of the move. Suppose that a group replaces an entry after
+//! the log has begun to free the segment. If the old entry were copied later, it would overwrite the new one.
+//! So [`Moves`] remembers only which items to move. Each *step*, which is the set of moves in one record,
+//! looks its items up in the index again.
 
 use std::collections::VecDeque;
 
@@ -37,7 +37,7 @@ pub(super) struct Step {
     pub(super) bytes: u64,
     /// Whether the segment is no longer needed after this step.
     pub(super) is_last: bool,
-    /// The old places of the pieces, from which [`Step::read`] reads their data.
+    /// The pieces' old locations, from which [`Step::read`] reads their data.
     extents: Vec<Extent>,
     /// The number of items at the front of [`Moves`] that this step has moved or skipped.
     items: usize,
@@ -57,8 +57,8 @@ impl Moves {
         Moves { segment, items }
     }
 
-    /// Plans the next moves, until they take about `bytes_max`. Items that their groups have replaced or
-    /// removed in the meantime are skipped.
+    /// Plans the next moves, up to a total size of about `bytes_max`. Skips items that have been replaced or
+    /// removed in the meantime.
     pub(super) fn plan(&self, index: &Index, bytes_max: u64) -> Step {
         let mut step = Step::default();
         // If the latest section of `step` holds entries, `next` is their group and the index after the last

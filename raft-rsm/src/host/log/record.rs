@@ -1,22 +1,22 @@
-//! The binary form of the shared log. A record holds one *section* for each change of a group.
+//! The binary format of the shared log. A record holds one *section* for each change to a group.
 //!
 //! ```text
 //! record: header, list, data, the list again, the header again
 //! header, 32 bytes, little-endian
 //!   0  magic and format version  4
 //!   4  checksum of the header    4   over the segment's salt and bytes 8 to 32
-//!   8  sequence                  8   one more than that of the record before
+//!   8  sequence                  8   the previous record's sequence plus one
 //!  16  offset of the record      4
 //!  20  length of the list        4
 //!  24  length of the data        4
 //!  28  checksum of the list      4
-//! list: the oldest segment that the log still needs (8), and then each `Section` by postcard
+//! list: the oldest segment that the log still needs (8), and then each `Section`, encoded with postcard
 //! data: the pieces of all sections, each with entries or with the image of a snapshot
 //! ```
 //!
 //! All terms, votes and indexes can be read from the list alone, and the list is stored at both ends of the
-//! record. So damage to one end loses nothing. Damage to a piece loses only entries or the image of one
-//! group, and the list still says which ones. For the loss of both ends, `lists.rs` keeps a third copy.
+//! record. So damage to one end loses nothing. Damage to a piece affects only one group's entries or image,
+//! and the list still shows what was lost. In case both ends are damaged, `lists.rs` keeps a third copy.
 
 use bytes::{Buf, BufMut};
 use raft_core::{
@@ -39,8 +39,8 @@ const MAGIC: [u8; 4] = *b"grp\x01";
 /// read must load and verify the entry's whole piece.
 const PIECE_BYTES_MAX: usize = 256 * 1024;
 
-/// The maximum length of the entries of one change, and the maximum offset at which a record begins in its
-/// segment. With these limits, all offsets fit into 32 bits.
+/// The limit for both the total size of one change's entries and the offset at which a record begins in its
+/// segment. It ensures that all offsets fit into 32 bits.
 pub(super) const BYTES_MAX: usize = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
@@ -52,13 +52,13 @@ pub(super) struct Section {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Change {
-    /// A [`Write`] of the replica. The pieces have its entries.
+    /// A replica's [`Write`]. The section's pieces hold the entries.
     Write(Written),
-    /// Entries that a move or a restore writes. The pieces hold the entries from this index on. Unlike a
-    /// `Write`, this change leaves the state of the group's log as it is.
+    /// Entries written by a move or a restore. The pieces hold consecutive entries, starting at this index.
+    /// Unlike a `Write`, this change leaves the state of the group's log as it is.
     Entries(LogIndex),
-    /// A new snapshot. The section's only piece is the image. If the section has no piece, the image is in
-    /// a file in the folder of the group.
+    /// A new snapshot. The section's only piece is the image. If the section has no piece, the image is in a
+    /// file in the group's folder.
     Snapshot(SnapshotMeta),
     /// Removes the snapshot.
     NoSnapshot,
@@ -69,20 +69,20 @@ pub(super) enum Change {
     Clear,
 }
 
-/// A [`Write`] without the commands of its entries, which are in the pieces.
+/// A [`Write`] without its entries' commands, which are stored in the pieces.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) reset: Option<SnapshotMeta>,
     pub(super) compact: Option<SnapshotMeta>,
     /// The index of the first entry, or zero if the write has no entries.
     pub(super) first: LogIndex,
-    /// The terms of the entries, each with the number of its entries.
+    /// The entries' terms, run-length encoded as pairs of a term and a number of entries.
     pub(super) terms: SmallVec<[(Term, u32); 1]>,
     pub(super) configurations: Vec<(LogIndex, Configuration)>,
     pub(super) hard_state: Option<HardState>,
 }
 
-/// The stored form of `Log` in `index.rs`, which documents the fields.
+/// The stored form of `Log`. See `index.rs` for the meaning of the fields.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredLog {
     pub(super) identity: Identity,
@@ -91,7 +91,7 @@ pub(super) struct StoredLog {
     pub(super) lost: Option<EntryId>,
 }
 
-/// Describes consecutive entries of one group, or one small image, in the data of a record.
+/// Describes one piece of a record's data: either consecutive entries of one group, or one small image.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Piece {
     /// The number of entries in the piece. It is 0 for an image.
@@ -179,7 +179,7 @@ impl Sections {
         }
         self.data.reserve_exact(bytes);
         if self.list.is_empty() {
-            // Most writes are one section.
+            // Most writes have only one section, so allocate room for exactly one.
             self.list.reserve_exact(1);
         }
         let mut pieces = SmallVec::new();
@@ -226,8 +226,8 @@ pub(super) struct List {
 }
 
 impl Header {
-    /// Returns the header that begins at the offset `at`, if there is a valid one. It may be the header at
-    /// the start of a record, or the one at its end.
+    /// Returns the valid header at offset `at`, if there is one. This may be a record's leading header or its
+    /// trailing header.
     pub(super) fn at(segment: &[u8], at: usize, salt: u64) -> Option<Header> {
         let header = Header::decode(segment.get(at..)?, salt)?;
         let places = [header.offset.into(), header.end() - HEADER_BYTES as u64];
@@ -275,7 +275,7 @@ impl Header {
         part(bytes, at, self.list_bytes).filter(|list| crc32fast::hash(list) == self.list_checksum)
     }
 
-    /// Returns the offset of the second list.
+    /// Returns the offset at which the data ends and the second copy of the list begins.
     fn data_end(&self) -> u64 {
         self.data_offset() + u64::from(self.data_bytes)
     }
@@ -298,7 +298,7 @@ impl Header {
     }
 }
 
-/// The header and the verified list of a record.
+/// A record's header and its verified list. This is unrelated to the frames on a TCP connection.
 #[derive(Copy, Clone)]
 pub(super) struct Frame<'b> {
     pub(super) header: Header,
@@ -306,7 +306,7 @@ pub(super) struct Frame<'b> {
 }
 
 impl<'b> Frame<'b> {
-    /// Reads the result of [`Frame::copy_to`] at the start of `bytes`.
+    /// Parses a copy that [`Frame::copy_to`] has written, from the start of `bytes`.
     pub(super) fn of_copy(bytes: &'b [u8], salt: u64) -> Option<Frame<'b>> {
         let header = Header::decode(bytes, salt)?;
         Some(Frame { header, list: header.list_at(bytes, HEADER_BYTES as u64)? })
@@ -316,7 +316,7 @@ impl<'b> Frame<'b> {
         self.header.frame_bytes()
     }
 
-    /// Appends the header and the list, as they stand at the start of the record.
+    /// Appends the header and the list to `out`, in the same layout as at the start of the record.
     pub(super) fn copy_to(&self, out: &mut Vec<u8>, salt: u64) {
         out.extend_from_slice(&self.header.encode(salt));
         out.extend_from_slice(self.list);
@@ -336,8 +336,8 @@ impl<'b> Frame<'b> {
         (data_bytes == u64::from(self.header.data_bytes)).then_some(List { oldest, sections })
     }
 
-    /// Compares the record's two headers and two lists in `segment` with this intact pair. Returns the
-    /// offset of each one that differs, with the correct bytes.
+    /// Compares the record's two headers and two lists in `segment` with this frame, which is intact. Returns
+    /// the offset and the correct bytes for each part that differs.
     pub(super) fn damaged_parts(&self, segment: &[u8], salt: u64) -> Vec<(u64, Vec<u8>)> {
         let header = self.header.encode(salt);
         let start = u64::from(self.header.offset);
@@ -368,7 +368,7 @@ pub(super) struct Place {
     pub(super) salt: u64,
 }
 
-/// Replaces the contents of `out` by a record.
+/// Encodes a record into `out`, replacing the previous contents.
 pub(super) fn encode<'s>(
     place: Place,
     oldest: u64,

@@ -1,14 +1,14 @@
-//! Reads the lists of all records when a host starts, and tells a torn record from damage.
+//! Reads the lists of all records when a host starts, and distinguishes a torn record from damage.
 //!
-//! A start must never drop a record that was synced, because its changes may have been acknowledged.
-//! Suppose that a start took a damaged record for a torn one. A replica could then forget its vote, and
-//! vote again in the same term.
+//! A starting host must never drop a synced record, because the record's changes may have been acknowledged.
+//! Suppose that a starting host mistook a damaged record for a torn one. A replica could then forget its
+//! vote, and vote again in the same term.
 //!
 //! A record is known to have been synced if a later record or a later segment exists, if the sync marker
-//! names it, or if its list was copied (`lists.rs`). To apply such a record, the start needs one intact
-//! header and one intact list, from the segment or from the copy. If all are lost, the host refuses to
-//! start. The pieces are not verified here, because each replica verifies its own pieces when it starts
-//! (`damage.rs`).
+//! points to it, or if its list was copied (`lists.rs`). To apply such a record, the host needs one intact
+//! header and one intact list, from the segment or from the copy. If all three headers or all three lists are
+//! lost, the host refuses to start. The pieces are not verified here, because each replica verifies its own
+//! pieces when it starts (`damage.rs`).
 //!
 //! Only the last record can lack such a proof. It is applied if all its parts are intact. Otherwise it
 //! counts as torn, and is dropped.
@@ -24,12 +24,12 @@ use crate::storage::StorageError;
 #[derive(Default)]
 pub(super) struct Replay {
     pub(super) index: Index,
-    /// The length of each segment in bytes, by its number. For the last segment, this is the end of its
+    /// The length of each segment in bytes, by segment number. For the last segment, this is the end of its
     /// last valid record.
     pub(super) lengths: BTreeMap<u64, u64>,
     pub(super) next_sequence: u64,
-    /// The oldest segment that the log needs, according to the last record. If the oldest file on the disk is
-    /// a later segment, a file is missing.
+    /// The oldest segment that the log needs, according to the last record. If the oldest segment on the disk
+    /// has a higher number, a file is missing.
     oldest: u64,
     /// The header and the bytes of the last record, unless it is known to have been synced. Such a record
     /// may exist only in the page cache, so the writer writes it again.
@@ -44,7 +44,7 @@ pub(super) struct Mending {
     parts: Vec<(u64, Vec<u8>)>,
     /// The correct contents of the file of copies, if that file must be written again.
     copies: Option<Vec<u8>>,
-    /// Whether the disk fails to read some part of the file of copies.
+    /// Whether part of the file of copies is unreadable.
     has_unreadable_copies: bool,
     /// The free space that the disk must have before `copies` is written.
     needed_bytes: u64,
@@ -59,13 +59,13 @@ impl Mending {
         old_copies: &Contents,
     ) -> Mending {
         let has_unreadable_copies = !old_copies.is_whole();
-        // An unreadable block of the segment cannot be mended, so the file of copies has the only lists of
-        // the records in that block. That file is then written and synced again even if it looks correct, to
+        // An unreadable block of the segment cannot be mended, so the lists of that block's records survive
+        // only in the file of copies. That file is then written and synced again even if it looks correct, to
         // be sure that it is durable.
         let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
-        // After an upgrade from an older release, a segment has no copies yet, and the reserve does not yet
-        // hold the room to move the segment's live data. The room for moves is more important than the
-        // copies. So the first copies of a segment are written only if the disk has space for both.
+        // After an upgrade from an older release, a segment has no copies yet, and the reserve is not yet
+        // large enough to move the segment's live data. Space for moves matters more than the copies do. So a
+        // segment's file of copies is first written only if the disk has space for both.
         let is_first = old_copies.bytes.is_empty();
         let needed_bytes = if is_first { copies.len() + 2 * contents.bytes.len() } else { 0 };
         Mending {
@@ -78,9 +78,9 @@ impl Mending {
         }
     }
 
-    /// Writes the correct headers, lists and copies. If a start did not mend them, damage would accumulate
-    /// over time until all three lists of some record are lost. If the disk is full, the next start tries
-    /// again.
+    /// Writes the correct headers, lists and copies. If the host did not mend them at startup, damage would
+    /// accumulate over time until all three lists of some record are lost. If the disk is full, the next
+    /// start tries again.
     pub(super) fn write(self, segments: &Segments) -> Result<(), StorageError> {
         let path = segments.path(self.segment);
         let write = || {
@@ -108,8 +108,8 @@ impl Mending {
 }
 
 impl Replay {
-    /// Reads all segments. `marked` is the sequence number in the sync marker. After each segment, `mend`
-    /// is called with the writes that would restore its damaged headers and lists.
+    /// Reads all segments. `marked` is the sequence number in the sync marker. After each segment, `mend` is
+    /// called with the writes that would restore the segment's damaged headers and lists.
     pub(super) fn read(
         segments: &Segments,
         marked: u64,
@@ -118,7 +118,7 @@ impl Replay {
         let all = segments.all();
         let missing = |text| StorageError::damaged(&segments.dir, 0, text);
         let first = *all.first().ok_or_else(|| missing("it has no files"))?;
-        // The first segment of a new log is 1.
+        // A new log begins with segment number 1.
         let mut replay = Replay { next_sequence: first, oldest: 1, ..Replay::default() };
         for (at, segment) in all.iter().enumerate() {
             let synced = all.get(at + 1).map_or(marked, |next| next - 1);
@@ -165,8 +165,8 @@ impl Replay {
             let is_next = |it: &Header| it.sequence == sequence && it.offset as usize == at;
             let first = Header::at(bytes, at, salt).filter(is_next);
             let own = |header: Option<Header>| header?.frame(bytes);
-            // The header is looked for at the start of the record, then in the file of copies, and then at
-            // the end of the record.
+            // Look for the header at the start of the record, then in the file of copies, and finally at the
+            // end of the record.
             let frame = own(first)
                 .or_else(|| copied.get(&sequence).copied().filter(|copy| is_next(&copy.header)))
                 .or_else(|| own(find(sequence).filter(is_next)));
@@ -197,9 +197,9 @@ impl Replay {
             at = end;
         }
         if is_last {
-            // An unreadable block after the last valid record may hold further records, which were
-            // acknowledged. So the start fails, and does not cut the log here. The disk may be able to read
-            // the block at a later start.
+            // An unreadable block after the last valid record may hold further records that were
+            // acknowledged. So refuse to start, instead of truncating the log here. The block may be readable
+            // again at a later start.
             contents.check_from(at, &path)?;
         }
         let length = if is_last { at } else { bytes.len() };

@@ -1,4 +1,4 @@
-//! A change of one group that waits to be written to the shared log.
+//! A change to one group's data, waiting to be written to the shared log.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::storage::StorageError;
 pub(super) enum IfFull {
     /// The change stays in the queue until the disk has room.
     Wait,
-    /// The caller gets an error, and nothing of the change is stored.
+    /// The caller gets an error, and no part of the change is stored.
     Fail,
 }
 
@@ -39,12 +39,12 @@ impl Request {
         self.claim.is_some() && self.reply.is_canceled()
     }
 
-    /// Fails if the change does not follow from the state of its group. Otherwise returns whether the sync
-    /// marker must be durable before the change is answered.
+    /// Fails if the change is inconsistent with its group's state. Otherwise returns whether the sync marker
+    /// must be durable before the change is answered.
     ///
-    /// The marker must be durable for a new term or vote, and for a change that replaces the state of a
-    /// group, such as a creation, a deletion or a repair. Entries and snapshots do not wait for the marker,
-    /// because a second sync would double the time of each write.
+    /// The marker must be durable for a new term or vote, and for a change that replaces a group's state,
+    /// such as a creation, a deletion or a repair. Entries and snapshots do not wait for the marker, because
+    /// a second sync would double the latency of each write.
     pub(super) fn check(&self, index: &Index) -> Result<bool, String> {
         let Some(Section { group, change, .. }) = self.sections.list.first() else {
             return Ok(false);

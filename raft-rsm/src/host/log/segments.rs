@@ -1,10 +1,9 @@
 //! The files of the shared log.
 //!
-//! A segment has no header, because damage to a header would make the whole file useless. Instead, the name
-//! of the file holds two numbers. The first is the sequence number of the segment's first record, and
-//! serves as the number of the segment. The second is a random salt, which is part of the checksum of each
-//! record's header. A client does not know the salt, so it cannot send a command whose bytes look like a
-//! record.
+//! A segment has no header, because damage to a header would make the whole file useless. Instead, the file
+//! name holds two numbers. The first is the sequence number of the segment's first record, and serves as the
+//! segment number. The second is a random salt, which is part of the checksum of each record's header. A
+//! client does not know the salt, so it cannot send a command whose bytes look like a record.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,7 +31,7 @@ pub(super) struct Segments {
 }
 
 struct State {
-    /// The salt in the name of each segment.
+    /// The salt from each segment's file name, by segment number.
     salts: BTreeMap<u64, u64>,
     open: BTreeMap<u64, Arc<dyn File>>,
 }
@@ -40,7 +39,7 @@ struct State {
 /// The result of reading a piece.
 enum PieceRead {
     Done,
-    /// The segment no longer exists. If the piece is still live, the index has its new place.
+    /// The segment no longer exists. If the piece is still live, the index has its new location.
     SegmentRemoved,
     /// The disk reports a lost sector.
     Unreadable,
@@ -50,8 +49,7 @@ fn name(segment: u64, salt: u64) -> String {
     format!("{segment:020}-{salt:016x}.log")
 }
 
-/// Returns the number of the segment and the salt from the name of a file, or `None` if the file is not a
-/// segment.
+/// Parses a file name into the segment number and the salt. Returns `None` if the file is not a segment.
 pub(super) fn parse(text: &str) -> Option<(u64, u64)> {
     let (segment, salt) = text.strip_suffix(".log")?.split_once('-')?;
     let segment = segment.parse().ok()?;
@@ -90,14 +88,14 @@ impl Segments {
     }
 
     /// Returns the salt for the checksums in a segment. The result combines the salt in the file name with
-    /// the incarnation of the host, so the records in a file from another host fail their checksums.
+    /// the host's incarnation, so the records in a file from another host fail their checksums.
     pub(super) fn salt(&self, segment: u64) -> u64 {
         lock(&self.state).salts.get(&segment).map_or(0, |salt| salt ^ self.incarnation.0)
     }
 
-    /// Creates an empty segment durably. If the call is repeated for the same segment, it ignores `salt`, and
-    /// uses the salt of the first call. The salt is part of the file name, so a new salt could leave two
-    /// files for one segment.
+    /// Creates an empty segment durably. A retry for the same segment ignores `salt`, and reuses the salt
+    /// from the first call. The salt is part of the file name, so a new salt could leave two files for one
+    /// segment.
     pub(super) fn create(&self, segment: u64, salt: u64) -> Result<Arc<dyn File>, AppendError> {
         let salt = *lock(&self.state).salts.entry(segment).or_insert(salt);
         let path = self.dir.join(name(segment, salt));
@@ -152,9 +150,9 @@ impl Segments {
     /// Appends a piece to `out` for a move, without verifying it. Returns `false` if its segment was
     /// removed.
     ///
-    /// If the disk fails to read the piece twice, the unreadable part stays filled with zeroes. The move
-    /// then goes on, so that one lost sector does not stop all groups. The replica that owns the piece
-    /// finds the damage later, by the checksum.
+    /// If the disk fails to read the piece twice, the unreadable part stays filled with zeroes. The move then
+    /// goes on, so that one lost sector does not stop all groups. The replica that owns the piece detects the
+    /// damage later, when it verifies the checksum.
     pub(super) fn salvage(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<bool, StorageError> {
         let start = out.len();
         for _ in 0..2 {
@@ -185,11 +183,11 @@ impl Segments {
     }
 }
 
-/// A whole file of the log.
+/// The complete contents of a segment or of a file of copies (`lists.rs`).
 #[derive(Default)]
 pub(super) struct Contents {
     pub(super) bytes: Vec<u8>,
-    /// The ranges that the disk cannot read. `bytes` has zeroes there.
+    /// The ranges that the disk cannot read. These ranges of `bytes` are filled with zeroes.
     unreadable: Vec<Range<usize>>,
 }
 
@@ -224,7 +222,7 @@ impl Contents {
         self.unreadable.is_empty()
     }
 
-    /// Fails if the disk could not read some byte from `offset` on.
+    /// Fails if any byte at or after `offset` was unreadable.
     pub(super) fn check_from(&self, offset: usize, path: &Path) -> Result<(), StorageError> {
         match self.unreadable.iter().find(|range| range.end > offset) {
             Some(range) => Err(StorageError::damaged(
@@ -237,7 +235,7 @@ impl Contents {
     }
 }
 
-/// Returns whether the error is `EIO`, with which a disk reports a lost sector.
+/// Returns whether the error is `EIO`, which is how a disk reports a lost sector.
 fn is_unreadable(error: &io::Error) -> bool {
     cfg!(unix) && error.raw_os_error() == Some(5)
 }

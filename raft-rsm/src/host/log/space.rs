@@ -1,16 +1,16 @@
-//! Keeps disk space in reserve for the writes by which a host recovers from a full disk.
+//! Keeps disk space in reserve for the writes that a host needs to recover from a full disk.
 //!
 //! The shared log can shrink only by writing more. A deletion is a record, and the live data of a segment
-//! must be copied before the segment is removed. Suppose that commands had taken the last free byte. The
-//! log would then stay full forever, even if most of its data were dead. Other programs can take free space
-//! too, so the log holds the room for these writes in the file `reserve`.
+//! must be copied before the segment is removed. Suppose that commands had taken the last free byte. The log
+//! would then stay full forever, even if most of its data were dead. Other programs can take free space too,
+//! so the log sets space aside for these writes in a file named `reserve`.
 //!
 //! A write that finds the disk full shortens this file, but only down to the *floor* of its [`Purpose`].
 //! The file has the following parts. A write may use the part for its own purpose, and all parts to the
 //! right of that one:
 //!
 //! ```text
-//! 0 | deletions | moves | votes and changes of members | commands that were already accepted |
+//! 0 | deletions | moves | votes and membership changes | commands that were already accepted |
 //! ```
 
 use std::io;
@@ -22,53 +22,53 @@ use crate::storage::Env;
 use crate::storage::fs::{File, FileSystem};
 use crate::storage::reserve::{BLOCK_BYTES, incompressible, open_or_create, reserve_bytes};
 
-/// The room that the reserve holds for the deletion of one replica, if the deletion needs a record of its
-/// own. The reserve holds the same amount again for one election of the replica.
+/// The space reserved for deleting one replica, assuming that the deletion needs its own record. The same
+/// amount is reserved again for one election per replica.
 const REPLICA_BYTES: u64 = 192;
 
-/// The reason for a write. The variants are ordered by urgency: a later one may use more of the reserve.
+/// The reason for a write. The variants are ordered by urgency: a later variant may use more of the reserve.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
-    /// Commands, and all other data by which the live data grows.
+    /// Commands, and any other write that adds live data.
     #[default]
     Commands,
-    /// Votes, changes of members, compactions and repairs.
+    /// Votes, membership changes, compactions and repairs.
     Upkeep,
-    /// Copies of live data, which allow the removal of a segment.
+    /// Copies of live data, made so that a segment can be removed.
     Moves,
     /// The deletion of a replica, which turns all its data into dead data.
     Deletion,
 }
 
-/// The file `reserve` of a host. All methods block. All sizes are in bytes.
+/// Manages a host's `reserve` file. All methods block. All sizes are in bytes.
 pub(super) struct Space {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     file: Option<Arc<dyn File>>,
-    /// The size that the reserve of a single node would have with the same options. The fixed margins in a
-    /// host's reserve are defined as fractions of this size.
+    /// The size that a single node's reserve would have with the same options. The fixed margins in a host's
+    /// reserve are defined as fractions of this size.
     unit: u64,
     /// The configured size of a segment.
     pub(super) segment: u64,
-    /// The length of the file.
+    /// The current length of the reserve file.
     held: u64,
-    /// The greatest length that the file has had since the start. If the disk is too small for the whole
-    /// reserve, the floors are lowered to fit this length.
+    /// The greatest length that the file has had since the host started. If the disk is too small for the
+    /// whole reserve, the floors are lowered to fit this length.
     peak: u64,
-    /// The part of the reserve that suffices to delete all replicas.
+    /// The part of the reserve that is set aside for deleting all replicas.
     for_deletions: u64,
-    /// The part of the reserve that suffices to move the live data of any one segment.
+    /// The part of the reserve that is set aside for moving the live data out of any one segment.
     for_moves: u64,
-    /// How much of `for_moves` the moves out of the oldest segment have written so far. The reserve may be
-    /// shorter by this amount until that segment is removed.
+    /// The number of bytes moved out of the oldest segment so far. Moves use the space in `for_moves`, so the
+    /// reserve may be shorter by this amount until that segment is removed.
     moved: u64,
-    /// Whether the disk was full at the latest attempt to extend the file to its whole size. If a disk quota
-    /// is used up, this flag is the only sign, because the file system still reports free space.
+    /// Whether the latest attempt to extend the file to its planned size failed with a disk-full error. This
+    /// is the only way to detect an exhausted disk quota, because the file system still reports free space.
     is_incomplete: bool,
 }
 
-/// Returns the room that is needed to move this much live data. The additional half is an allowance for the
-/// third copies of the lists (`lists.rs`).
+/// Returns the space needed to move `live_bytes` of live data. The extra 50% is an allowance for the third
+/// copies of the lists (`lists.rs`).
 fn with_copies(live_bytes: u64) -> u64 {
     live_bytes + live_bytes / 2
 }
@@ -90,10 +90,10 @@ impl Space {
         }
     }
 
-    /// Sets the size of the reserve. No segment has more than `movable_bytes` of live data.
+    /// Sets the size of the reserve. `movable_bytes` is an upper bound on the live data in any one segment.
     pub(super) fn plan(&mut self, replicas: u64, movable_bytes: u64) {
         self.for_deletions = replicas * REPLICA_BYTES;
-        // The quarter of `unit` is for the headers of the records that carry the moves.
+        // `unit / 4` is an allowance for the headers of the records that carry the moved data.
         self.for_moves = with_copies(movable_bytes) + self.unit / 4;
     }
 
@@ -123,7 +123,7 @@ impl Space {
         }
     }
 
-    /// Returns the length that the file should have. The part above the floor of commands is for the
+    /// Returns the length that the file should have. The part above the floor of `Purpose::Commands` is for
     /// commands that were accepted before the disk became full.
     fn whole(&self) -> u64 {
         self.floor(Purpose::Commands) + self.unit / 2
@@ -152,7 +152,7 @@ impl Space {
         }
     }
 
-    /// Brings the file to its planned size, as far as the disk has room.
+    /// Resizes the file to its planned size, as far as the free disk space allows.
     pub(super) fn renew(&mut self) {
         self.shrink();
         self.is_incomplete = self.fill().is_err_and(|error| is_full(&error));
@@ -176,9 +176,10 @@ impl Space {
         while held < self.whole() {
             let end = (held + piece).min(self.whole());
             file.write_at(&incompressible(held, end), held)?;
-            // The file is synced after each step, so that `release` can later free it in parts. btrfs frees
-            // the space of an extent only when all of the extent is cut off. Each sync ends an extent,
-            // whereas without syncs the whole file could become a single extent.
+            // The file is synced after each step, so that `release` can later free it in parts. btrfs
+            // allocates a file in contiguous ranges called extents, and frees an extent only when all of it
+            // has been truncated away. Each sync ends an extent, whereas without syncs the whole file could
+            // become a single extent.
             if end < self.whole() {
                 file.sync()?;
             }
@@ -188,13 +189,12 @@ impl Space {
     }
 
     /// Frees a part of the reserve, because a write has found the disk full. Returns `false` if nothing is
-    /// left for this purpose. The freed part has about `bytes`, and normally at least a sixteenth of `unit`.
-    /// The function does not free more at once, because another program may take the freed space before the
-    /// log uses it.
+    /// left for this purpose. The amount freed is about `bytes`, but normally at least `unit / 16`. No more
+    /// is freed at once, because another program may take the freed space before the log uses it.
     pub(super) fn release(&mut self, purpose: Purpose, bytes: u64) -> bool {
         let mut kept = self.held.saturating_sub(bytes.max(self.unit / 16));
-        // The length is rounded down to whole blocks. A cut within a block would rewrite that block, which
-        // may itself need free space.
+        // The length is rounded down to whole blocks. Truncating within a block would rewrite that block,
+        // which may itself need free space.
         if self.unit >= 16 * BLOCK_BYTES {
             kept -= kept % BLOCK_BYTES;
         }
@@ -210,7 +210,7 @@ impl Space {
         is_cut
     }
 
-    /// Returns how many bytes of further commands fit on the disk.
+    /// Returns how many more bytes of commands fit on the disk.
     pub(super) fn room_bytes(&self) -> u64 {
         if self.is_incomplete {
             return 0;
@@ -221,9 +221,9 @@ impl Space {
         let kept = self.whole() + self.segment + self.unit;
         let free = self.available().saturating_add(self.held).saturating_sub(kept);
         // The reserve must suffice to move the live data of one segment. So while the log has less live data
-        // than one segment, two bytes of new commands also add three bytes to the reserve (`with_copies`).
-        // Three fifths of the free space are therefore set aside for the reserve, but at most `growth`, the
-        // amount by which the reserve can still grow.
+        // than one segment, every two bytes of new commands also add three bytes to the reserve
+        // (`with_copies`). Three fifths of the free space are therefore set aside for the reserve, but at
+        // most `growth`, the amount by which the reserve can still grow.
         let growth = with_copies(self.segment).saturating_sub(self.for_moves);
         free - growth.min(free / 5 * 3)
     }

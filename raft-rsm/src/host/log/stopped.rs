@@ -1,4 +1,4 @@
-//! Reads the log of a host that does not run, and changes nothing. All functions block.
+//! Read-only access to a stopped host's log. All functions block.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -20,13 +20,13 @@ use crate::storage::{Env, FileStorageOptions, Inspection, StorageError};
 
 pub(crate) struct StoppedLog {
     pub(crate) log: Arc<SharedLog>,
-    /// Keeps the host from starting while its log is read. `None` if the file for the lock is missing, as
-    /// it may be in a copy of the directory.
+    /// Keeps the host from starting while its log is read. `None` if the lock file is missing, as it may be
+    /// in a copy of the directory.
     _lock: Option<Box<dyn Lock>>,
 }
 
 impl StoppedLog {
-    /// Returns `None` if `dir` is not the directory of a host.
+    /// Returns `None` if `dir` is not a host's directory.
     pub(crate) fn open(dir: &Path) -> Result<Option<StoppedLog>, StorageError> {
         let shared = dir.join(SHARED);
         if !shared.is_dir() || dir.join(IDENTITY).exists() {
@@ -42,7 +42,7 @@ impl StoppedLog {
             locked => locked.map_err(StorageError::io("lock", &shared))?,
         };
         let identity = read_identity(&ReadOnly, &shared.join(IDENTITY))?.identity;
-        // A log that is only read uses just the path in these options, so the ids are placeholders.
+        // A read-only log uses only the path from these options, so the ids are placeholders.
         let options = FileStorageOptions::new(shared, ClusterId(0), NodeId(0));
         let env = Env::new(options, Arc::new(ReadOnly), Arc::new(ThreadRuntime::new()));
         let (segments, replay) = read_log(&env, identity, |_, _| Ok(()))?;

@@ -4,12 +4,12 @@
 //!
 //! 1. It writes the record, and syncs it.
 //! 2. It copies the record's list (`lists.rs`), and applies the record to the index, where reads see it.
-//! 3. It writes the sync marker. It also syncs the marker if the record has a vote, for example.
+//! 3. It writes the sync marker. For some records, such as those with a vote, it also syncs the marker.
 //! 4. It answers the changes.
 //! 5. It removes the oldest segment, if the record has moved the last live data out of it.
 //!
 //! Suppose that step 4 came before step 3, and that the record of a vote was then damaged. The next start
-//! would take the record for a torn write and remove it, so the replica could vote twice in one term. If
+//! would mistake the record for a torn write and remove it, so the replica could vote twice in one term. If
 //! step 5 came before step 1, a crash would lose the moved data.
 //!
 //! `storage/append.rs` explains which failed steps may be repeated.
@@ -44,16 +44,16 @@ const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// zeroes. For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 8;
 
-/// After this many checks without a record, the log writes and syncs its sync marker again. Without any
-/// write, an idle host would not notice that its disk hangs.
+/// After this many periodic checks with no new record, the log rewrites and syncs its sync marker. Otherwise
+/// an idle host would never write, and so would not notice that its disk hangs.
 const IDLE_CHECKS_MAX: u32 = 10;
 
-/// The maximum number of older segments that one check looks at. The number is limited because the log writes
-/// no record while [`Writer::check`] runs.
+/// The maximum number of older segments that one call of [`Writer::check`] examines. The log cannot write
+/// during a check, so each check must be short.
 const CHECKED_SEGMENTS_MAX: usize = 64;
 
-/// On a nearly full disk, each record moves at least this many bytes. With smaller steps, the headers of
-/// the new records could take more space than the removal of the segment frees.
+/// On a nearly full disk, each record moves at least this many bytes out of the segment that is being freed.
+/// With smaller steps, the new records' headers could take more space than removing the segment frees.
 const SHORT_STEP_BYTES_MIN: u64 = 4096;
 
 pub(super) struct Writer {
@@ -70,16 +70,16 @@ pub(super) struct Writer {
     pub(super) marker: MarkerFile,
     lists: Lists,
     space: Space,
-    /// The changes of the next record.
+    /// The changes that go into the next record.
     batch: Vec<Request>,
     /// Whether the sync marker must be synced before the batch is answered: see [`Request::check`].
     syncs_marker: bool,
-    /// Whether the record of the batch is durable already, but the disk had no room for the sync marker.
-    /// The next flush then continues with the marker, and does not append the batch again.
+    /// Whether the batch's record is already durable, but the disk had no room for the sync marker. The next
+    /// flush then continues with the marker, and does not append the batch again.
     is_synced: bool,
-    /// The remaining moves, while the log frees a segment.
+    /// The moves that remain to be done. `None` unless a segment is being freed.
     moves: Option<Moves>,
-    /// The segment whose last live data the latest record has moved. It is removed as soon as the sync
+    /// A segment that the latest record has emptied of live data. The segment is removed as soon as the sync
     /// marker is durable.
     freed: Option<u64>,
     /// Whether the latest write has found the disk full. The log then reports that it has no room.
@@ -91,7 +91,8 @@ pub(super) struct Writer {
     usage: Usage,
     /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
     buffer: Vec<u8>,
-    /// The file on which `dir` holds its lock, if it can be opened. A check notices if it is removed.
+    /// The lock file of `dir`, or `None` if it could not be opened. `check_files` uses this handle to detect
+    /// that the file was removed.
     lock_file: Option<Arc<dyn File>>,
     /// The locked directory. This must stay the last field: Rust drops fields in order, so the lock is
     /// released after all files are closed.
@@ -180,12 +181,12 @@ impl Writer {
         self.lists.check(&log.segments, self.segment)
     }
 
-    /// Sets the size of the reserve, so that the log can always move the live data of its largest segment.
+    /// Sizes the reserve so that the log can always move the live data out of its largest segment.
     /// `new_bytes` is the size of the data that is about to be written.
     fn plan_reserve(&mut self, index: &Index, new_bytes: u64) {
-        // `planned` is the length of the newest segment after the coming write, but at most the configured
-        // size of a segment. The last record of a segment can end beyond that size. The reserve grows for
-        // these extra bytes only after the write, when `self.length` includes them.
+        // `planned` is the length of the newest segment after the coming write, capped at the configured
+        // segment size. A segment's last record can end beyond that size. The reserve grows for these extra
+        // bytes only after the write, when `self.length` includes them.
         //
         // The reason is that leaders accept commands according to `Space::room_bytes`, which expects no
         // segment to exceed the configured size. If the reserve grew for the extra bytes before the write, it
@@ -201,9 +202,9 @@ impl Writer {
         self.usage.room_bytes = if self.is_full { 0 } else { self.space.room_bytes() };
         log.room.set(self.usage.room_bytes);
         let before = mem::replace(&mut *lock(&log.usage), self.usage);
-        // The error is logged once, when the disk becomes full. The initial value of `log.usage` has no room
-        // either, but must not count as full, or a disk that is full at the start would not be reported.
-        // `bytes > 0` excludes that value, and also an empty log.
+        // Log the error only once, when the disk becomes full. The default value of `log.usage` also has
+        // `room_bytes == 0`. If that value counted as full, a disk that is already full at startup would
+        // never be reported. The condition `bytes > 0` excludes the default value, and also an empty log.
         let is_full = |usage: Usage| usage.room_bytes == 0 && usage.bytes > 0;
         if is_full(self.usage) && !is_full(before) {
             tracing::error!(host = %log.identity.node, "the disk is full; free some space, or move or destroy groups");
@@ -233,8 +234,8 @@ impl Writer {
             self.take_requests(log);
             let step = self.plan_moves(log)?;
             if self.batch.is_empty() && step.is_none() {
-                // No change waits for room any more, so the log stops reporting a full disk. This can happen
-                // without a successful write, if the replica whose change did not fit has stopped.
+                // No change is waiting for disk space any more, so stop reporting a full disk. This can
+                // happen without a successful write, if the replica whose change did not fit has stopped.
                 self.set_full(log, false);
                 return Ok(Flushed::Nothing);
             }
@@ -261,7 +262,7 @@ impl Writer {
             log.fail_requests_that_cannot_wait();
             return Ok(Flushed::Full);
         }
-        // Until the marker is durable, a start could take damage to this record for a torn write, and
+        // Until the marker is durable, a restart could mistake damage to this record for a torn write, and
         // silently remove the record. That must not happen to a vote, or to data that was moved out of a
         // segment which is about to be removed.
         let needs_durable_marker = self.syncs_marker || self.freed.is_some();
@@ -283,9 +284,9 @@ impl Writer {
     }
 
     /// Writes only the urgent changes, after the whole batch did not fit on the disk. Urgent changes may use
-    /// more of the reserve, and may free the room that the other changes need. The function tries all changes
-    /// except commands, then only the deletions, and then only moves. Returns whether it has written a
-    /// record. If not, all changes are back in the queue.
+    /// more of the reserve, and may free the room that the other changes need. The function makes up to three
+    /// attempts: with all changes except commands, with only deletions, and with only moves. Returns whether
+    /// a record was written. If not, all changes are back in the queue.
     ///
     /// Urgent changes thus overtake earlier ones. This is safe, because a replica has only one `Write` in
     /// progress at a time, so its `Write`s cannot overtake each other. Within one group, only a deletion or a
@@ -306,13 +307,13 @@ impl Writer {
         self.append(log, Some(step))
     }
 
-    /// Forms a new batch from all waiting changes whose purpose `is_wanted`. The others return to the
-    /// queue.
+    /// Builds a new batch from the waiting changes whose purpose satisfies `is_wanted`. The other changes go
+    /// back into the queue.
     fn select(&mut self, log: &SharedLog, is_wanted: impl Fn(Purpose) -> bool) {
         let mut queue = lock(&log.queue);
         let all = self.batch.drain(..).chain(mem::take(&mut queue.requests));
-        // The changes of stopped replicas are dropped. Each change holds the `GroupClaim` of its group. If
-        // such a change stayed in the queue, the group could not start again as long as the disk is full.
+        // Drop the changes of replicas that have stopped. Each such change holds its group's `GroupClaim`. If
+        // the change stayed in the queue, the group could not start again as long as the disk is full.
         let awaited = all.filter(|request| !request.is_abandoned());
         let (wanted, others): (Vec<_>, _) = awaited.partition(|it| is_wanted(it.sections.purpose));
         queue.requests = others.into();
@@ -334,8 +335,8 @@ impl Writer {
         self.add_to_batch(log, taken);
     }
 
-    /// Adds the requests to the batch. A request that does not follow from the state of its group gets an
-    /// error instead.
+    /// Adds the requests to the batch. A request that is inconsistent with its group's state is answered with
+    /// an error instead.
     fn add_to_batch(&mut self, log: &SharedLog, requests: Vec<Request>) {
         let index = lock(&log.index);
         for request in requests {
@@ -349,8 +350,8 @@ impl Writer {
         }
     }
 
-    /// Returns the moves for the next record, with their data, if the log frees a segment or should begin
-    /// to.
+    /// Plans the moves for the next record, and reads their data. Returns `None` if no segment is being freed
+    /// and none needs to be.
     fn plan_moves(&mut self, log: &SharedLog) -> Result<Option<Step>, StorageError> {
         // On a small disk, the log may have only one segment, and must free that one. `Writer::write` then
         // begins a new segment for the moved data.
@@ -359,8 +360,8 @@ impl Writer {
         let Some(oldest) = oldest.filter(|_| self.moves.is_some() || log.may_free()) else {
             return Ok(None);
         };
-        // While a segment is being freed, each record moves at least four times as many bytes as it adds for
-        // new changes. The log thus frees segments faster than new changes fill them, and stays below about
+        // While a segment is being freed, each record carries at least four bytes of moved data for each byte
+        // of new data. The log thus frees segments faster than new changes fill them, and stays below about
         // three times the size of its live data.
         let new_bytes: usize = self.batch.iter().map(|it| it.sections.data.len()).sum();
         let step_bytes = (4 * new_bytes.min(BATCH_BYTES_MAX) as u64)
@@ -376,7 +377,7 @@ impl Writer {
     /// Writes the batch and the moves of `step` as one record, syncs it, and applies it to the index.
     /// Returns `false` if the record does not fit on the disk.
     fn append(&mut self, log: &SharedLog, step: Option<Step>) -> Result<bool, StorageError> {
-        // The record may use only as much of the reserve as its least urgent change may.
+        // The least urgent change in the record determines how much of the reserve the record may use.
         let purposes = self.batch.iter().map(|request| request.sections.purpose);
         let purpose = purposes.chain(step.as_ref().map(|_| Purpose::Moves)).min();
         let purpose = purpose.unwrap_or_default();
@@ -413,8 +414,8 @@ impl Writer {
         self.apply(log, step, header.data_offset()).map(|()| true)
     }
 
-    /// Appends `copy`, the header and the list of a synced record, to the file of copies. If it does not
-    /// fit on the disk even with the reserve, it is left out, and the next start writes it.
+    /// Appends `copy`, a synced record's header and list, to the segment's file of copies (`lists.rs`). If
+    /// the copy does not fit on the disk even with the reserve, it is skipped, and the next start writes it.
     fn copy_list(
         &mut self,
         segments: &Segments,
@@ -425,7 +426,8 @@ impl Writer {
         self.with_reserve(purpose.max(Purpose::Upkeep), write).map(drop)
     }
 
-    /// Applies the synced record to the index, so that reads see it. `at` is the offset of its data.
+    /// Applies the synced record to the index, so that reads see it. `at` is the offset of the record's data
+    /// in the segment.
     fn apply(&mut self, log: &SharedLog, step: Option<Step>, at: u64) -> Result<(), StorageError> {
         let moved = step.into_iter().flat_map(|step| step.sections.list);
         let new = self.batch.iter_mut().flat_map(|it| mem::take(&mut it.sections).list);
@@ -441,7 +443,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the next record, without a sync. The call can be repeated on a full disk.
+    /// Writes the next record, without a sync. The call is safe to retry after a disk-full error.
     fn write(&mut self, log: &SharedLog, step: Option<&Step>) -> Result<Header, AppendError> {
         let Env { options, runtime, .. } = &log.env;
         let is_being_freed = self.moves.as_ref().is_some_and(|it| it.segment == self.segment);
@@ -458,7 +460,8 @@ impl Writer {
             self.segment = segment;
             self.length = 0;
         }
-        // The record names the oldest segment that the log needs once this record is durable.
+        // Each record stores the number of the oldest segment that is still needed once the record is
+        // durable.
         let frees_oldest = step.is_some_and(|step| step.is_last);
         let freed_segments = if frees_oldest { 1 } else { 0 };
         let oldest = self.lengths.segments().nth(freed_segments).unwrap_or(self.segment);
@@ -475,8 +478,8 @@ impl Writer {
         Ok(header)
     }
 
-    /// Writes zeroes after a record that has extended the file, if they are likely to save time, and the
-    /// disk has enough room.
+    /// Preallocates space by writing zeroes after a record that has extended the file. Does nothing if
+    /// preallocation is unlikely to save time, or if the disk is nearly full.
     fn write_zeroes_after(
         &mut self,
         log: &SharedLog,
@@ -500,8 +503,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Calls `write`. While it finds the disk full, frees a part of the reserve and calls it again. Returns
-    /// `None` if the part of the reserve that `purpose` may use is not enough.
+    /// Calls `write`. After each disk-full error, frees part of the reserve and retries. Returns `None` if
+    /// the write still does not fit when `purpose` has used up its share of the reserve.
     fn with_reserve<T>(
         &mut self,
         purpose: Purpose,
