@@ -7,14 +7,14 @@
 //! |---|---|
 //! | `file.rs` | [`FileStorage`], which combines the log and the snapshots |
 //! | `wal.rs` | the write-ahead log |
-//! | `append.rs` | the rules for appending a record, for this log and for the log of a host |
+//! | `append.rs` | the rules for appending a record, here and in a host's shared log |
 //! | `snapshots.rs` | the snapshot files |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
-//! | `state_folder.rs` | the folder for the database of the state machine |
+//! | `state_folder.rs` | the folder for the state machine's database |
 //! | `incomplete.rs` | the marker of an interrupted backup or restore |
-//! | `empty_dir.rs` | the directory of an automatic node that has no data yet |
+//! | `empty_dir.rs` | the directory of a node that starts automatically and has no data yet |
 //! | `reserve.rs` | disk space that the log can use when the disk is full |
-//! | `room.rs` | counts the free space of a disk that several replicas share |
+//! | `room.rs` | tracks the free space on a disk that several replicas share |
 //! | `file_check.rs` | notices files that are removed or replaced while the node runs |
 //! | `scan.rs` | reads a whole data directory, and finds its first damage |
 //! | `repair.rs` | removes damaged data, so that the leader can send it again |
@@ -22,12 +22,12 @@
 //! | `inspection.rs` | [`Inspection`] reads the directory of a running node |
 //! | `backup.rs` | copies the directory of a running node |
 //! | `export.rs` | writes the data of another storage as a backup |
-//! | `own.rs` | the data directory around a storage of the user |
-//! | `advice.rs` | adds to an error what the operator can do |
+//! | `own.rs` | the data directory of a node with a user-defined storage |
+//! | `advice.rs` | adds advice for the operator to an error |
 //! | `env.rs` | the options, the file system and the runtime of a [`FileStorage`] |
 //! | `fs.rs` | the interface to the file system |
-//! | `log_state.rs` | the effect of a [`Write`] on the state of a log, for all storages |
-//! | `group.rs` | the interface of a storage that is a part of a larger log |
+//! | `log_state.rs` | how a [`Write`] changes a log's state; all storages share this code |
+//! | `group.rs` | the interface to one group's part of a host's shared log |
 //! | `memory.rs` | [`MemoryStorage`] |
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
@@ -160,15 +160,16 @@ pub trait Storage: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the data directory of a [`FileStorage`], with its file system. The node sends these files
-    /// to a client that asks for a [backup](crate::Client::back_up). It also gives a folder in it to a
-    /// [`crate::Database`]. With the default, `None`, it does neither, unless
-    /// [`crate::ServeOptions::own_storage`] has started it. A storage that wraps a [`FileStorage`] should forward the call.
+    /// Returns the data directory of a [`FileStorage`], with its file system. The node sends the directory's
+    /// files to a client that asks for a [backup](crate::Client::back_up), and gives a [`crate::Database`] a
+    /// folder inside the directory. The default implementation returns `None`, which disables both features,
+    /// unless the node was started with [`crate::ServeOptions::own_storage`]. A storage that wraps a
+    /// [`FileStorage`] should forward the call.
     fn data_dir(&self) -> Option<(Arc<dyn fs::FileSystem>, PathBuf)> {
         None
     }
 
-    /// Returns `Some` if this storage is one group's part of the shared log of a host.
+    /// Returns `Some` if this storage is one group's part of a host's shared log.
     #[doc(hidden)]
     fn on_host(&self) -> Option<GroupStorage<'_>> {
         None
@@ -206,7 +207,7 @@ pub trait SnapshotReader: io::Read + io::Seek + Send {
     fn len_bytes(&self) -> u64;
 }
 
-/// Returns whether the newest snapshot is a stub, so that the state is only in a database.
+/// Returns whether the newest snapshot is a stub, which means that the state is only in a database.
 pub(crate) fn has_stub(storage: &dyn Storage) -> Result<bool, StorageError> {
     Ok(storage.open_snapshot()?.is_some_and(|image| image.len_bytes() == STUB_BYTES))
 }
@@ -232,7 +233,7 @@ impl StorageError {
         StorageError::Refused { path: path.to_owned(), problem: problem.into() }
     }
 
-    /// The error for a file `identity` that a newer program has written.
+    /// The error for an `identity` file that was written by a newer release.
     fn other_format(path: &Path, found: u32, known: u32) -> StorageError {
         let problem = format!(
             "it has format {found}, but this program reads format {known}; start the version that \
@@ -242,10 +243,9 @@ impl StorageError {
         StorageError::refused(path, problem)
     }
 
-    /// The error for an unknown format in a log or a snapshot. The error reports damage, and not a newer
-    /// version of the library. A newer version would have raised the format in the file `identity` before it
-    /// wrote any other new format. The start has already accepted `identity`, so no newer version has written
-    /// here.
+    /// The error for an unknown format version in a log or a snapshot. It is reported as damage, because a
+    /// newer release cannot be the cause. A newer release raises the format version in the `identity` file
+    /// before it writes any other new format, and the node has already accepted that file at startup.
     fn unknown_format(path: &Path, offset: u64, found: u32, known: u32) -> StorageError {
         StorageError::damaged(path, offset, &format!("its format is {found} instead of {known}"))
     }

@@ -1,11 +1,11 @@
-//! Extends the errors of a storage with advice for the operator.
+//! Adds advice for the operator to storage errors.
 
 use std::io::{self, ErrorKind};
 
 use super::StorageError;
 use crate::error::with_causes;
 
-/// The remedy if the directory no longer shows what the node has voted for or acknowledged.
+/// The remedy for a directory that has lost track of the node's votes or acknowledged entries.
 pub(super) const JOIN_AGAIN: &str = "replace the data directory by an empty one, and let the node \
     join again (`Begin::Join`); if the other nodes lack a majority, first recover the cluster from one of them; if no other \
     node has the data, restore a backup";
@@ -20,8 +20,8 @@ impl StorageError {
         self.with_io_remedy("start the node again", JOIN_AGAIN)
     }
 
-    /// Like [`StorageError::at_start`], for a host. `if_lost` is the remedy if the data of the host is
-    /// lost.
+    /// Like [`StorageError::at_start`], for a host. `if_lost` is the remedy to suggest in case the host's
+    /// data is lost.
     pub(crate) fn at_start_of_host(self, if_lost: &str) -> StorageError {
         self.with_io_remedy("start the host again", if_lost)
     }
@@ -32,7 +32,7 @@ impl StorageError {
     }
 
     fn with_io_remedy(mut self, start: &str, if_lost: &str) -> StorageError {
-        // An I/O error with a custom text already names its remedy.
+        // An I/O error with a custom message already includes its remedy.
         if let StorageError::Io { source, .. } = &mut self
             && source.get_ref().is_none()
         {
@@ -42,7 +42,7 @@ impl StorageError {
     }
 }
 
-/// Like [`StorageError::in_running_node`], for the reader and the writer of a snapshot.
+/// Like [`StorageError::in_running_node`], for the I/O errors that snapshot readers and writers return.
 pub(super) fn in_snapshot(error: io::Error) -> io::Error {
     match error.downcast::<StorageError>() {
         Ok(damage) => io::Error::new(ErrorKind::InvalidData, damage.in_running_node()),

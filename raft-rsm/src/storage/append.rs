@@ -1,5 +1,5 @@
-//! The rules for appending a record. They hold for the log of a single node (`wal.rs`), and for the log
-//! that the groups of a host share (`host/log/writer.rs`).
+//! The rules for appending a record. They apply both to a single node's log (`wal.rs`) and to a host's shared
+//! log (`host/log/writer.rs`).
 //!
 //! # A write may be repeated, but a failed sync stops the log
 //!
@@ -11,40 +11,41 @@
 //! synced again. That sync would succeed without writing the pages, the node would acknowledge the record,
 //! and a power failure would lose it.
 //!
-//! [`AppendError`] keeps the two cases apart. Only the functions of this file can construct its case
-//! `Full`, and each of them performs its file operation itself. `?` turns every other error into `Failed`.
-//! None of these functions syncs a file of a log. One of them, [`rewrite`], syncs a temporary file, and
-//! explains why that is safe.
+//! [`AppendError`] keeps the two cases apart. Only the functions in this file can construct the `Full`
+//! variant, and each of them performs the file operation itself. `?` turns every other error into `Failed`.
+//! None of these functions syncs a log file. Only [`rewrite`] syncs at all, and its documentation explains
+//! why that is safe.
 //!
 //! # Only zeroes follow the last record
 //!
 //! If a write extends a file, the next sync is slow, because it must also commit the journal of the file
-//! system. So a log extends its file by many zeroes at once, and later records overwrite them. The zeroes
-//! only save time: a start never takes them for a record, and a write succeeds even if they do not fit on
-//! the disk. For long records the zeroes are omitted, because writing each byte twice would take longer
-//! than the commit of the journal.
+//! system. So a log extends its file by many zeroes at once, and later records overwrite them. This
+//! preallocation is only an optimization: a starting node never mistakes the zeroes for a record, and a write
+//! succeeds even if they do not fit on the disk. Long records get no preallocation, because writing each byte
+//! twice would take longer than the journal commit.
 //!
 //! The two logs write zeroes under different conditions. A single node requires that four more records of the
-//! same length fit into the zeroes, and that its records are short on average. A host requires that eight
-//! fit, and writes no zeroes when its disk is nearly full.
+//! same length fit into the zeroes, and that its records are short on average. A host requires room for eight
+//! such records, and writes no zeroes when its disk is nearly full.
 //!
 //! # A start makes the last record durable, or removes it
 //!
 //! A log syncs each record before it writes the next one, so a crash can tear only the last record. A torn
-//! record was never acknowledged, and a start cuts it off.
+//! record was never acknowledged, so the node truncates it at startup.
 //!
 //! A last record that looks whole is not always durable. Suppose that its sync failed, and the process was
-//! restarted. The start then reads the record from the page cache, although it is not on the disk, and the
-//! node goes on to acknowledge it. So unless the record is known to have been synced, the start writes it
-//! again ([`write_last_record_again`]), and then syncs the file. Each attempt writes the record again, so
-//! this step is safe to repeat even after a failed sync. `reserve::at_start` repeats it if the disk is full.
+//! restarted. The node then reads the record from the page cache, although it is not on the disk, and goes on
+//! to acknowledge it. So unless the record is known to have been synced, a starting node writes it again
+//! ([`write_last_record_again`]), and then syncs the file. Because each attempt writes the record again, this
+//! step is safe to retry even after a failed sync. `reserve::at_start` retries it if the disk is full.
 //!
 //! The logs differ in the details, so each has its own function for this step:
 //!
-//! - A single node (`Tail::settle`) cuts the file only if it ends with a torn record, and so keeps its
-//!   zeroes. It cuts before it writes. Only the sync marker shows that the last record was synced.
-//! - A host (`Writer::open`) always cuts the file after the last record. It writes before it cuts. The copy
-//!   of a record's list also shows that the record was synced.
+//! - A single node (`Tail::settle`) truncates the file only if it ends with a torn record, and otherwise
+//!   keeps the zeroes. It truncates before it writes the record again. Only the sync marker proves that the
+//!   record was synced.
+//! - A host (`Writer::open`) writes the record again first, and then always truncates the file after it. A
+//!   host also accepts its separate copy of the record's header (`host/log/lists.rs`) as proof.
 
 use std::io;
 use std::ops::Range;
@@ -56,7 +57,7 @@ use super::fs::{self, File, FileSystem};
 use super::{FileStorageOptions, StorageError};
 use crate::error::is_full;
 
-/// The pause before the next attempt of a write that does not fit on the disk.
+/// How long to wait before retrying a write that failed because the disk was full.
 pub(crate) const WRITE_AGAIN: Duration = Duration::from_millis(200);
 
 /// Why a step of an append has failed.
@@ -144,7 +145,7 @@ pub(crate) fn dir_exists(fs: &dyn FileSystem, dir: &Path) -> Result<bool, Append
     }
 }
 
-/// Creates a directory. Returns `false` if it exists already. `describe` words the error.
+/// Creates a directory. Returns `false` if it exists already. `describe` adds context to an I/O error.
 pub(crate) fn create_dir(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -157,8 +158,9 @@ pub(crate) fn create_dir(
     }
 }
 
-/// Replaces the whole contents of a temporary file, and syncs it. `DataDir::finish_repair` writes the new
-/// file `identity` in this way, as the last step of an append.
+/// Replaces the whole contents of a temporary file, and syncs it. An append needs this during a repair, when
+/// it restores the last of the entries that the log had lost. `DataDir::finish_repair` must then update the
+/// `identity` file, which still says that entries are missing.
 ///
 /// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
 /// all bytes again, so it does not rely on any page of a failed attempt.
@@ -199,8 +201,8 @@ pub(crate) fn write_zeroes<P: AsRef<Path>>(
     }
 }
 
-/// Writes the last record over itself at a start. This marks its pages as dirty, so the caller's next sync
-/// writes them to the disk even if an earlier sync has failed.
+/// Overwrites the last record with its own bytes at startup. This marks its pages as dirty, so the caller's
+/// next sync writes them to the disk even if an earlier sync has failed.
 pub(crate) fn write_last_record_again(
     file: &dyn File,
     record: &[u8],

@@ -1,18 +1,19 @@
-//! Copies a data directory without its lock, so the node may run meanwhile. The copy goes from a
+//! Copies a data directory without taking its lock, so the node can keep running. The copy goes from a
 //! [`Source`] to a [`Target`], which may be on different machines.
 //!
 //! Two rules keep a backup from doing harm:
 //!
-//! - No node may start from it. A backup lacks the later votes of its node, so a node that started from it
-//!   could vote twice in one term. The copy's file `identity` therefore marks it as unfinished.
+//! - No node may start from it. A backup lacks the votes that its node has cast since, so a node that started
+//!   from it could vote twice in one term. The copy's `identity` file therefore has the flag
+//!   `Owner::is_unfinished`, which makes a node refuse to start.
 //! - An interrupted copy must not look like a backup, or a restore would silently lose entries. The directory
 //!   is therefore marked as incomplete (`incomplete.rs`) until the copy has been read back and verified.
 //!
 //! The submodules:
 //!
-//! - `file_list.rs`: the list of files, which shows whether a backup is still whole.
-//! - `label.rs`: names the group of a backup from a host.
-//! - `modes.rs`: keeps a backup as private as its source.
+//! - `file_list.rs`: the list of files, which shows whether a backup is still complete and intact.
+//! - `label.rs`: records which of a host's groups a backup was taken from.
+//! - `modes.rs`: sets file permissions, so that a backup is as private as its source.
 //! - `restore.rs`: the directory into which a backup is restored.
 
 pub(super) mod file_list;
@@ -45,17 +46,17 @@ use crate::sync::OnDrop;
 pub(crate) type OpenSource = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
 
 impl Inspection {
-    /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns the
-    /// contents of the copy. The node may be running. The copy is durable, and has all entries that
-    /// were durable at the node when this call began. To see whether it is current, compare
-    /// [`Inspection::last`] with the leader's commit index from before the call.
+    /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns the contents of
+    /// the copy. The node may be running. The copy is durable, and has all entries that were durable on the
+    /// node when this call began. To see whether it is current, compare [`Inspection::last`] with the
+    /// leader's commit index from before the call.
     ///
     /// The copy lists its files with their lengths and checksums. On Unix, only its owner can read
     /// it, unless all users can read `dir`.
     ///
     /// The files of a [`crate::Database`] can be copied only while their node is stopped, and only
-    /// [`Inspection::back_up_with`] notices damage in them. A running node must take a
-    /// [snapshot](crate::Raft::snapshot) first.
+    /// [`Inspection::back_up_with`] detects damage in them. To back up such a node while it runs, make it
+    /// take a [snapshot](crate::Raft::snapshot) first.
     ///
     /// A node cannot start from the copy, because the copy lacks the node's later votes and entries.
     /// To restore it, use [`super::Restore`].
@@ -68,8 +69,8 @@ impl Inspection {
         Inspection::back_up_between(Arc::new(ReadOnly), dir, private_like(dir, to)?, to)
     }
 
-    /// Like [`Inspection::back_up`], from `dir` in the file system `source` to `to` in the file
-    /// system `target`. The caller is responsible for the place and the permissions of the copy.
+    /// Like [`Inspection::back_up`], from `dir` in the file system `source` to `to` in the file system
+    /// `target`. The caller is responsible for the copy's location and permissions.
     ///
     /// # Errors
     /// As for [`Inspection::back_up`].
@@ -113,14 +114,15 @@ impl Inspection {
 /// The open files of a data directory. An open file stays readable if the node removes it.
 pub(crate) struct Source {
     pub(crate) manifest: Manifest,
-    /// The files of the manifest, with their paths.
+    /// The open files, with their paths, in the order in which `manifest` lists them.
     files: Vec<(Arc<dyn File>, PathBuf)>,
     pub(crate) log: Option<Restored>,
     label: Option<GroupLabel>,
     dir: PathBuf,
-    /// Keeps the node from starting while the files of its database are copied.
+    /// Keeps the node from starting while its database files are being copied.
     _lock: Option<Box<dyn Lock>>,
-    /// Removes a temporary `dir`. This field is last, so that the files are closed before the removal.
+    /// Removes `dir` on drop, if `dir` is a temporary copy. This field is last, so that the files are closed
+    /// before the removal.
     removal: Option<OnDrop<Box<dyn FnMut() + Send + Sync>>>,
 }
 
@@ -139,7 +141,7 @@ impl Source {
             if needs_lock && lock.is_none() {
                 match fs.lock(&dir.join(LOCK)) {
                     Ok(None) => return Err(StorageError::refused(dir, IN_DATABASE)),
-                    // The node is stopped now, but may still have run during the inspection above. So the
+                    // The node is stopped now, but may have been running during the inspection above. So the
                     // loop inspects the directory again, this time with the lock.
                     Ok(taken) => {
                         lock = taken;
@@ -179,13 +181,14 @@ impl Source {
         Err(changes_too_fast(dir))
     }
 
-    /// Removes the directory when this value is dropped, and ignores an error.
+    /// Arranges for the directory to be removed when this value is dropped. A failure to remove it is
+    /// ignored.
     pub(super) fn remove_on_drop(&mut self, fs: Arc<dyn FileSystem>) {
         let dir = self.dir.clone();
         self.removal = Some(OnDrop(Box::new(move || drop(fs.remove_all(&dir)))));
     }
 
-    /// Reads a chunk for a remote client. The caller limits its length.
+    /// Reads a chunk for a remote client. The caller must limit the chunk's length.
     pub(crate) fn read(&self, chunk: Chunk) -> Result<Vec<u8>, StorageError> {
         let mut data = vec![0; chunk.bytes];
         self.fill(chunk.file, chunk.offset, &mut data)?;
@@ -214,7 +217,8 @@ pub(crate) struct Target {
 /// the manifest, the offset in the file, and the buffer.
 pub(crate) type Fill<'f> = dyn FnMut(usize, u64, &mut [u8]) -> Result<(), StorageError> + 'f;
 
-/// A function that verifies the copy of a database. It may change the files, as any use of a database does.
+/// A function that verifies the copy of a database. It may modify the copied files, because it has to open
+/// the database.
 pub(crate) type Verify<'f> = dyn FnMut(&StateFolder) -> Result<(), StorageError> + 'f;
 
 impl Target {
@@ -296,7 +300,7 @@ impl Target {
             if let Some(marker) = &manifest.marker {
                 list.push(self.write_short_file(SYNC_MARKER, marker)?);
             }
-            // An earlier, incomplete copy may have left its label.
+            // An earlier, incomplete copy may have left a group label behind.
             let earlier = dir.join(GROUP_LABEL);
             empty_if_missing(fs.remove(&earlier)).map_err(StorageError::io("remove", &earlier))?;
             if let Some(label) = label {
@@ -343,20 +347,20 @@ pub(crate) fn private_like(source: &Path, to: &Path) -> Result<Arc<dyn FileSyste
     Ok(Arc::new(fs.map_err(StorageError::io("open", source))?))
 }
 
-/// Returns the name of a file in the directory `dir`, with `/` between its parts.
+/// Returns `path` relative to `dir`, with `/` as the separator.
 fn name_within(dir: &Path, path: &Path) -> String {
     let parts = path.strip_prefix(dir).unwrap_or(path).iter();
     parts.map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
 }
 
-/// Returns whether these file names belong to a node or to a complete backup.
+/// Returns whether a directory with these file names holds a node's data or a complete backup.
 fn holds_data(names: &[String]) -> bool {
     let is_owner = |name: &String| name == IDENTITY || name == super::own::OWNER;
     names.iter().any(is_owner) && !incomplete::is_marked(names)
 }
 
 /// Returns whether `name` can be a file of the log, a snapshot or the database. The name may come from
-/// another machine, so it must not lead out of the backup.
+/// another machine, so this check rejects any path that would escape the backup directory.
 fn is_data_file(name: &str) -> bool {
     let Some((folder @ (LOG | SNAPSHOTS | STATE), file)) = name.split_once('/') else {
         return false;
@@ -387,7 +391,7 @@ fn resolve_outside(to: &Path) -> Result<PathBuf, StorageError> {
     Ok(resolved)
 }
 
-/// Returns the absolute path without links. The end of the path need not exist.
+/// Makes `path` absolute, and resolves symbolic links. Its last components need not exist.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     let mut resolved = PathBuf::new();
     for part in std::path::absolute(path)?.components() {

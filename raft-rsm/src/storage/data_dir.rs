@@ -1,6 +1,5 @@
-//! The data directory of a node, with its identity and its lock. The identity contains an
-//! incarnation: a random number that distinguishes this data directory from other ones of the same
-//! node.
+//! The data directory of a node, with its identity and its lock. The identity contains an incarnation: a
+//! random number that distinguishes this data directory from any other that the same node has had.
 //!
 //! ```text
 //! identity     names the cluster, the node and the incarnation; written last, and changed only by
@@ -43,7 +42,7 @@ pub(super) const DAMAGED: &str = "damaged";
 
 /// The file that holds the identity. A directory with this file is the data directory of a node.
 pub(crate) const IDENTITY: &str = "identity";
-/// The folder of a log that many groups share. A single node refuses a directory that has it.
+/// The folder that holds a host's shared log. A single node refuses a directory that contains this folder.
 pub(crate) const SHARED: &str = "shared";
 const OF_OWN_STORAGE: &str = "the node keeps its log in a storage of its own; start it with \
                               `ServeOptions::own_storage`, and back it up over the network";
@@ -65,11 +64,11 @@ const FORMAT_VERSION_RECOVERED: u32 = 2;
 /// releases refuse the directory. They know nothing of repairs, and would vote as if the node had never had
 /// the lost entries.
 const FORMAT_VERSION_REPAIR: u32 = 3;
-/// The format version of a backup with a list of files, and of a directory that had another node id
-/// before a recovery.
+/// The newest format version. It is used for a backup with a file list, and for a directory whose node id was
+/// changed by a recovery.
 const FORMAT_VERSION: u32 = 4;
-/// The maximum number of disaster recoveries of one directory. Each recovery adds a line to the
-/// identity, which must fit into `IDENTITY_BYTES_MAX`.
+/// The maximum number of former identities. Each disaster recovery adds one as a line to the `identity` file,
+/// which must fit into `IDENTITY_BYTES_MAX`.
 pub(super) const FORMER_MAX: usize = 32;
 /// The maximum length of the file `identity`, in bytes.
 const IDENTITY_BYTES_MAX: usize = 4096;
@@ -93,7 +92,7 @@ const CLUTTER: [&str; 9] = [
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
     pub(crate) owner: Owner,
-    /// Whether the directory had the marker of an incomplete copy when it was opened.
+    /// Whether the directory was marked as an incomplete copy (`incomplete.rs`) when it was opened.
     is_incomplete: bool,
     _lock: Box<dyn Lock>,
 }
@@ -102,15 +101,15 @@ pub(crate) struct DataDir {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) identity: Identity,
-    /// The identities that the directory had before its recoveries. Log files from before a
-    /// recovery still name them.
+    /// The identities that the directory had before its recoveries. Segments that were created before a
+    /// recovery still have one of these identities in their headers.
     pub(crate) former: Vec<Identity>,
     /// Whether a recovery has started and is not complete, or the directory is a backup. A node
     /// cannot start from such a directory.
     pub(crate) is_unfinished: bool,
     /// Whether the directory is a backup that must have the file [`FILE_LIST`].
     pub(crate) has_file_list: bool,
-    /// The last entry that the log had before it was damaged, until the log is repaired.
+    /// The last entry that the log had before it was damaged. `None` unless a repair is in progress.
     pub(crate) lost: Option<EntryId>,
     /// The term in which the node starts after a repair. It is set until the damaged data is
     /// removed and the log holds this term.
@@ -136,9 +135,9 @@ impl Owner {
 }
 
 impl DataDir {
-    /// Creates a data directory. `fill` creates the first files, after the directories for the log
-    /// and the snapshots exist. A crash leaves a complete data directory or an unfinished one. Only
-    /// this function accepts an unfinished directory, and creates its files again.
+    /// Creates a data directory. `fill` creates the first files, after the directories for the log and the
+    /// snapshots exist. A crash may leave the directory unfinished. Such a directory cannot be opened, but
+    /// another call of this function creates its files again.
     pub(crate) fn create(
         fs: &dyn FileSystem,
         path: &Path,
@@ -158,16 +157,16 @@ impl DataDir {
         fill: impl FnOnce(&Path) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         // `identity.tmp` is written first, and marks the directory as unfinished, so that a later attempt may
-        // delete its files. The mere absence of `identity` would not be a safe mark, because a complete
-        // directory can lose that file. Such a directory has no `identity.tmp`, so `refuse_foreign` refuses
-        // it, and its log is not deleted.
+        // delete its files. A missing `identity` file would not be a safe sign of an unfinished directory,
+        // because a complete directory can lose that file too. In that case there is no `identity.tmp`, so
+        // `refuse_foreign` refuses the directory, and its log survives.
         write_temporary(fs, path, owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         for name in [LOG, SNAPSHOTS] {
             clear_dir(fs, &path.join(name)).map_err(AppendError::into_cause)?;
         }
-        // Removes the sync marker of an earlier attempt. That marker could name a record that the new log
-        // does not have, and the new log would then count as damaged.
+        // Removes any sync marker that an earlier attempt has left. That marker could point to a record that
+        // the new log does not have, and the new log would then count as damaged.
         let marker = path.join(SYNC_MARKER);
         empty_if_missing(fs.remove(&marker)).map_err(StorageError::io("remove", &marker))?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
@@ -175,8 +174,8 @@ impl DataDir {
         rename_temporary(fs, path)
     }
 
-    /// Opens the data directory that the options name. If they name no cluster, the directory may
-    /// belong to any cluster.
+    /// Opens the data directory `env.options.dir`. If the options specify no cluster, a directory of any
+    /// cluster is accepted.
     pub(super) fn open(env: &Env) -> Result<DataDir, StorageError> {
         let path = &env.options.dir;
         let dir = DataDir::open_any(&*env.fs, path)?;
@@ -210,8 +209,8 @@ impl DataDir {
         let lock = take_lock(fs, path)?;
         let owner =
             read_identity(fs, &path.join(IDENTITY)).map_err(|error| error.with_advice(advice))?;
-        // The process that wrote the identity may have been killed before the file's name was
-        // durable.
+        // The process that wrote `identity` may have been killed before it synced the directory, so the
+        // file's name may not be durable yet.
         fs.sync_dir(path).map_err(unusable("sync", path))?;
         let is_incomplete = incomplete::is_marked(&names);
         Ok(DataDir { path: path.to_owned(), owner, is_incomplete, _lock: lock })
@@ -243,8 +242,9 @@ impl DataDir {
         incomplete::unmark(fs, &self.path)
     }
 
-    /// Records that the log has all its entries again. This function runs as the last step of `Wal::attempt`,
-    /// so it returns an [`AppendError`], which says whether the attempt may be repeated.
+    /// Ends a repair once the log has all its entries again: deletes the copies in `damaged/`, and removes
+    /// `lost` from the `identity` file. This runs as the last step of `Wal::attempt`, so it returns an
+    /// [`AppendError`], which says whether the attempt may be retried.
     pub(super) fn finish_repair(&self, fs: &dyn FileSystem) -> Result<(), AppendError> {
         clear_dir(fs, &self.path.join(DAMAGED))?;
         let repaired = Owner { lost: None, ..self.owner.clone() };
@@ -267,7 +267,7 @@ impl DataDir {
     }
 }
 
-/// Fails if data with this identity belongs to another node or cluster than the options name.
+/// Fails if `identity` does not match the node and the cluster in `options`.
 pub(crate) fn check_belongs(
     identity: Identity,
     options: &FileStorageOptions,
@@ -302,12 +302,12 @@ pub(crate) fn has_node_files(names: &[String]) -> bool {
     has(IDENTITY) || (has_log && !is_being_created)
 }
 
-/// Says why a directory with the files `names` is not that of a node.
+/// Explains why a directory with the files `names` is not a node's data directory.
 pub(super) fn no_identity(names: &[String]) -> &'static str {
     of_other_kind(names).unwrap_or(NO_IDENTITY)
 }
 
-/// Returns the problem if the files `names` belong to a host, or to a node with another storage.
+/// Returns an error message if the files `names` belong to a host, or to a node with a user-defined storage.
 fn of_other_kind(names: &[String]) -> Option<&'static str> {
     names.iter().find_map(|name| match name.as_str() {
         SHARED => Some(HAS_SHARED_LOG),
@@ -341,24 +341,24 @@ fn without_identity(path: &Path, names: &[String]) -> StorageError {
     StorageError::refused(path, problem)
 }
 
-/// Returns whether a data directory can be created beside the file with this name.
+/// Returns whether `name` is *clutter*: a file that is ignored when deciding whether a directory is empty.
 pub(crate) fn is_clutter(name: &str) -> bool {
     name == LOCK
         || name.starts_with('.')
         || CLUTTER.iter().any(|clutter| clutter.eq_ignore_ascii_case(name))
 }
 
-/// Returns whether the directory at `path` is absent or empty, so that a data directory can be
-/// created there. Hidden files do not count, nor do other files that operating systems and file
-/// managers create by themselves, such as `lost+found`.
+/// Returns whether the directory at `path` is absent or empty, so that a data directory can be created there.
+/// Hidden files are ignored, and so are other files that operating systems and file managers create by
+/// themselves, such as `lost+found`.
 #[must_use]
 pub fn is_unused(path: &Path) -> bool {
     let names = empty_if_missing(StdFileSystem.list(path));
     names.is_ok_and(|names| names.iter().all(|name| is_clutter(name)))
 }
 
-/// Lists a directory, but leaves out the folder for a storage of the user if that folder is empty. That
-/// folder may be a mount point, which an operator cannot remove. If the empty folder were listed, a restore
+/// Lists a directory, but omits `own::FOLDER`, the folder for a user-defined storage, if that folder is
+/// empty. The folder may be a mount point, which an operator cannot remove. If it were listed, a restore
 /// would refuse the directory as not empty.
 pub(super) fn names_in(fs: &dyn FileSystem, path: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = fs.list(path).map_err(StorageError::io("list", path))?;
@@ -369,7 +369,8 @@ pub(super) fn names_in(fs: &dyn FileSystem, path: &Path) -> Result<Vec<String>, 
     Ok(names)
 }
 
-/// Fails if the directory holds other files than those of an interrupted creation and [`CLUTTER`].
+/// Fails if the directory holds anything other than [`CLUTTER`] and the leftovers of an interrupted
+/// [`DataDir::create`].
 pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
     let names = names_in(fs, path)?;
     let has = |wanted| names.iter().any(|name| name == wanted);
@@ -430,7 +431,8 @@ pub(super) fn take_lock(fs: &dyn FileSystem, path: &Path) -> Result<Box<dyn Lock
     lock.ok_or_else(|| StorageError::InUse { path: path.to_owned() })
 }
 
-/// Like [`StorageError::io`], but adds the remedy if a node cannot keep its data in this place.
+/// Like [`StorageError::io`], but adds a remedy if the error means that the location is unsuitable for a data
+/// directory.
 fn unusable(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
     move |error| {
         let remedy = if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
@@ -447,7 +449,8 @@ fn unusable(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Stor
     }
 }
 
-/// Whether the file system lacks the operation, as some network and FUSE file systems do.
+/// Whether `error` means that the operation is not supported, as happens on some network and FUSE file
+/// systems.
 fn is_unsupported(error: &io::Error) -> bool {
     #[cfg(unix)]
     if rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::NOLCK) {
@@ -473,14 +476,14 @@ pub(crate) fn try_create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), Ap
         // It does not matter whether another process has created the directory in the meantime.
         append::create_dir(fs, path, unusable("create", path))?;
     }
-    // The parent is synced even if the directory existed. The process that created the directory may
-    // have been killed before its own sync.
+    // The parent is synced even if the directory existed. The process that created the directory may have
+    // been killed before it could sync the parent.
     sync_parent(fs, parent).map_err(AppendError::Failed)
 }
 
-/// Makes the name of the data directory durable, by a sync of its parent. The sync is skipped if this user
-/// may not read the parent, or if the file system cannot sync it. That is safe: if a crash loses the name,
-/// the whole directory is missing, and the node refuses to start.
+/// Makes the data directory's name durable by syncing its parent. The sync is skipped if this user may not
+/// read the parent, or if the file system cannot sync it. That is safe: if a crash loses the name, the whole
+/// directory is missing, and the node refuses to start.
 fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
     match fs.sync_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied || is_unsupported(&error) => {
@@ -511,7 +514,8 @@ fn write_temporary(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<(),
     write_owner(fs, dir, IDENTITY_TEMPORARY, owner)
 }
 
-/// Writes and syncs the file `name`, which may exist. Its name is not durable yet.
+/// Writes `owner` to the file `name`, which may already exist, and syncs the file. The directory is not
+/// synced, so the file's name may not be durable yet.
 pub(super) fn write_owner(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -564,7 +568,8 @@ fn try_rename_durably(
     Ok(())
 }
 
-/// The identity is text, so a person can read to which node the directory belongs.
+/// Returns the contents of the `identity` file. The file is plain text, so that an operator can see which
+/// node the directory belongs to.
 pub(super) fn render(owner: &Owner) -> String {
     let Owner { identity, former, is_unfinished, has_file_list, lost, repair_term } = owner;
     let Identity { cluster, node, incarnation } = identity;
@@ -608,7 +613,7 @@ pub(crate) fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, S
     parse_identity(bytes, path)
 }
 
-/// Reads the result of [`render`]. `path` is for errors.
+/// Parses the output of [`render`]. `path` is used only in error messages.
 pub(super) fn parse_identity(bytes: Vec<u8>, path: &Path) -> Result<Owner, StorageError> {
     let damaged = || StorageError::damaged(path, 0, "it does not hold a valid identity");
     let text = String::from_utf8(bytes).map_err(|_| damaged())?;

@@ -1,10 +1,9 @@
 //! Disaster recovery: when most voters of a cluster are lost forever, one surviving node starts a
 //! new cluster with its own data.
 //!
-//! Raft has no such step, because the survivor cannot know which entries the lost nodes
-//! acknowledged, and committed entries may be lost. So only an operator can start a recovery, while
-//! the node is stopped. The new cluster has a new cluster id, so it rejects nodes of the old
-//! cluster that return.
+//! Raft has no such step, because the survivor cannot know which entries the lost nodes acknowledged, and
+//! committed entries may be lost. So only an operator can start a recovery, while the node is stopped. The
+//! new cluster has a new cluster id, so it rejects the old cluster's nodes if they come back.
 
 mod skip;
 
@@ -60,7 +59,7 @@ impl Recovery {
     /// # Errors
     /// - [`StorageError::InUse`] if the node is running.
     /// - [`StorageError::Refused`] if the directory holds no data to start a cluster with.
-    /// - [`StorageError::Damaged`] if a file is damaged, or a backup is not whole.
+    /// - [`StorageError::Damaged`] if a file is damaged, or a backup is incomplete.
     pub async fn open(
         dir: impl Into<PathBuf>,
         fs: Arc<dyn FileSystem>,
@@ -96,11 +95,11 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        // The result of `file_list::damage` is ignored if the directory is that of an interrupted recovery.
-        // Such a directory is marked as unfinished and has no file list, like a backup from an older release.
-        // It may also lack the sync marker, which in a backup would count as damage. A recovery always adds a
-        // former identity, so a directory without a file list counts as a backup only if it has no former
-        // identity.
+        // A directory left by an interrupted recovery looks like a backup from an older release: it is marked
+        // as unfinished, and has no file list. It may also lack the sync marker, which `file_list::damage`
+        // reports as damage, so that result must be ignored for such a directory. The former identities tell
+        // the two cases apart, because a recovery always adds one. Without a file list, a directory therefore
+        // counts as a backup only if it has no former identity.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
         let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {
@@ -141,7 +140,7 @@ impl Recovery {
         StateFolder::new(Arc::clone(&self.fs), &self.dir.path)
     }
 
-    /// Returns the newest snapshot if it is a stub, so that the state is only in a database.
+    /// Returns the newest snapshot if it is a stub, which means that the state is only in a database.
     fn stub(&self) -> Option<&SnapshotMeta> {
         self.scan
             .snapshot
@@ -181,8 +180,8 @@ impl Recovery {
         self.state.configuration()
     }
 
-    /// Returns the newest snapshot if its last entry is not in the log. Then the node has received
-    /// the snapshot from a leader (§7), and has not yet replaced its log with the snapshot.
+    /// Returns the newest snapshot if its last entry is not in the log. In that case the node has received
+    /// the snapshot from a leader (§7), but has not yet replaced its log with the snapshot.
     fn received(&self) -> Option<&SnapshotMeta> {
         self.scan.snapshot.as_ref().filter(|meta| !self.state.terms.contains(meta.last))
     }
@@ -191,10 +190,10 @@ impl Recovery {
     /// incarnation (a random number that identifies its data directory). All entries of the node
     /// count as committed.
     ///
-    /// [`crate::Context::index`] continues at the number of microseconds since 1970
-    /// ([`Runtime::wall_time`]). So the state machine does not see an index again that the lost
-    /// nodes have used, or a cluster that was restored earlier. If the clock is not set or is behind
-    /// the index, the index skips 2^32 numbers instead.
+    /// [`crate::Context::index`] continues at the number of microseconds since 1970 ([`Runtime::wall_time`]).
+    /// This keeps the state machine from seeing an index that was already used by the lost nodes, or by a
+    /// cluster that was restored earlier. If the clock is not set, or that number is not above the current
+    /// index, the index jumps ahead by at least 2^32 instead.
     ///
     /// The other `members` become learners. Start them with empty data directories, and make them
     /// voters later. Usually, `members` contains only this node.
@@ -203,14 +202,14 @@ impl Recovery {
     /// another recovery. In both cases, run the recovery again.
     ///
     /// # Errors
-    /// [`StorageError::Refused`] if the node is not among `members`. Nothing was changed then.
-    /// After any other error, run the recovery again.
+    /// [`StorageError::Refused`] if the node is not among `members`. In that case, nothing has changed. After
+    /// any other error, run the recovery again.
     pub async fn begin_cluster(self, members: &Cluster) -> Result<Recovered, StorageError> {
         let node = self.identity().node;
         self.begin_cluster_as(node, members).await
     }
 
-    /// Like [`Recovery::begin_cluster`], and gives the directory to the node with the id `node`.
+    /// Like [`Recovery::begin_cluster`], but also changes the directory's node id to `node`.
     ///
     /// # Errors
     /// As for [`Recovery::begin_cluster`].
@@ -261,7 +260,7 @@ impl Recovery {
         Ok(Recovered { identity, last, commit })
     }
 
-    /// If the list of former identities is full, removes those that no file of the log names.
+    /// If the list of former identities is full, removes the ones that no segment header refers to.
     fn forget_unused_identities(&mut self) {
         let owner = self.dir.owner.clone();
         let is_used = |identity: &Identity| {

@@ -1,8 +1,8 @@
 //! The directory of a node that starts automatically and has no data yet.
 //!
-//! The first configuration of a cluster names the incarnation that each node has announced. A node with
-//! another incarnation does not count as that voter. Suppose that a node drew a new incarnation after each
-//! crash. Crashes of two nodes during the founding would then leave a cluster of three without a majority. So
+//! A cluster's first configuration records the incarnation that each node has announced. A node with another
+//! incarnation does not count as that voter. Suppose that a node generated a new incarnation after each
+//! crash. If two of three nodes crashed during the founding, the cluster would be left without a majority. So
 //! the node stores its incarnation in a hidden file before announcing it.
 
 use std::io;
@@ -15,9 +15,9 @@ use super::fs::{FileSystem, Lock, empty_if_missing, read_up_to};
 use super::{Env, FileStorage, StorageError};
 use crate::runtime::Job;
 
-/// The name of the file that stores the incarnation. The file holds the incarnation twice, which
-/// reveals an incomplete write. It also holds the node id: a node with another id, on a copy of the
-/// directory, ignores the file and draws its own incarnation.
+/// The name of the file that stores the incarnation. The file holds the incarnation twice, so that an
+/// incomplete write can be detected. It also holds the node id, so that a different node that starts on a
+/// copy of the directory ignores the file, and generates its own incarnation.
 const INCARNATION: &str = ".incarnation";
 
 /// A locked directory without data.
@@ -67,8 +67,8 @@ impl EmptyDir {
     }
 }
 
-/// Returns the incarnation that the locked directory stores. If it stores none, this function draws a
-/// random one, and stores it.
+/// Returns the incarnation that is stored in the directory, which must be locked. If there is none, generates
+/// a random one and stores it.
 pub(super) fn keep_incarnation(env: &Env) -> Result<Incarnation, StorageError> {
     let Env { fs, options, runtime, .. } = env;
     let path = options.dir.join(INCARNATION);

@@ -13,7 +13,8 @@ pub(crate) struct Env {
     pub(crate) options: FileStorageOptions,
     pub(crate) fs: Arc<dyn FileSystem>,
     pub(crate) runtime: Arc<dyn Runtime>,
-    /// The last entry of the database in the data directory, if the state machine has one there.
+    /// The index of the last entry that the state machine's database contains. `None` if no database is known
+    /// to be in the data directory.
     pub(crate) database: Option<LogIndex>,
 }
 
@@ -38,7 +39,7 @@ impl Env {
             .map_err(|_| StorageError::Stopped)?
     }
 
-    /// Like [`Env::blocking`], for work of a known kind.
+    /// Like [`Env::blocking`], but identifies the work by a [`Job`] instead of a name.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         job: Job,

@@ -1,5 +1,5 @@
-//! A backup is an ordinary data directory. This file writes one from a replica that keeps its data in another
-//! form: in the shared log of a host, or in a storage of the user. All its functions block.
+//! Backs up a replica whose data is in a host's shared log or in a user-defined storage. A backup is always
+//! an ordinary data directory, so the data is converted to that format. All functions here block.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,10 +17,10 @@ use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError};
 use crate::codec::image::STUB_BYTES;
 use crate::codec::refusal::IN_DATABASE;
 
-/// Entries are copied in steps of about this size.
+/// Entries are copied in batches of about this many bytes.
 pub(crate) const STEP_BYTES: usize = 4 * 1024 * 1024;
 
-/// The beginning of the name of a folder in which a backup is prepared.
+/// The name prefix of the temporary folders in which backups are prepared.
 pub(crate) const EXPORT: &str = "backup-";
 
 /// Returns whether [`export`] creates folders with this name.
@@ -29,9 +29,9 @@ pub(super) fn is_export(name: &str) -> bool {
     number.is_some_and(|it| it.len() == 16 && it.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// The data of a replica, which may change between any two calls.
+/// Read access to the replica that is being exported. Its data may change between any two calls.
 pub(crate) trait Original {
-    /// Returns the path that errors name.
+    /// Returns the path to show in error messages.
     fn place(&self) -> PathBuf;
 
     fn log(&self) -> Result<(Owner, LogState), StorageError>;
@@ -47,9 +47,9 @@ pub(crate) trait Original {
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
 }
 
-/// Writes a temporary copy of the replica into a new folder within `parent`, and opens it as the source of
-/// a backup. The files of the copy are gone when the result is dropped. `database` is the folder of the
-/// replica's database. Pass it only if no state machine has that database open.
+/// Writes a temporary copy of the replica into a new folder within `parent`, and opens it as the source of a
+/// backup. The copy is deleted no later than when the returned `Source` is dropped. `database` is the folder
+/// that holds the replica's database. Pass it only if no state machine has that database open.
 pub(crate) fn export(
     original: &dyn Original,
     database: Option<&StateFolder>,
@@ -85,8 +85,9 @@ pub(crate) fn write_copy(
     dir: &Path,
 ) -> Result<bool, StorageError> {
     let Env { fs, runtime, .. } = env;
-    // The state of the log is read before the snapshot. In the other order, the replica could compact its
-    // log in between, and the copy would lack the entries between the snapshot and the log.
+    // The log's state is read before the snapshot. In the other order, the replica could compact its log
+    // between the two reads, and the copy would have a gap between the snapshot's last entry and the log's
+    // first.
     let (owner, state) = original.log()?;
     // The first entries are read before any file of the copy is created. On a large host, creating the files
     // can take longer than the time between two compactions of a busy group. If the entries were read

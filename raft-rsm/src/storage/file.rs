@@ -35,15 +35,15 @@ pub struct FileStorageOptions {
     pub cluster: Option<ClusterId>,
     /// The id of the node.
     pub node: NodeId,
-    /// The length in bytes after which the log continues in a new file. The default is 16 MiB. A
-    /// compaction removes only whole files, and a node with enough room prepares the next file in
-    /// advance. So the log may occupy up to three files more than its entries need. A node also
-    /// keeps a sixteenth of this length, at most 4 MiB, as a reserve for a full disk.
+    /// The size in bytes at which the log starts a new file. The default is 16 MiB. A compaction removes only
+    /// whole files, and a node with enough room prepares the next file in advance. So the log may take up to
+    /// three more files than its entries need. A node also keeps a sixteenth of this length, at most 4 MiB,
+    /// as a reserve for a full disk.
     pub segment_bytes: u64,
-    /// The log's file is extended by this many zero bytes at a time. The default is 256 KiB. A
-    /// write that extends the file takes longer to become durable. With 0, each write extends the
-    /// file. The log also writes no zeroes while the mean length of its writes exceeds an eighth of
-    /// this value, because the zeroes would cost more time than they save.
+    /// The number of zero bytes by which the log extends its file ahead of time. The default is 256 KiB. This
+    /// saves time, because a write that extends the file takes longer to sync. With 0, each write extends the
+    /// file. The log also stops preallocating while its average write is larger than an eighth of this value,
+    /// because writing the zeroes would then cost more time than it saves.
     pub preallocate_bytes: u64,
 }
 
@@ -76,7 +76,7 @@ impl FileStorageOptions {
 /// such damage with the data of other nodes. After the first failed write or sync, every later write
 /// is refused.
 ///
-/// [`Storage::check`] notices if the directory or one of its files was removed, renamed, cut short or
+/// [`Storage::check`] notices if the directory or one of its files was removed, renamed, truncated or
 /// replaced.
 ///
 /// From the first call of [`Storage::room_bytes`] on, the storage keeps a reserve of disk space. A
@@ -92,11 +92,12 @@ struct Inner {
     wal: Wal,
     snapshots: Arc<Snapshots>,
     fs: Arc<dyn FileSystem>,
-    /// The last entry that the log had before it was damaged, until the log is repaired.
+    /// The last entry that the log had before it was damaged. `None` unless a repair is in progress.
     lost: Mutex<Option<EntryId>>,
-    /// The file on which `dir` holds its lock, if it can be opened.
+    /// An open handle to the directory's `lock` file, with which `check` detects that the file was replaced.
+    /// `None` if the file could not be opened.
     lock_file: Option<Arc<dyn File>>,
-    /// Whether an earlier check has seen files of a database.
+    /// Whether an earlier call of `check` has found database files.
     has_database: AtomicBool,
     /// The locked data directory. This must stay the last field: Rust drops fields in order, so the
     /// lock is released after all files are closed.
@@ -118,8 +119,8 @@ impl Inner {
     }
 
     /// Carries out `write`, and returns `None` when it is durable. If the disk is full and the reserve is
-    /// used up, returns the write, so that the caller can try it again later. `was_full` says that this
-    /// call is such a repetition.
+    /// used up, returns the write, so that the caller can try it again later. `was_full` is `true` for such a
+    /// retry.
     fn write(
         &self,
         write: Write,
@@ -147,7 +148,8 @@ impl Inner {
         Ok(None)
     }
 
-    /// Ends a repair if the log has all lost entries again. `last` is the last durable entry of the log.
+    /// Ends a repair if the log has regained all its lost entries. `last` is the last durable entry of the
+    /// log.
     fn finish_repair(&self, last: EntryId) -> Result<(), AppendError> {
         let mut lost = lock(&self.lost);
         if lost.is_some_and(|lost| lost <= last) {
@@ -179,10 +181,10 @@ impl FileStorage {
     /// which identifies the new data directory.
     ///
     /// # Errors
-    /// [`StorageError::Refused`] if the directory already holds a data directory or other files, or
-    /// if no cluster is given. After other errors, a partly created data directory may remain. Only
-    /// this function accepts such a directory, and creates its files again. Files that this
-    /// function did not create are never changed.
+    /// [`StorageError::Refused`] if the directory already holds a data directory or other files, or if no
+    /// cluster is given. After other errors, a partly created data directory may remain. Such a directory
+    /// cannot be opened, but another call of this function creates its files again. Files that this function
+    /// did not create are never changed.
     pub async fn create(
         options: FileStorageOptions,
         configuration: Configuration,
@@ -195,9 +197,9 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
     /// `incarnation` that it has announced.
     ///
-    /// Such a node also writes its first configuration as entry 1. Otherwise no entry would hold the
-    /// configuration: all incarnations are known already, so a leader has no reason to append one. The leader
-    /// then could not send the configuration to a node that has lost it in a repair.
+    /// Such a node also writes its first configuration as entry 1. Otherwise the configuration would never
+    /// appear in the log: it already records every incarnation, so a leader has no reason to append a new
+    /// one. A leader could then not resend the configuration to a node that has lost it in a repair.
     pub(crate) async fn create_as(
         env: &Env,
         incarnation: Option<Incarnation>,
@@ -275,7 +277,8 @@ impl FileStorage {
         env.run(Job::OpenStorage, open).await.map_err(StorageError::at_start)
     }
 
-    /// Opens the log and the snapshots. `replay` is the log, if the caller has read it already.
+    /// Opens the log and the snapshots. If the caller has already read the log, it passes the result as
+    /// `replay`.
     pub(super) fn of(
         env: &Env,
         dir: DataDir,

@@ -1,8 +1,8 @@
-//! The parts of [`Storage::check`](super::Storage::check) that all kinds of files share.
+//! Helpers for [`Storage::check`](super::Storage::check) that apply to every kind of file.
 //!
-//! An open file still accepts writes after its name is gone. If an operator removes or replaces the file,
-//! the node would go on acknowledging entries that its next start cannot find. No write shows this, so the
-//! check looks for each file under its name again.
+//! An open file still accepts writes after it has been unlinked. If an operator removes or replaces the file,
+//! the node would go on acknowledging entries that its next start cannot find. The writes themselves keep
+//! succeeding, so the check looks up each file by its path again.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -12,8 +12,8 @@ use super::advice::JOIN_AGAIN;
 use super::data_dir::{DataDir, IDENTITY, LOCK, read_identity};
 use super::fs::{File, FileSystem, read_up_to};
 
-/// Checks the directory itself, its identity, and the file `lock`. Without that file, a second
-/// process could use the directory.
+/// Checks the directory itself, and its `identity` and `lock` files. If `lock` were removed, a second process
+/// could create a new one, and use the directory at the same time.
 pub(crate) fn data_dir(
     fs: &dyn FileSystem,
     dir: &DataDir,
@@ -54,7 +54,8 @@ pub(super) fn unchanged(path: &Path, is_same: io::Result<bool>) -> Result<(), St
     Err(StorageError::refused(path, problem))
 }
 
-/// Like [`unchanged`], for the result of reading the file again.
+/// Like [`unchanged`], but takes the result of parsing the file again. Any error other than an I/O error
+/// counts as a change.
 pub(crate) fn readable(
     path: &Path,
     is_same: Result<bool, StorageError>,

@@ -13,8 +13,8 @@ use std::{fmt, fs, io};
 
 use super::advice::lacks_descriptors;
 
-/// How long an operation waits for a free file descriptor. A longer shortage is probably a leak, which only
-/// a restart of the process ends.
+/// How long an operation waits for a free file descriptor. A longer shortage is probably a descriptor leak,
+/// which only a process restart can fix.
 const DESCRIPTOR_WAIT: Duration = Duration::from_secs(60);
 /// The pause between two attempts to get a file descriptor.
 const OPEN_AGAIN: Duration = Duration::from_millis(10);
@@ -25,7 +25,7 @@ const OPEN_AGAIN: Duration = Duration::from_millis(10);
 /// All methods block, and may return any error of the operating system.
 pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// Creates an empty file, and opens it for reading and writing. The file is durable only after
-    /// [`FileSystem::sync_dir`] of its directory.
+    /// [`FileSystem::sync_dir`] has been called on its directory.
     ///
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`], and any other error of the operating system.
@@ -37,12 +37,12 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// [`io::ErrorKind::NotFound`], and any other error of the operating system.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
-    /// Renames a file within its directory. The file replaces any other file with the new name.
-    /// After a crash, the new name belongs to the renamed file or still to the replaced one. Only
-    /// after [`FileSystem::sync_dir`] is it certain to belong to the renamed file.
+    /// Renames a file within its directory. The file replaces any other file with the new name. After a
+    /// crash, the new name may still refer to the replaced file, unless [`FileSystem::sync_dir`] has
+    /// completed since the rename.
     ///
     /// # Errors
-    /// Any error of the operating system. Nothing has changed then.
+    /// Any error of the operating system. In that case, nothing has changed.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file. The removal is durable only after [`FileSystem::sync_dir`]. A file that is
@@ -60,14 +60,14 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Creates a directory in an existing one. The new directory is durable only after
-    /// [`FileSystem::sync_dir`] of its parent.
+    /// [`FileSystem::sync_dir`] has been called on its parent.
     ///
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`], and any other error of the operating system.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable: all files and directories that were created, renamed
-    /// or removed.
+    /// Makes a directory's listing durable: every creation, rename and removal of a file or subdirectory in
+    /// it.
     ///
     /// # Errors
     /// After an error, it is unknown which of these changes are durable.
@@ -135,8 +135,9 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     /// The length of the file, in bytes.
     fn len_bytes(&self) -> io::Result<u64>;
 
-    /// Returns whether `path` names this file, and not another one such as a copy. The default
-    /// implementation returns `true`. A node then notices another file only by its contents.
+    /// Returns whether `path` still refers to this open file, and not to another one such as a copy. The
+    /// default implementation always returns `true`, so a node can then detect a replaced file only by its
+    /// contents.
     ///
     /// # Errors
     /// [`io::ErrorKind::NotFound`], and any other error of the operating system.
@@ -186,8 +187,8 @@ pub(crate) fn empty_if_missing<T: Default>(result: io::Result<T>) -> io::Result<
     }
 }
 
-/// Calls `open` again while the process or the system has too many open files. This is safe,
-/// because such an error comes before any change.
+/// Retries `open` while the process or the system has too many open files. This is safe, because a call that
+/// fails with this error has changed nothing.
 fn wait_for_descriptor<T>(path: &Path, open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let mut since = None;
     loop {
@@ -306,7 +307,7 @@ fn try_lock(file: fs::File) -> io::Result<Option<Box<dyn Lock>>> {
     }
 }
 
-/// The file system of the operating system, which refuses every change.
+/// A read-only view of the operating system's file system. Every attempt to change it fails.
 #[derive(Debug)]
 pub(crate) struct ReadOnly;
 
@@ -343,7 +344,7 @@ impl FileSystem for ReadOnly {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 
-    /// Does not create the file.
+    /// Unlike other implementations, this one fails if the lock file does not exist.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         try_lock(fs::File::open(path)?)
     }
@@ -391,9 +392,9 @@ impl File for StdFile {
 
     #[cfg(target_os = "linux")]
     fn start_write_back(&self, bytes: Range<u64>) {
-        // `sync_file_range` would be the direct call, but has no safe wrapper in rustix. The advice
-        // `DontNeed` serves too: Linux starts to write the dirty pages, and drops only clean pages from its
-        // cache. The result is ignored, because the next sync reports any error of the disk.
+        // `sync_file_range` would be the direct call, but has no safe wrapper in rustix. `fadvise` with
+        // `DontNeed` works as well: Linux starts to write the dirty pages, and drops only clean pages from
+        // its cache. The result is ignored, because the next sync reports any error of the disk.
         let len = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start));
         let _ = rustix::fs::fadvise(&self.0, bytes.start, len, rustix::fs::Advice::DontNeed);
     }

@@ -7,7 +7,8 @@ use super::StateFolder;
 use super::backup::OpenSource;
 use super::room::Claim;
 
-/// The storage of one group within a shared log. Only the simulator names this type, to pass it through a wrapper.
+/// The storage of one group within a shared log. The type is public only so that the simulator's storage
+/// wrapper can forward `Storage::on_host`.
 #[derive(Clone, Copy)]
 pub struct GroupStorage<'s>(pub(crate) &'s dyn SharedStorage);
 
@@ -18,10 +19,10 @@ pub(crate) trait SharedStorage: Sync {
     /// Returns whether the group has files of its own, which an operator could remove.
     fn has_files(&self) -> bool;
 
-    /// Returns a new claim on the free disk space, which all groups share.
+    /// Returns a new, empty claim on the free disk space that all groups share (see `room.rs`).
     fn claim(&self) -> Claim;
 
-    /// Returns the folder for the database of the group's machine.
+    /// Returns the folder in which the group's state machine keeps its database.
     fn state_folder(&self) -> StateFolder;
 
     /// Returns a function that exports the group in the format of a single node's data directory.

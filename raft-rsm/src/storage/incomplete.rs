@@ -1,9 +1,9 @@
-//! The marker of an incomplete copy.
+//! The marker file that flags a directory as an incomplete copy.
 //!
-//! Without the marker, an interrupted backup or restore would look like the interrupted first start of a
-//! node, and the next start would replace it by an empty data directory. So the marker is durable before
-//! the first file of the copy exists, and is removed last. No node starts on a marked directory, and the
-//! next backup or restore into that directory replaces its contents.
+//! Without the marker, an interrupted backup or restore would look like a node's interrupted first start, and
+//! the next start would replace the copy with an empty data directory. So the marker is durable before the
+//! first file of the copy exists, and is removed last. No node starts on a marked directory, and the next
+//! backup or restore into that directory replaces its contents.
 
 use std::io;
 use std::path::Path;
@@ -19,14 +19,15 @@ pub(super) fn is_marked(names: &[String]) -> bool {
     names.iter().any(|name| name == INCOMPLETE)
 }
 
-/// The error for any use of the marked directory `dir`.
+/// The error for an attempt to use `dir` while it is marked as incomplete.
 pub(super) fn refusal(dir: &Path) -> StorageError {
     let problem = "the copy is incomplete: a restore or a backup into this directory was \
         interrupted, or still runs; run it again, or empty the directory";
     StorageError::refused(dir, problem)
 }
 
-/// Creates, locks and marks the directory for a copy. It must be unused, or marked already.
+/// Creates and locks the target directory of a copy, and marks it as incomplete. The directory must be
+/// unused, or already marked.
 pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, StorageError> {
     let lock = data_dir::lock_new(fs, dir, refuse_other_data)?;
     let marker = dir.join(INCOMPLETE);
@@ -40,8 +41,8 @@ pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, Sto
 }
 
 /// Invalidates an earlier copy in the marked and locked directory `dir`, by removing its file `identity`. The
-/// presence of `identity` means that all other files are complete, so `identity` must be gone before any
-/// other file changes.
+/// presence of `identity` means that all other files are complete, so `identity` must be durably removed
+/// before any other file changes.
 pub(super) fn discard_earlier_copy(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let identity = dir.join(IDENTITY);
     empty_if_missing(fs.remove(&identity)).map_err(StorageError::io("remove", &identity))?;

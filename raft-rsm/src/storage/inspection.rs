@@ -1,9 +1,9 @@
-//! Checks a data directory without its lock, so the node may run meanwhile.
+//! Checks a data directory without taking its lock, so the node can keep running.
 //!
 //! This is possible because a running node only appends records, and removes whole files. A record that was
 //! read once therefore does not change. The log is read before the snapshot. In the other order, the node
-//! could take a new snapshot and compact its log in between, and entries would seem to be missing between
-//! the two.
+//! could take a new snapshot and compact its log between the two reads, and there would seem to be a gap
+//! between the snapshot and the log.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,17 +34,19 @@ pub struct Inspection {
     pub segments: Vec<DataFile>,
     /// The newest intact snapshot.
     pub snapshot: Option<DataFile>,
-    /// The files of the state machine's [database](crate::Database), each with its length in bytes. Only
-    /// the machine can verify their contents, unless the directory is a backup.
+    /// The files of the state machine's [database](crate::Database), each with its length in bytes. Their
+    /// contents are verified only in a backup, which has checksums for them. Otherwise only the state machine
+    /// can verify them.
     pub database: Vec<(PathBuf, u64)>,
     /// The first damage. A torn record at the end of the log is not damage, except in a backup.
     pub damage: Option<StorageError>,
     /// The last entry that the log had before it was damaged, if its repair is not complete.
     pub lost: Option<EntryId>,
-    /// Whether the directory is a backup that lists its files with their lengths and checksums.
-    /// Without such a list, a copy that lacks its end can look intact.
+    /// Whether the directory is a backup that lists its files with their lengths and checksums. Without such
+    /// a list, a truncated copy can look intact.
     pub has_file_list: bool,
-    /// The group, if the directory is a backup from a host. The backups of release 0.1.2 name none.
+    /// The group from which the backup was taken, if the directory is a backup from a host. Always `None` for
+    /// backups that release 0.1.2 has written.
     pub group: Option<GroupLabel>,
     pub(crate) owner: Owner,
     log: LogReader,
@@ -59,7 +61,8 @@ pub struct DataFile {
     pub path: PathBuf,
     /// The length of the intact data at the start of the file, in bytes.
     pub bytes: u64,
-    /// The last entry of the log after this data, or the last entry that the snapshot covers.
+    /// For a log file, the log's last entry as of the end of the file's intact data. For a snapshot, the last
+    /// entry that it covers.
     pub last: EntryId,
 }
 
@@ -67,7 +70,7 @@ impl Inspection {
     /// Reads the data directory `dir`, and verifies all its checksums. The node may be running.
     ///
     /// # Errors
-    /// `dir` is no data directory or an incomplete copy, has another format or a damaged identity,
+    /// `dir` is not a data directory, is an incomplete copy, has an unsupported format or a damaged identity,
     /// or cannot be read.
     pub fn of(dir: &Path) -> Result<Inspection, StorageError> {
         Inspection::within(&(Arc::new(ReadOnly) as _), dir)
@@ -127,7 +130,7 @@ impl Inspection {
         let folder = StateFolder::new(Arc::clone(fs), dir);
         let with_length = |path: PathBuf| match fs.len_bytes(&path) {
             Ok(bytes) => Some(Ok((path, bytes))),
-            // The database of a running node creates and removes files.
+            // If the node is running, its database may have removed the file since the folder was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => Some(Err(StorageError::io("read", &path)(error))),
         };
@@ -168,7 +171,7 @@ impl Inspection {
         of_log.max(self.snapshot.as_ref().map(|file| file.last)).unwrap_or_default()
     }
 
-    /// Returns the latest configuration, or `None` if the directory names no members.
+    /// Returns the latest configuration, or `None` if no configuration in the directory has any members.
     #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         let state = self.state.as_ref()?;
@@ -179,8 +182,8 @@ impl Inspection {
         known.find(|configuration| !configuration.members().is_empty())
     }
 
-    /// Returns whether the latest configuration names this data directory. Otherwise the node was
-    /// removed, or is not added yet, and its data may be old.
+    /// Returns whether the latest configuration includes this node, with this directory's incarnation. If
+    /// not, the node has been removed or has not been added yet, and its data may be old.
     #[must_use]
     pub fn is_member(&self) -> bool {
         let Identity { node, incarnation, .. } = self.identity;

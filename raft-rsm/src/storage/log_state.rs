@@ -18,7 +18,7 @@ pub(crate) struct LogState {
     pub(crate) configurations: Vec<(LogIndex, Configuration)>,
 }
 
-/// The form in which a [`LogState`] is stored, by postcard.
+/// The on-disk form of a [`LogState`], serialized with postcard.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredState {
     hard_state: HardState,
@@ -48,10 +48,10 @@ impl StoredState {
     }
 }
 
-/// The term of a node and the last entry of its log.
+/// A node's current term, and the last entry of its log.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogEnd {
-    /// The node has not voted or acknowledged entries in a later term.
+    /// The node's current term. The node has neither voted nor acknowledged entries in any later term.
     pub(super) term: Term,
     pub(super) last: EntryId,
 }
@@ -70,7 +70,7 @@ impl LogState {
         LogState::of(Restored::first_start(configuration)).0
     }
 
-    /// The reverse of [`LogState::restored`].
+    /// The inverse of [`LogState::restored`].
     pub(crate) fn of(restored: Restored) -> (LogState, Option<SnapshotMeta>) {
         let Restored { incarnation: _, hard_state, start, terms, configurations, snapshot } =
             restored;

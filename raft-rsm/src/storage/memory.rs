@@ -28,12 +28,12 @@ pub struct MemoryStorage {
 struct Contents {
     incarnation: Incarnation,
     state: LogState,
-    /// The entries of the log, in ascending order, in the runs in which they were written. No run is
-    /// empty.
+    /// The log's entries in ascending order, grouped into *runs*: each run holds the entries of one write. No
+    /// run is empty.
     runs: VecDeque<Entries>,
     log_bytes: u64,
     snapshot: Option<Image>,
-    /// Whether a write has failed. Every later write is refused then.
+    /// Whether a write has failed. If so, every later write is refused.
     failed: bool,
 }
 
@@ -45,8 +45,8 @@ struct Image {
 
 impl MemoryStorage {
     /// Returns the storage of a new node, in a cluster with the members of `configuration`. The
-    /// [`Incarnation`] of the node is 0. [`Configuration::new`] expects this incarnation of all
-    /// members, so the votes of the node count.
+    /// [`Incarnation`] of the node is 0. That is the incarnation which [`Configuration::new`] assigns to
+    /// every member, so such a configuration counts this node's votes.
     #[must_use]
     pub fn new(configuration: Configuration) -> MemoryStorage {
         MemoryStorage::of_incarnation(Incarnation(0), configuration)

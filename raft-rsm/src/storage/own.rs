@@ -1,5 +1,5 @@
-//! Gives a [`Storage`] of the user the features that need a data directory: an automatic start, a
-//! [`crate::Database`] with its repair, and backups.
+//! Wraps a user-defined [`Storage`], and adds the features that need a data directory: automatic starts,
+//! backups, and a [`crate::Database`] that can be rebuilt if it is lost.
 //!
 //! ```text
 //! own-storage      the owner: the node that the data belongs to, in the format of the file `identity`
@@ -17,10 +17,10 @@
 //! | step | recorded by | ends when |
 //! |---|---|---|
 //! | create the storage of a new node | `own-storage.tmp` without `own-storage` | the file is renamed |
-//! | import the directory of a `FileStorage` | its file `identity` | that file becomes `own-storage` |
-//! | discard the log after the loss of a database | the term of the repair in `own-storage` | the log has that term |
+//! | import the directory of a `FileStorage` | that directory's `identity` file | the file is renamed to `own-storage` |
+//! | discard the log after the loss of a database | `Owner::repair_term` in `own-storage` | the log has that term |
 //!
-//! `own/dir.rs` has these steps, and `own/import.rs` the import.
+//! The import is in `own/import.rs`, and the other steps are in `own/dir.rs`.
 
 mod dir;
 mod import;
@@ -53,17 +53,17 @@ use crate::{ClusterId, Identity, Runtime};
 /// Opens and creates a [`Storage`] of your own, for [`crate::ServeOptions::own_storage`]. With the
 /// feature `redb`, `RedbStorage::factory` returns one.
 ///
-/// Both methods get `folder`, which lies in the locked data directory and belongs to the storage. Keep
-/// the data there if you can, so that an operator can move or delete all data of a node at once. If the data
-/// is elsewhere, and either the data or the data directory is lost, the node refuses to start.
+/// Both methods receive `folder`, the storage's own subdirectory in the locked data directory. Keep the data
+/// there if you can, so that an operator can move or delete all data of a node at once. If the data is
+/// elsewhere, and either the data or the data directory is lost, the node refuses to start.
 ///
-/// To continue with a storage that has run through [`crate::Raft::start`], put its files into `folder`. If the
-/// storage has no files, put any file there. The node takes an empty `folder` as a sign that the data directory
-/// was lost.
+/// To keep using a storage that you previously passed to [`crate::Raft::start`], move its files into
+/// `folder`. If the storage has no files, put a placeholder file there, because the node takes an empty
+/// `folder` as a sign that the data directory was lost.
 #[async_trait]
 pub trait StorageFactory: Send + Sync + 'static {
-    /// Opens the storage of `node`, and returns it with the identity that [`StorageFactory::create`] got.
-    /// Returns `None` if there is no storage yet.
+    /// Opens the storage of `node`, and returns it with the identity that was passed to
+    /// [`StorageFactory::create`]. Returns `None` if there is no storage yet.
     ///
     /// # Errors
     /// The data cannot be read. Do not return `None` for damaged data.
@@ -74,11 +74,11 @@ pub trait StorageFactory: Send + Sync + 'static {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Option<(Identity, Arc<dyn Storage>)>, StorageError>;
 
-    /// Creates a storage, and makes it durable. Its [`Storage::load`] returns [`Restored::first_start`] of
-    /// `configuration`, with the incarnation in `identity`.
+    /// Creates a storage, and makes it durable. Its [`Storage::load`] must return [`Restored::first_start`]
+    /// for `configuration`, with the incarnation from `identity`.
     ///
-    /// `folder` is empty. If the storage keeps data of this node elsewhere, the call must replace that data.
-    /// It need not be atomic, because the node repeats it after a crash.
+    /// `folder` is empty. If the storage keeps this node's data elsewhere, the call must replace that data.
+    /// The call need not be atomic, because the node repeats it after a crash.
     ///
     /// # Errors
     /// The data cannot be written.
@@ -91,26 +91,27 @@ pub trait StorageFactory: Send + Sync + 'static {
     ) -> Result<Arc<dyn Storage>, StorageError>;
 }
 
-/// A storage of the user, with its locked data directory. This type is for the simulator, and no part of
-/// the public interface.
+/// A user-defined storage, together with its locked data directory. This type is exported only for the
+/// simulator, and is not part of the public interface.
 pub struct OwnStorage {
     inner: Arc<dyn Storage>,
     owner: Mutex<Owner>,
-    /// Whether an earlier call of [`Storage::check`] has seen files of a database.
+    /// Whether an earlier call of [`Storage::check`] has found database files.
     has_database: Arc<AtomicBool>,
     /// This must stay the last field, so that the lock is released after the storage is closed.
     dir: OwnDir,
 }
 
-/// A loss of the state machine's database. The snapshot is a stub, which says that the state is in the
-/// database, but the database ends before the snapshot's last entry. So the node cannot rebuild its state.
+/// Describes a node that has lost its state machine's database. The snapshot is a stub, which says that the
+/// state is in the database, but the database ends before the snapshot's last entry. So the node cannot
+/// rebuild its state.
 pub(crate) struct Loss {
     pub(crate) error: StorageError,
     /// The last entry of the log.
     pub(crate) last: EntryId,
     /// The ids and addresses of the members in the snapshot and in the log.
     pub(crate) members: Vec<(NodeId, String)>,
-    /// The first term after all terms in which the node voted or acknowledged entries.
+    /// A term that is higher than any in which the node has voted or acknowledged entries.
     unused_term: Term,
 }
 
@@ -128,7 +129,7 @@ impl OwnStorage {
         &self.dir.env.options.dir
     }
 
-    /// Fails if the data belongs to another cluster than `expected`.
+    /// Fails if the data belongs to a cluster other than `expected`.
     pub(crate) fn check_cluster(&self, expected: Option<ClusterId>) -> Result<(), StorageError> {
         let options = FileStorageOptions { cluster: expected, ..self.dir.env.options.clone() };
         check_belongs(self.identity(), &options)
@@ -141,8 +142,8 @@ impl OwnStorage {
         folder.with_clusters(identities.map(|identity| identity.cluster).collect())
     }
 
-    /// Checks whether a database that ends with the entry `database` can continue from this storage.
-    /// Returns `None` if it can.
+    /// Checks whether the node can rebuild its state from this storage and its database. `database` is the
+    /// index of the last entry that the database contains. Returns `None` if the state can be rebuilt.
     pub(crate) async fn find_loss(&self, database: LogIndex) -> Result<Option<Loss>, StorageError> {
         let (restored, lost) = self.load_partial().await?;
         let (state, snapshot) = LogState::of(restored);
@@ -164,8 +165,8 @@ impl OwnStorage {
         }))
     }
 
-    /// Replaces the storage by an empty one, so that the leader sends its state. Until then, the node
-    /// votes as if it had its old log: see `repair.rs`.
+    /// Replaces the storage with an empty one, so that the leader sends the whole state again. Until that
+    /// state has arrived, the node votes as if it still had its old log: see `repair.rs`.
     pub(crate) async fn discard_log(self, loss: &Loss) -> Result<OwnStorage, StorageError> {
         let OwnStorage { inner, owner, dir, .. } = self;
         let mut owner = lock(&owner).clone();

@@ -31,13 +31,14 @@ use crate::runtime::blocking;
 use crate::{ClusterId, Identity, Runtime};
 
 const FORMAT_VERSION: u32 = 1;
-/// The remedy if the database no longer shows what the node has voted for or acknowledged.
+/// The remedy for a database that has lost track of the node's votes or acknowledged entries.
 const JOIN_AGAIN: &str = "let the node join again, with an empty data directory or a new database without members \
      (`RedbStorage::create`)";
-/// Has one row: the version of the format, and the [`Head`].
+/// A table with a single row. Its key is the format version, and its value is the [`Head`].
 const HEAD: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("head");
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
-/// The size of redb's cache. The node has its latest entries in memory anyway.
+/// The size of redb's cache, in bytes. A small cache is enough, because the node keeps its latest entries in
+/// memory itself.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Stores the log, the hard state and the snapshots in one file, a [redb](https://www.redb.org)
@@ -56,14 +57,14 @@ struct Shared {
     database: Database,
     path: PathBuf,
     log_bytes: AtomicU64,
-    /// The number of the next image of a snapshot.
+    /// The number that the next snapshot image will get.
     next_image: AtomicU64,
     /// Set while a write runs, and cleared only if the write succeeds. So after a failed or cancelled write,
     /// the storage refuses all further writes.
     failed: AtomicBool,
 }
 
-/// All data except the entries and the images.
+/// All stored data except the log entries and the snapshot images.
 #[derive(Serialize, Deserialize)]
 struct Head {
     identity: Identity,
@@ -118,7 +119,7 @@ impl RedbStorage {
     ) -> Result<RedbStorage, StorageError> {
         let file = |path: &Path| {
             let file = fs::File::options().read(true).write(true).open(path)?;
-            // redb would create a new database in an empty file.
+            // An empty file is rejected here, because redb would silently create a new database in it.
             match file.metadata()?.len() {
                 0 => Err(io::Error::new(io::ErrorKind::InvalidData, "the file is empty")),
                 _ => Ok(file),
@@ -252,7 +253,8 @@ impl Storage for RedbStorage {
 }
 
 impl Shared {
-    /// The inner error says why the write does not follow from the stored state.
+    /// Stores `write` in one transaction. The outer error is a failure of redb. The inner error explains why
+    /// the write is inconsistent with the stored state.
     fn write(&self, write: &Write) -> Result<Result<(), String>, Error> {
         let transaction = begin(&self.database)?;
         let head = Head::read(&transaction.open_table(HEAD)?)?;
@@ -321,7 +323,8 @@ fn begin(database: &Database) -> Result<WriteTransaction, Error> {
     Ok(transaction)
 }
 
-/// Appends a checksum to a value. redb verifies its own checksums only after a crash.
+/// Appends a checksum to a value. redb has checksums of its own, but verifies them only after a crash, so it
+/// would not detect damage during a normal read.
 fn seal(value: &mut Vec<u8>) -> &[u8] {
     value.extend(crc32fast::hash(value).to_le_bytes());
     value
@@ -354,7 +357,7 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(Error) -> StorageErr
         }
         let is = |kind| matches!(&error, Error::Io(error) if error.kind() == kind);
         let remedy = if is(io::ErrorKind::InvalidInput) {
-            // The text of this error already names its remedy.
+            // This error's message already includes its remedy.
             String::new()
         } else if is(io::ErrorKind::AlreadyExists) {
             "; open the database of a node that ran before (`RedbStorage::open`)".to_owned()

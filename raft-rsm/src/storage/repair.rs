@@ -1,14 +1,15 @@
-//! Repairs a damaged data directory with the entries of other nodes.
+//! Repairs a damaged data directory by removing the damaged data, which the leader then sends again.
 //!
-//! The node must record what it has lost before it removes anything. Suppose that it cut its log first, and
-//! then crashed. After the restart it would look like an intact node with a short log, and could vote for a
-//! candidate that lacks a committed entry. So a repair has these steps:
+//! The node must record what it has lost before it removes anything. Suppose that it truncated its log first,
+//! and then crashed. After the restart it would look like an intact node with a short log, and could vote for
+//! a candidate that lacks a committed entry. So a repair has these steps:
 //!
 //! 1. `scan.rs` finds the damage. `wal/damage.rs` finds the last term and entry that the log had.
 //! 2. `start/restart.rs` makes sure that another voter has the entries.
-//! 3. `Damage::repair` copies the affected log files, in case that voter fails too. It records the
-//!    term and the entry in the file `identity`. From then on, each start continues the repair.
-//! 4. `resume` removes the damaged data, and writes the next term into the log.
+//! 3. `Damage::repair` keeps copies of the affected log files, in case that voter fails too. It then records
+//!    the last entry (`lost`) and a new, higher term (`repair_term`) in the `identity` file. From then on,
+//!    each start continues the repair.
+//! 4. `resume` removes the damaged data, and writes the new term into the log.
 //! 5. The node runs with [`raft_core::Node::set_lost`], and the leader sends it the missing entries
 //!    or a snapshot. When these are durable, `FileStorage` removes `lost` from `identity`.
 //!
@@ -38,11 +39,11 @@ pub(crate) enum Opened {
 pub(crate) struct Damage {
     dir: DataDir,
     pub(crate) error: StorageError,
-    /// The last entry that the log had.
+    /// The last entry that the log had before it was damaged.
     pub(crate) last: EntryId,
-    /// The first term after all terms in which the node voted or acknowledged entries.
+    /// A term that is higher than any in which the node has voted or acknowledged entries.
     unused_term: Term,
-    /// The addresses of the members that the intact data names.
+    /// The ids and addresses of the members, taken from the configurations that survived the damage.
     pub(crate) members: Vec<(NodeId, String)>,
     files_to_cut: Vec<PathBuf>,
 }
@@ -95,8 +96,9 @@ impl Damage {
         self.dir.owner.identity
     }
 
-    /// Fails if the disk has no room for the copies of the log files. Without this check, the node would
-    /// use up its reserve for copies that it cannot complete. This function blocks.
+    /// Fails if the disk has no room for the copies of the damaged log files that `Damage::repair` keeps.
+    /// Without this check, the node would use up its reserve for copies that it cannot complete. This
+    /// function blocks.
     pub(crate) fn check_room(&self, env: &Env) -> Result<(), StorageError> {
         let len = |path: &Path| env.fs.open(path).and_then(|file| file.len_bytes()).unwrap_or(0);
         let bytes = self.copies().map(|(from, to)| len(from).saturating_sub(len(&to))).sum();

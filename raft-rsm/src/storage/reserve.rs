@@ -1,12 +1,12 @@
 //! Disk space that the log can still use when the disk is full.
 //!
 //! A node with a full disk must still be able to vote. An election needs a few small writes, and without a
-//! leader the cluster could not even answer linearizable queries. It is not enough to leave some space
-//! free, because another program can take it at any time. So the reserve is a file, which the node shortens
-//! when a write finds the disk full.
+//! leader the cluster could not even answer linearizable queries. It is not enough to leave some space free,
+//! because another program can take it at any time. So the reserve is a file, which the node shrinks when a
+//! write fails because the disk is full.
 //!
 //! A copy-on-write file system such as btrfs needs new space even to overwrite data. So any write may need
-//! the reserve, even a write during the start of a node.
+//! the reserve, even one during startup.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,26 +22,28 @@ use crate::sync::lock;
 
 pub(super) const NAME: &str = "reserve";
 
-/// The usual size of a block of a file system, in bytes.
+/// The usual file system block size, in bytes.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 pub(super) struct Reserve {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    /// The prepared next file of the log. On a full disk, it is freed before the reserve.
+    /// The preallocated file for the log's next segment. On a full disk, its space is freed before the
+    /// reserve's.
     spare: Arc<Spare>,
-    /// The size of the whole reserve, in bytes.
+    /// The full size of the reserve, in bytes. The file is smaller while some of the reserve is in use.
     bytes: u64,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Whether a node has asked for the free space. Until then, the storage keeps no reserve, and a write
-    /// fails at once on a full disk.
+    /// Whether [`Reserve::room_bytes`] has been called, which a running node does regularly. Until then, the
+    /// storage keeps no reserve, and a write fails at once on a full disk.
     is_watched: bool,
     file: Option<Arc<dyn File>>,
-    /// Whether a write of the log has found the disk full, and has not succeeded since.
+    /// Whether a log write has failed on a full disk, and has not yet been retried successfully. While this
+    /// is set, the reserve is not refilled.
     is_needed: bool,
 }
 
@@ -56,8 +58,8 @@ impl Reserve {
         lock(&self.state).is_watched
     }
 
-    /// Extends the reserve to its whole size if possible, and returns how many bytes of new entries fit on
-    /// the disk.
+    /// Refills the reserve to its full size if possible, and returns how many bytes of new entries fit on the
+    /// disk.
     pub(super) fn room_bytes(&self) -> u64 {
         let mut state = lock(&self.state);
         state.is_watched = true;
@@ -65,14 +67,15 @@ impl Reserve {
         // log preallocates its file, and for the file system's own data.
         let room =
             || self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(self.bytes);
-        // If less than about one log file fits on the disk, the prepared next log file is freed.
+        // The reserve is normally a sixteenth of a segment. So this frees the preallocated next segment when
+        // the disk has room for less than about one segment.
         if room() < 16 * self.bytes {
             self.spare.discard();
         }
         if state.is_needed {
             return 0;
         }
-        // If `fill` fails for another reason than a full disk, the node works without a reserve.
+        // If `fill` fails for any reason other than a full disk, the node works without a reserve.
         let filled = self.fill(&mut state, room);
         if filled.is_err_and(|error| is_full(&error)) {
             return 0;
@@ -93,9 +96,10 @@ impl Reserve {
         }
     }
 
-    /// Extends the file from the length `held` to its whole size. The file is synced after each quarter, so
-    /// that it can later be freed in parts. btrfs frees the space of an extent only when all of the extent is
-    /// cut off. Each sync ends an extent, so the file gets four extents instead of one.
+    /// Extends the file from its current length, `held`, to the full size. The file is synced after each
+    /// quarter, so that it can later be freed in parts. btrfs allocates space in contiguous ranges called
+    /// extents, and frees an extent only when all of it is truncated. Each sync ends an extent, so the file
+    /// gets four extents instead of one.
     fn extend(&self, file: &dyn File, mut held: u64) -> io::Result<()> {
         let quarter = (self.bytes / 4).next_multiple_of(BLOCK_BYTES);
         while held < self.bytes {
@@ -109,7 +113,7 @@ impl Reserve {
         Ok(())
     }
 
-    /// Frees a part of the reserve for a write that has found the disk full. Returns `false` if nothing is
+    /// Frees part of the reserve for a write that has failed on a full disk. Returns `false` if nothing is
     /// left. The function does not free all of the reserve at once, because another program may take the
     /// freed space before the log uses it.
     pub(super) fn release(&self) -> bool {
@@ -121,13 +125,13 @@ impl Reserve {
         state.file.as_ref().is_some_and(|file| shorten(&**file, self.bytes))
     }
 
-    /// Records that the write that needed [`Reserve::release`] has succeeded.
+    /// Records that the write has succeeded after [`Reserve::release`], so the reserve may be refilled.
     pub(super) fn was_enough(&self) {
         lock(&self.state).is_needed = false;
     }
 }
 
-/// Opens or creates the file of the reserve. If an older release has filled the file with zeroes, the file is
+/// Opens or creates the reserve file. If an older release has filled the file with zeroes, the file is
 /// emptied, so that the caller refills it with incompressible bytes. This happens only if `has_room` says
 /// that a whole new reserve fits on the disk.
 pub(crate) fn open_or_create(
@@ -144,25 +148,26 @@ pub(crate) fn open_or_create(
     Ok(file)
 }
 
-/// Returns the size of a whole reserve, in bytes.
+/// Returns the full size of the reserve, in bytes.
 pub(crate) fn reserve_bytes(env: &Env) -> u64 {
     (env.options.segment_bytes / 16).clamp(1024, 4 * 1024 * 1024)
 }
 
-/// Cuts a sixteenth of `reserve_bytes` off the file. Returns `false` if nothing is left.
+/// Shrinks the file by a sixteenth of `reserve_bytes`. Returns `false` if the file was already empty, or
+/// could not be truncated.
 fn shorten(file: &dyn File, reserve_bytes: u64) -> bool {
     let held = file.len_bytes().unwrap_or(0);
     let mut kept = held.saturating_sub(reserve_bytes / 16);
-    // The length is rounded down to whole blocks. A cut within a block would rewrite that block, which may
-    // itself need free space.
+    // The length is rounded down to whole blocks. Truncating in the middle of a block would rewrite that
+    // block, which may itself need free space.
     if kept >= BLOCK_BYTES {
         kept -= kept % BLOCK_BYTES;
     }
     held > 0 && file.set_len(kept).is_ok()
 }
 
-/// Returns the bytes for the reserve between two offsets. They come from a xorshift generator, so that they
-/// take their full space on a compressing file system too.
+/// Returns filler bytes for the range `start..end` of the reserve file. They are pseudo-random (xorshift), so
+/// that they take up their full size even on a compressing file system.
 pub(crate) fn incompressible(start: u64, end: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(end - start).unwrap_or(0)];
     let mut state = !start;
@@ -175,8 +180,9 @@ pub(crate) fn incompressible(start: u64, end: u64) -> Vec<u8> {
     bytes
 }
 
-/// Runs a step of a start. While the step finds the disk full, frees some space and repeats it. The
-/// step must be safe to repeat after any error, and the caller must have locked the directory.
+/// Runs one step of a node's startup. Each time the step fails on a full disk, this function frees some space
+/// and retries, until nothing is left to free. The step must be safe to repeat after any error, and the
+/// caller must have locked the directory.
 pub(crate) fn at_start<T>(
     env: &Env,
     mut step: impl FnMut() -> Result<T, StorageError>,
@@ -200,7 +206,7 @@ pub(crate) fn at_start<T>(
     }
 }
 
-/// Returns whether a start can write `bytes`, and still keep half of the reserve for the log. Removes
+/// Returns whether a starting node can write `bytes`, and still keep half of the reserve for the log. Removes
 /// unfinished files if that is necessary. The caller must have locked the directory.
 pub(super) fn fits_at_start(env: &Env, bytes: u64) -> bool {
     let held = open(env).and_then(|file| file.len_bytes().ok()).unwrap_or(0);

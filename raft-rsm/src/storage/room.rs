@@ -1,7 +1,7 @@
-//! The room for commands on a disk that several replicas share.
+//! Tracks how much space is free for new commands on a disk that several replicas share.
 //!
-//! The replicas must share one account of the free space. Suppose that each replica measured it alone, and
-//! 1 MB is free. A hundred leaders could then accept 100 KB of commands each, before any of them has
+//! The replicas must track the free space together. Suppose that 1 MB is free, and each replica measured the
+//! space on its own. A hundred leaders could then accept 100 KB of commands each, before any of them has
 //! written a byte. Also, a replica that wakes from sleep would rely on an outdated measurement.
 
 use std::sync::Arc;
@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 #[derive(Default)]
 pub(crate) struct SharedRoom {
-    /// The bytes of commands that fit on the disk, as of the latest write or measurement.
+    /// How many bytes of commands fit on the disk, as of the latest write or measurement.
     measured_bytes: AtomicU64,
-    /// The size of the commands that the leaders have accepted, and have not written yet.
+    /// The total size of the commands that leaders have accepted but not yet written, in bytes.
     claimed_bytes: AtomicU64,
 }
 
@@ -35,7 +35,8 @@ pub(crate) struct Claim {
 impl Claim {
     pub(crate) fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
-            // If the claim shrinks, the difference wraps around, and so the addition subtracts.
+            // If the claim shrinks, `wrapping_sub` yields a negative difference in two's complement.
+            // `fetch_add` wraps too, so it then lowers the total.
             self.room.claimed_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
             self.bytes = bytes;
         }

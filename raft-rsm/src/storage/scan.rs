@@ -20,7 +20,8 @@ pub(super) struct Scan {
     pub(super) log: Replay,
     /// The newest intact snapshot.
     pub(super) snapshot: Option<SnapshotMeta>,
-    /// The configurations in the intact data, even if `log` has no state.
+    /// The latest configurations in the intact snapshot and log. They are kept even if a gap between the two
+    /// has reset `log.state` to `None`.
     pub(super) configurations: Vec<Configuration>,
     damaged_snapshots: Vec<PathBuf>,
     /// The first damage that was found.
@@ -45,7 +46,8 @@ impl Scan {
         owner: &Owner,
         database: Option<LogIndex>,
     ) -> Result<Scan, StorageError> {
-        // Only the files of a shared log have a hyphen in their names.
+        // A host's shared log is recognized by its file names, which contain a hyphen. A single node's
+        // segment names never do.
         let is_shared = |names: Vec<String>| names.iter().any(|name| name.contains('-'));
         let mut log = Replay::read(fs, &dir.join(LOG), owner)?;
         if log.state.is_none()
@@ -85,7 +87,7 @@ impl Scan {
             && matches!(&self.damage, Some(StorageError::Damaged { path, .. }) if *path == folder)
     }
 
-    /// Removes the damaged data, and the part of the log that cannot be used without it.
+    /// Removes the damaged data, along with any part of the log that depends on that data.
     pub(super) fn remove_damage(
         &mut self,
         fs: &dyn FileSystem,
@@ -110,15 +112,15 @@ impl Scan {
     }
 }
 
-/// Returns whether the snapshot comes from another cluster than the log. A snapshot holds no cluster id.
-/// Entry ids do not help either, because two young clusters have the same entry ids. So this function
-/// compares the voters whose incarnations both the snapshot and the log record. The snapshot is foreign if
-/// each of these voters has different incarnations in the two.
+/// Returns whether the snapshot and the log come from different clusters. A snapshot holds no cluster id, and
+/// entry ids do not help either, because two young clusters have the same ones. So this function compares the
+/// voters' incarnations, wherever both the snapshot and the log record one. The snapshot is foreign if all of
+/// these incarnations differ.
 fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
-    // The first configuration of a founder may not record the founder's own incarnation. That incarnation is
-    // then taken from the identity of the directory.
+    // A founder's first configuration might not record the founder's own incarnation. In that case, the
+    // incarnation is taken from the directory's identity.
     let is_first = earlier.is_none() && log.start.last.index == LogIndex::ZERO;
     let founder = Some(owner.identity).filter(|_| is_first && owner.former.is_empty());
     let differs = |own: &Member| {

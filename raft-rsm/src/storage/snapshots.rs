@@ -1,8 +1,8 @@
 //! The snapshots of one node, each in its own file. `Writer::make_durable` makes a snapshot durable.
 //!
-//! A snapshot is written to a temporary file and synced. Then the file gets its final name, the directory
-//! is synced, and older snapshots are removed. So a file with the name of a snapshot is always complete. If
-//! an older snapshot were removed earlier, a crash could leave a compacted log without any snapshot.
+//! A snapshot is written to a temporary file and synced. Then the file gets its final name, the directory is
+//! synced, and older snapshots are removed. So a snapshot file that has its final name is always complete. If
+//! the older snapshots were removed any sooner, a crash could leave a compacted log without any snapshot.
 
 mod image;
 
@@ -47,7 +47,8 @@ impl Snapshots {
     ) -> Result<Snapshots, StorageError> {
         let dir = data_dir.path.join(SNAPSHOTS);
         if fs.list(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            // Many ways to copy a directory lose its empty folders.
+            // The data directory may be a copy, and many copy tools omit empty folders. So a missing folder
+            // is not an error.
             create_dirs(fs.as_ref(), &dir)?;
         }
         let newest = Mutex::new(None);
@@ -150,7 +151,7 @@ pub(super) fn is_stub(fs: &dyn FileSystem, dir: &Path, last: EntryId) -> bool {
     image.is_ok_and(|image| image.len_bytes() == STUB_BYTES)
 }
 
-/// Moves the `position` of a reader in an image of `image_bytes` bytes.
+/// Implements `Seek` for an image reader: updates `position` within an image of length `image_bytes`.
 pub(super) fn seek(position: &mut u64, image_bytes: u64, to: io::SeekFrom) -> io::Result<u64> {
     let new = match to {
         io::SeekFrom::Start(offset) => Some(offset),
@@ -167,23 +168,23 @@ pub(super) fn seek(position: &mut u64, image_bytes: u64, to: io::SeekFrom) -> io
 #[derive(Default)]
 pub(crate) struct Verified {
     pub(crate) intact: Option<SnapshotMeta>,
-    /// The files, each with its damage.
+    /// The damaged snapshot files, each with the error that describes its damage.
     pub(crate) damaged: Vec<(PathBuf, StorageError)>,
 }
 
-/// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
+/// Verifies the snapshots in `dir`, newest first, and stops at the first intact one.
 ///
-/// `database` is the last entry in the node's database, if it has one. If the database contains a snapshot's
-/// last entry, the node does not need that snapshot's image, so the image is not read. A stub counts as
-/// damaged if the database lacks the stub's last entry, because neither the stub nor the database then holds
-/// the state.
+/// If the node has a database, `database` is the index of the last entry in it. If the database contains a
+/// snapshot's last entry, the node does not need that snapshot's image, so the image is not read. A stub
+/// counts as damaged if the database lacks the stub's last entry, because neither the stub nor the database
+/// then holds the state.
 pub(crate) fn verify(
     fs: &dyn FileSystem,
     dir: &Path,
     database: Option<LogIndex>,
 ) -> Result<Verified, StorageError> {
     let mut verified = Verified::default();
-    // The folder may be missing: an object store drops the empty directories of a backup.
+    // The folder may be missing: a backup that was kept in an object store loses its empty directories.
     let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
     for last in names.iter().rev().filter_map(|name| id(name)) {
         let path = dir.join(name(last));
@@ -219,8 +220,8 @@ pub(crate) fn name(last: EntryId) -> String {
     format!("{:020}-{:020}{SUFFIX}", last.index.0, last.term.0)
 }
 
-/// Returns the id of the last entry of a snapshot, which the name of its file contains. Returns
-/// `None` if the file is not a snapshot.
+/// Parses a snapshot's file name, and returns the id of the snapshot's last entry. Returns `None` if the file
+/// is not a snapshot.
 pub(crate) fn id(of: &str) -> Option<EntryId> {
     let (index, term) = of.strip_suffix(SUFFIX)?.split_once('-')?;
     let id = EntryId::new(Term(term.parse().ok()?), LogIndex(index.parse().ok()?));

@@ -11,21 +11,23 @@ use super::{Env, Storage, StorageError, file_check, reserve};
 use crate::ClusterId;
 use crate::error::is_full;
 
-/// The name of an empty file beside the folder. It says that the node has had a database there.
+/// The name of an empty marker file next to the `state` folder. It records that the folder has held a
+/// database.
 const USED: &str = ".database";
 
 const COPY_BYTES: usize = 1024 * 1024;
 
-/// All methods block.
+/// The `state` folder of a data directory. All methods block.
 pub(crate) struct StateFolder {
     fs: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
-    /// The result of [`StateFolder::clusters`] for a replica that has no file `identity`.
+    /// The value that [`StateFolder::clusters`] returns if the replica has no `identity` file to read the ids
+    /// from.
     clusters: Option<Vec<ClusterId>>,
 }
 
 impl StateFolder {
-    /// Names the folder in the data directory `dir`. The folder need not exist.
+    /// Returns a handle to the folder in the data directory `dir`. The folder need not exist.
     pub(crate) fn new(fs: Arc<dyn FileSystem>, dir: &Path) -> StateFolder {
         StateFolder { fs, path: dir.join(STATE), clusters: None }
     }
@@ -40,7 +42,7 @@ impl StateFolder {
         StateFolder { clusters: Some(clusters), ..self }
     }
 
-    /// Checks and locks the data directory of a node that restarts, and calls `work` meanwhile.
+    /// Checks and locks a restarting node's data directory, and calls `work` while holding the lock.
     pub(crate) fn while_locked<T>(
         env: &Env,
         mut work: impl FnMut(&StateFolder) -> Result<T, StorageError>,
@@ -63,15 +65,15 @@ impl StateFolder {
             return Ok(());
         }
         match self.fs.create(&path) {
-            // A full disk is no error here, because the node must still be able to start. A later start
+            // A full disk is not an error here, because the node must still be able to start. A later start
             // creates the file.
             Err(error) if is_full(&error) || error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             created => created.map(drop).map_err(StorageError::io("create", &path)),
         }
     }
 
-    /// Returns whether the folder has had a database, but has no files now. If such a folder is missing,
-    /// this function creates it again, empty.
+    /// Returns whether the folder used to hold a database, but now has no files. If such a folder is missing
+    /// altogether, this function recreates it empty.
     pub(crate) fn has_lost_database(&self) -> Result<bool, StorageError> {
         if self.fs.len_bytes(&self.path.with_file_name(USED)).is_ok() {
             self.create()?;
@@ -85,8 +87,8 @@ impl StateFolder {
         remove_from(&*self.fs, &self.path, &paths)
     }
 
-    /// Fails if the files of a running node's database are gone. `has_seen_files` remembers whether an earlier
-    /// call has found some.
+    /// Fails if a running node's database files have been deleted. `has_seen_files` remembers whether an
+    /// earlier call has found any files.
     pub(crate) fn check(&self, has_seen_files: &AtomicBool) -> Result<(), StorageError> {
         let Ok(is_empty) = self.is_empty() else { return Ok(()) };
         let had_files = has_seen_files.fetch_or(!is_empty, Ordering::Relaxed);
@@ -101,13 +103,14 @@ impl StateFolder {
         Ok(self.list(&self.path).map_err(StorageError::io("list", &self.path))?.is_empty())
     }
 
-    /// Returns whether the folder exists, but has no files. That is the sign of a lost database. If the whole
-    /// folder was lost, [`StateFolder::has_lost_database`] has created it again, empty, at a start.
+    /// Returns whether the folder exists, but has no files. That is the sign of a lost database. This also
+    /// covers the loss of the whole folder, once [`StateFolder::has_lost_database`] has recreated it at
+    /// startup.
     pub(super) fn is_emptied(&self) -> Result<bool, StorageError> {
         Ok(self.fs.list(&self.path).is_ok() && self.is_empty()?)
     }
 
-    /// Returns the paths of all files, also in subfolders, except hidden ones.
+    /// Returns the paths of all non-hidden files, including those in subfolders.
     pub(super) fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut unvisited = self.list(&self.path)?;
         let mut files = Vec::new();
@@ -123,7 +126,7 @@ impl StateFolder {
         Ok(files)
     }
 
-    /// Returns the length of all files that can be read.
+    /// Returns the total size of the files in bytes. Files whose size cannot be read are skipped.
     pub(crate) fn len_bytes(&self) -> u64 {
         let files = self.files().unwrap_or_default();
         files.iter().filter_map(|path| self.fs.len_bytes(path).ok()).sum()
@@ -153,8 +156,8 @@ impl StateFolder {
         Ok(visible(dir, &empty_if_missing(self.fs.list(dir))?))
     }
 
-    /// Returns the cluster id of the data directory, and then its ids before its recoveries. The list is
-    /// empty if the identity cannot be read.
+    /// Returns the data directory's current cluster id, followed by the cluster ids that it had before any
+    /// recoveries. The list is empty if the identity cannot be read.
     pub(crate) fn clusters(&self) -> Vec<ClusterId> {
         if let Some(clusters) = &self.clusters {
             return clusters.clone();
@@ -167,8 +170,8 @@ impl StateFolder {
 }
 
 fn visible(dir: &Path, names: &[String]) -> Vec<PathBuf> {
-    // A file named `lock` is included, although it counts as clutter elsewhere. Some database engines do
-    // not create their lock file when they open a database, so a backup must contain it.
+    // `is_clutter` ignores a file named `lock`, but here it is included. Some database engines expect their
+    // lock file to exist when they open a database, so a backup must contain that file.
     let is_visible = |name: &&String| *name == LOCK || !is_clutter(name);
     names.iter().filter(is_visible).map(|name| dir.join(name)).collect()
 }

@@ -1,11 +1,11 @@
 //! The write-ahead log. Each [`Write`] is one record in a segment, which is a file of limited size.
 //!
 //! A write is acknowledged only after its record is synced. `Wal::attempt` appends the record, and
-//! `Writer::sync` syncs it. With an earlier acknowledgement, a power failure could erase an entry that the
-//! leader has counted for a majority, or a vote.
+//! `Writer::sync` syncs it. If the write were acknowledged sooner, a power failure could erase a vote, or an
+//! entry that the leader has counted toward a majority.
 //!
-//! After a failed sync, the log refuses all further writes. `append.rs` gives the reason, and the other
-//! rules that this log shares with the log of a host.
+//! After a failed sync, the log refuses all further writes. `append.rs` gives the reason, and the other rules
+//! that this log shares with a host's log.
 //!
 //! | file | contents |
 //! |---|---|
@@ -17,8 +17,8 @@
 //! | `positions.rs` | the position of each entry on the disk |
 //! | `reader.rs` | reads entries |
 //! | `replay.rs` | reads the whole log when a node starts, and tells a torn record from damage |
-//! | `damage.rs` | cuts a damaged log, for `storage/repair.rs` and for a disaster recovery |
-//! | `window.rs` | reads a segment through a buffer, for the two files above |
+//! | `damage.rs` | truncates a damaged log, for `storage/repair.rs` and for a disaster recovery |
+//! | `window.rs` | reads a segment through a buffer, for `replay.rs` and `damage.rs` |
 //! | `file_check.rs` | notices files that are removed or replaced while the node runs |
 
 mod damage;
@@ -63,8 +63,8 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-/// A second condition for preallocating with zeroes: this many records of the segment's mean length must fit
-/// into `preallocate_bytes`. The same condition decides whether `spare.rs` prepares the next segment.
+/// A second condition for writing zeroes ahead: `preallocate_bytes` must be at least this many times the
+/// segment's average record length. The same condition decides whether `spare.rs` prepares the next segment.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
 pub(super) struct Wal {
@@ -72,7 +72,7 @@ pub(super) struct Wal {
     pub(super) spare: Arc<Spare>,
     removal: Arc<Removal>,
     env: Env,
-    /// The data that writes need. It is locked during a whole write, including the sync.
+    /// The state that only writers use. The lock is held for a whole write, including the sync.
     writer: Mutex<Writer>,
 }
 
@@ -83,7 +83,7 @@ struct Writer {
     last: LastRecord,
     /// The last record of each earlier segment.
     closed: Vec<LastRecord>,
-    /// The record that was the last one when [`Wal::check`] ran the previous time.
+    /// The value of `last` at the previous call of [`Wal::check`].
     checked: Option<LastRecord>,
     /// The length of the file, in bytes. The bytes after the last record are zeroes.
     allocated: u64,
@@ -96,7 +96,7 @@ struct Writer {
     /// refused. So it is safe to ignore the poisoning of the mutex `Wal::writer` after a panic.
     failed: bool,
     /// Whether a failed attempt may have left a part of a record after the last complete one. The log must
-    /// then not begin a new segment, because a start accepts a torn record only in the last segment.
+    /// then not begin a new segment, because `replay.rs` accepts a torn record only in the last segment.
     is_torn: bool,
     /// Set when the record of the current [`Write`] is synced, and cleared when [`Wal::attempt`] succeeds. A
     /// step in between, such as writing the sync marker, may find the disk full. The caller then attempts the
@@ -110,7 +110,7 @@ struct Writer {
     zeroes: Vec<u8>,
 }
 
-/// The records that this process has appended to the last segment.
+/// The number and total size of the records that this process has appended to the last segment.
 #[derive(Default)]
 struct Appended {
     records: u64,
@@ -145,7 +145,7 @@ impl Wal {
         created.map(|_| ()).map_err(AppendError::into_cause)
     }
 
-    /// Opens the log of `data_dir`. `replay` is the log, if the caller has read it already.
+    /// Opens the log of `data_dir`. A caller that has already read the log passes it as `replay`.
     pub(super) fn open(
         env: &Env,
         data_dir: &Path,
@@ -226,8 +226,8 @@ impl Wal {
         self.attempt(write, false, |_| Ok(())).map_err(AppendError::into_cause)
     }
 
-    /// Like [`Wal::write`], and then calls `then` with the last entry. An error of `then` counts as an
-    /// error of the write.
+    /// Like [`Wal::write`], but afterwards calls the callback `then` with the log's last entry. If the
+    /// callback fails, the write fails too.
     ///
     /// After [`AppendError::Full`], the caller may attempt the same write again, with `was_full` set. After
     /// any error, all other writes are refused.
@@ -258,8 +258,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Does the steps of a write. If an earlier attempt has synced the record, only the later steps are
-    /// repeated.
+    /// Performs the steps of a write. If an earlier attempt has already synced the record, only the steps
+    /// after the sync are repeated.
     fn carry_out(
         &self,
         writer: &mut Writer,
@@ -307,7 +307,7 @@ impl Wal {
         }
     }
 
-    /// Begins a new segment if the current one has reached its size.
+    /// Begins a new segment if the current one has reached `segment_bytes`.
     fn roll_if_due(&self, writer: &mut Writer) -> Result<(), AppendError> {
         if writer.last.end < self.env.options.segment_bytes || writer.is_torn {
             return Ok(());
@@ -333,7 +333,7 @@ impl Wal {
     }
 
     /// Makes a durable write visible to reads. `before` is the last index before the write. `offset` and
-    /// `bytes` give the place of its record in the current segment.
+    /// `bytes` are the position and length of the write's record in the current segment.
     fn publish(&self, writer: &Writer, write: &Write, before: LogIndex, offset: u64, bytes: u64) {
         let mut view = lock(&self.reader.view);
         let mut last = before;
@@ -402,9 +402,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the number of the last record into the sync marker. If the record has a new term or vote, the
-    /// marker is also synced. Otherwise a start could mistake later damage to the record for a torn write,
-    /// and remove the vote.
+    /// Writes the last record's sequence number into the sync marker. If the record has a new term or vote,
+    /// the marker is also synced. Otherwise, if the record were damaged later, a restarting node could
+    /// mistake it for a torn record and remove it, and so forget its vote.
     fn mark(&mut self, synced: Synced) -> Result<(), AppendError> {
         let marker = SyncMarker { sequence: self.next_sequence - 1, end: self.state.end() };
         self.marker.write(marker)?;

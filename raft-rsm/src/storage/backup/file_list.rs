@@ -1,8 +1,8 @@
-//! The list of the files of a backup, with their lengths and checksums.
+//! A backup's file list, which gives the length and checksum of each file.
 //!
 //! A truncated copy of a log looks like a log with a torn last record. Without the list, a restore would
-//! accept such a copy, and silently lose the entries at its end. The file `identity` of a backup says that the
-//! list exists, so a lost list is noticed too.
+//! accept such a copy, and silently lose the entries at its end. The backup's `identity` file records that
+//! there is a list, so a missing list is detected too.
 //!
 //! ```text
 //! log/00000000000000000001.log 201844 5f0c11aa
@@ -21,29 +21,29 @@ use super::super::{StateFolder, StorageError};
 
 const PIECE_BYTES: u64 = 1024 * 1024;
 
-/// The maximum length of a list, in bytes. It suffices for a million files.
+/// The maximum size of a file list, in bytes. This is enough for a million files.
 const LIST_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 const ADVICE: &str = "the backup is not whole; copy it again from its origin, or use another one";
 
 /// A line of the list.
 pub(super) struct Listed {
-    /// The path within the backup, with `/` between its parts.
+    /// The path within the backup, with `/` as the separator.
     name: String,
     bytes: u64,
     checksum: u32,
 }
 
 impl Listed {
-    /// Reads the whole file `name` in the backup `dir`.
+    /// Computes the line for the file `name` in the backup `dir`, by reading the whole file.
     fn of(fs: &dyn FileSystem, dir: &Path, name: &str) -> Result<Listed, StorageError> {
         let path = dir.join(name);
         let (file, bytes) = open(fs, &path)?;
         Listed::of_pieces(name, bytes, |piece, offset| read_exact(&*file, &path, piece, offset))
     }
 
-    /// Describes a file of `bytes` bytes. `fill` provides the contents: it gets one buffer after the other,
-    /// with the offset in the file, and must fill the buffer.
+    /// Computes the line for a file of length `bytes`. `fill` supplies the contents: it is called repeatedly
+    /// with a buffer and a file offset, and must fill the whole buffer.
     pub(super) fn of_pieces(
         name: &str,
         bytes: u64,
@@ -84,7 +84,7 @@ impl Listed {
     }
 }
 
-/// Syncs the database files in the `folder` of the backup `dir`, and replaces their lines in `list`. This is
+/// Syncs the backup's database files, which are in `folder`, and recomputes their lines in `list`. This is
 /// needed because verifying a database may change its files.
 pub(super) fn renew_database(
     fs: &dyn FileSystem,
@@ -143,7 +143,7 @@ pub(in super::super) fn remove(fs: &dyn FileSystem, dir: &Path) -> Result<(), St
     empty_if_missing(fs.remove(&path)).map_err(StorageError::io("remove", &path))
 }
 
-/// If `dir` is a backup, returns its first file that is missing, changed or unlisted, as an error.
+/// If `dir` is a backup, returns an error that describes the first missing, changed or unlisted file.
 pub(in super::super) fn damage(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -152,7 +152,7 @@ pub(in super::super) fn damage(
     let verified = match (owner.has_file_list, owner.is_unfinished) {
         (true, _) => verify(fs, dir),
         // A backup from an older release has no file list. Such a backup always has a sync marker, so a
-        // missing or short marker shows that the backup is not whole.
+        // missing or short marker shows that the backup is incomplete.
         (false, true) => verify_marker(fs, dir),
         (false, false) => Ok(()),
     };
@@ -171,7 +171,8 @@ fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
         }
         listed.verify(fs, dir)?;
     }
-    // An unlisted file, such as the snapshot of another backup, is damage: a node would use it.
+    // An unlisted file, such as a snapshot from another backup, counts as damage, because a restored node
+    // would load it as its own data.
     for (folder, suffix) in [(LOG, ".log"), (SNAPSHOTS, ".snapshot")] {
         let names = fs.list(&dir.join(folder)).unwrap_or_default();
         let data = names.iter().filter(|name| name.ends_with(suffix) && !name.starts_with('.'));
@@ -186,7 +187,7 @@ fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
 }
 
 fn verify_marker(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    /// The length of the sync marker's file in all backups without a file list, in bytes.
+    /// The size of the sync marker in bytes, as written by every release whose backups have no file list.
     const MARKER_BYTES: u64 = 36;
     let path = dir.join(SYNC_MARKER);
     match open(fs, &path)? {
@@ -206,7 +207,7 @@ fn read(fs: &dyn FileSystem, path: &Path) -> Result<Vec<Listed>, StorageError> {
     }
 }
 
-/// Returns a file that the backup must have, and its length in bytes.
+/// Opens a file of the backup, and returns it with its length in bytes. A missing file counts as damage.
 fn open(fs: &dyn FileSystem, path: &Path) -> Result<(Arc<dyn File>, u64), StorageError> {
     match fs.open(path).and_then(|file| file.len_bytes().map(|bytes| (file, bytes))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -1,5 +1,5 @@
-//! The file that names the group of a backup. The file has no checksum of its own, because the backup's
-//! list of files has one for it.
+//! The backup label: a file that records which group a backup was taken from. It needs no checksum of its
+//! own, because the backup's file list contains one.
 //!
 //! ```text
 //! cluster 6f1c02d49be37a55
@@ -16,7 +16,7 @@ use super::super::fs::{FileSystem, read_up_to};
 use crate::ClusterId;
 use crate::identity::{GroupId, GroupLabel};
 
-/// A longer file is damaged. The name of a machine is far shorter.
+/// The maximum size of a label, in bytes. State machine names are far shorter, so a longer file is damaged.
 const LABEL_BYTES_MAX: usize = 64 * 1024;
 
 impl GroupLabel {
@@ -24,7 +24,7 @@ impl GroupLabel {
         format!("cluster {}\ngroup {}\nmachine {}\n", self.cluster, self.id, self.machine)
     }
 
-    /// The name of the machine comes last, so it may have any characters.
+    /// The state machine's name is the last field, so it may contain any characters, even line breaks.
     fn parse(text: &str) -> Option<GroupLabel> {
         let (cluster, rest) = text.strip_prefix("cluster ")?.split_once("\ngroup ")?;
         let (id, machine) = rest.strip_suffix('\n')?.split_once("\nmachine ")?;
@@ -35,8 +35,8 @@ impl GroupLabel {
         })
     }
 
-    /// Returns `None` if the backup in `dir` has no valid label. The backup of a single node has none. A lost
-    /// or damaged label is no error here, because `file_list::damage` reports it.
+    /// Returns `None` if the backup in `dir` has no valid label. A single node's backup never has one. A
+    /// missing or damaged label is not an error here, because `file_list::damage` reports it.
     pub(crate) fn read(
         fs: &dyn FileSystem,
         dir: &Path,

@@ -1,8 +1,8 @@
 //! Keeps a backup as private as its source.
 //!
-//! If all users can read the source, all users can read the backup. Otherwise only its owner can. The rights
-//! of the Unix group are not copied. The backup may belong to another Unix group than the source, and the
-//! members of that other group could then read the data.
+//! If all users can read the source, all users can read the backup. Otherwise only its owner can. Group
+//! permissions are not copied, because the backup may belong to a different Unix group than the source, and
+//! that group's members could then read the data.
 //!
 //! On Windows, a backup inherits the access rules of its parent folder instead.
 
@@ -13,21 +13,24 @@ use std::{fs, io};
 use super::super::data_dir::{LOG, SNAPSHOTS, STATE};
 use super::super::fs::{File, FileSystem, Lock, StdFileSystem};
 
-/// Wraps the file system of the operating system, and limits the Unix modes of new files and directories.
+/// Wraps [`StdFileSystem`], and restricts the Unix modes of new files and directories.
 #[derive(Debug)]
 #[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has modes"))]
 pub(super) struct PrivateFileSystem {
-    /// The greatest mode of a directory. Files get the same without the right to execute.
+    /// The most permissive mode that a new directory may get. Files get the same mode without the execute
+    /// bits.
     mode: u32,
     /// The directory of the backup.
     to: PathBuf,
 }
 
 impl PrivateFileSystem {
-    /// Prepares a copy of the data directory `source`. The path `to` must be absolute, without links.
+    /// Prepares a copy of the data directory `source`. The path `to` must be absolute, and free of symbolic
+    /// links.
     pub(super) fn like(source: &Path, to: &Path) -> io::Result<PrivateFileSystem> {
         let source = source.canonicalize()?;
-        // Skips the common parents of the source and the backup: their modes protect both alike.
+        // Ancestor directories that the source and the backup share are skipped, because their modes protect
+        // both equally.
         let mut above = source.ancestors().skip(1).take_while(|above| !to.starts_with(above));
         let is_public = above.all(|above| allows(above, 0o011))
             && allows(&source, 0o055)
@@ -35,12 +38,14 @@ impl PrivateFileSystem {
         Ok(PrivateFileSystem { mode: if is_public { 0o755 } else { 0o700 }, to: to.to_owned() })
     }
 
-    /// Prepares a backup that only its owner can read. The path `to` must be absolute, without links.
+    /// Prepares a backup that only its owner can read. The path `to` must be absolute, and free of symbolic
+    /// links.
     pub(super) fn for_owner(to: &Path) -> PrivateFileSystem {
         PrivateFileSystem { mode: 0o700, to: to.to_owned() }
     }
 
-    /// Creates the file with its final mode, so that no other user can open it in between.
+    /// Creates the file with its final mode, so that there is no moment at which an unauthorized user could
+    /// open it.
     fn create_file(&self, path: &Path) -> io::Result<()> {
         let mut options = fs::OpenOptions::new();
         #[cfg(unix)]
@@ -90,15 +95,15 @@ impl FileSystem for PrivateFileSystem {
         builder.recursive(false).create(dir)
     }
 
-    /// Also restricts the mode of the backup's directory, which may have existed before. This method is the
-    /// place for that step, because the lock file is the first file of a backup. By now the caller has
-    /// checked that the directory is unused, so no directory with other data gets a new mode.
+    /// Also restricts the mode of the backup's directory, which may have existed before. That happens here
+    /// because the lock file is the first file that a backup creates. By now the caller has checked that the
+    /// directory is unused, so this never changes the mode of a directory with unrelated data.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         #[cfg(unix)]
         if let Ok(found) = fs::metadata(&self.to) {
             let mode = mode(&found) & (self.mode | 0o7000);
-            // This fails if the directory belongs to another user. The modes of the files in it still
-            // protect the data then.
+            // This fails if the directory belongs to another user. In that case, the modes of the individual
+            // files still protect the data.
             let _ =
                 fs::set_permissions(&self.to, std::os::unix::fs::PermissionsExt::from_mode(mode));
         }

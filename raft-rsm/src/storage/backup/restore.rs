@@ -9,11 +9,11 @@ use super::super::fs::{FileSystem, Lock, ReadOnly, StdFileSystem};
 use super::super::incomplete;
 use super::{Source, Target, holds_data, private_like, resolve_outside};
 
-/// A new data directory that waits for a backup. All methods block.
+/// A new data directory into which a backup is about to be restored. All methods block.
 ///
-/// Call [`Restore::begin`], fetch the backup if necessary, call [`Restore::copy`], and pass the
-/// directory to [`Recovery`](crate::storage::Recovery). From the first step until the end of the
-/// recovery, no node starts on the directory, even after a crash, and a new restore replaces its
+/// Call [`Restore::begin`], fetch the backup if necessary, call [`Restore::copy`], and pass the directory to
+/// [`Recovery`](crate::storage::Recovery). From the first step until the recovery ends, no node can start on
+/// the directory, even after a crash. If the restore is interrupted, a new restore replaces the directory's
 /// contents.
 #[derive(Debug)]
 pub struct Restore {
@@ -27,14 +27,14 @@ impl Restore {
     /// Creates the directory `dir` if it is absent, locks it, and marks it as incomplete.
     ///
     /// # Errors
-    /// `dir` holds other files than those of an incomplete copy, is in use, lies inside a data
-    /// directory, or cannot be written.
+    /// `dir` holds files that do not belong to an incomplete copy, is in use, lies inside a data directory,
+    /// or cannot be written.
     pub fn begin(dir: &Path) -> Result<Restore, StorageError> {
         resolve_outside(dir)?;
         Restore::begin_within(&StdFileSystem, dir)
     }
 
-    /// Like [`Restore::begin`], in the file system of a test.
+    /// Like [`Restore::begin`], but on the given file system. For tests.
     #[doc(hidden)]
     pub fn begin_within(fs: &dyn FileSystem, dir: &Path) -> Result<Restore, StorageError> {
         let found = fs.list(dir).ok();
@@ -56,7 +56,7 @@ impl Restore {
         self.copy_between(Arc::new(ReadOnly), backup, target)
     }
 
-    /// Like [`Restore::copy`], between the file systems of a test.
+    /// Like [`Restore::copy`], but between the given file systems. For tests.
     #[doc(hidden)]
     pub fn copy_between(
         self,
@@ -71,8 +71,9 @@ impl Restore {
         target.write_marked(&source.manifest, fill, None).map(drop)
     }
 
-    /// Undoes [`Restore::begin`] as far as possible, for example because the backup is damaged. The
-    /// directory of an earlier, interrupted restore keeps its files and its marker.
+    /// Undoes [`Restore::begin`] as far as possible, for example because the backup is damaged. If the
+    /// directory was left by an earlier, interrupted restore, it keeps its files and stays marked as
+    /// incomplete.
     pub fn cancel(self) {
         if !self.found.as_deref().is_some_and(incomplete::is_marked) {
             let _ = incomplete::unmark(&StdFileSystem, &self.dir);

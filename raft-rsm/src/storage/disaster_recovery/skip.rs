@@ -20,14 +20,14 @@ use crate::codec::image::ImageHeader;
 use crate::codec::payload::{self, Content, Draft, Skip};
 use crate::runtime::Runtime;
 
-/// The range of plausible clock readings, in microseconds since 1970: the years 2005 to 2255. Each
-/// of these numbers is exact as a floating-point number, so every JSON reader can hold it.
+/// The range of plausible clock readings, in microseconds since 1970: the years 2005 to 2255. An `f64`
+/// represents each of these numbers exactly, so they survive JSON parsers that read all numbers as floats.
 const PLAUSIBLE_MICROS: Range<u64> = 1 << 50..1 << 53;
 
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// Returns the payload of the entry `at`, with which the new cluster begins. `skipped` is the result
-/// of [`so_far`].
+/// Returns the payload that makes the new cluster skip indexes. `at` is the log index of its entry. `skipped`
+/// is the result of [`so_far`].
 pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime) -> Draft {
     let since_1970 = runtime.wall_time().duration_since(UNIX_EPOCH).ok();
     let micros = since_1970.and_then(|time| u64::try_from(time.as_micros()).ok());
@@ -44,15 +44,15 @@ pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime)
     }
     match skipped {
         // The entry stores either how many indexes to skip (`Skip::By`), or the index at which to continue
-        // (`Skip::To`). The first form is preferred, because release 0.1.1 cannot read the second. But the
-        // count can be computed only if `skipped` is known.
+        // (`Skip::To`). `Skip::By` is preferred, because release 0.1.1 cannot read `Skip::To`, but it can be
+        // computed only if `skipped` is known.
         Some(_) => Draft::recovered(Skip::To(to).count(index)),
         None => Draft::recovered_to(to),
     }
 }
 
-/// Returns how many indexes earlier recoveries have skipped up to the entry `last`. Returns `None` if
-/// only the state machine's own database has this number.
+/// Returns how many indexes earlier recoveries have skipped up to the entry `last`. Returns `None` if this
+/// number is stored only in the state machine's own database.
 pub(super) fn so_far(
     fs: &dyn FileSystem,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! The data directory around a storage of the user, and the steps that create this storage.
+//! The data directory of a node with a user-defined storage, and the steps that create that storage.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,8 +22,8 @@ use crate::runtime::Job;
 pub(crate) const OWNER: &str = "own-storage";
 /// While this file exists without [`OWNER`], the storage is unfinished, and a start may replace its data.
 const OWNER_TEMPORARY: &str = "own-storage.tmp";
-/// The temporary file for a change of the owner. [`OWNER_TEMPORARY`] is not used for this purpose, because
-/// that name marks the storage as unfinished.
+/// The temporary file through which [`OWNER`] is updated. [`OWNER_TEMPORARY`] is not used for this purpose,
+/// because that name marks the storage as unfinished.
 const OWNER_CHANGED: &str = ".own-storage.new";
 pub(in super::super) const FOLDER: &str = "storage";
 
@@ -54,9 +54,9 @@ pub(crate) struct OwnDir {
 }
 
 impl Found {
-    /// Locks the data directory, and completes an interrupted step. Only a first start creates a missing
-    /// directory. If the directory holds the files of a `FileStorage`, a first start fails, and a later start
-    /// imports them.
+    /// Locks the data directory, and completes an interrupted import or repair. Only a first start creates a
+    /// missing directory. If the directory holds the files of a `FileStorage`, a first start fails, and a
+    /// later start imports them.
     pub(crate) async fn open(
         env: &Env,
         factory: Arc<dyn StorageFactory>,
@@ -90,10 +90,11 @@ impl Found {
         let runtime = Arc::clone(&env.runtime);
         match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
             (Some((identity, storage)), owner) => {
-                // A storage without the file `own-storage` is normally refused. Only that file records that
-                // the log was discarded after the loss of a database, so without the file the node could vote
-                // with a log that is too short. The exception is a storage that the user has just moved here.
-                // In that case, the storage's folder has files, and the data directory has no database yet.
+                // A storage without the file `own-storage` is normally refused. If the log was discarded
+                // because the database was lost, only that file records the fact. Without the file, the node
+                // could vote as if it had never had the discarded entries. The exception is a storage that
+                // the user has just moved here. In that case, the storage's folder has files, and the data
+                // directory has no database yet.
                 let has_state = names.iter().any(|name| name == STATE);
                 if owner.is_none() && (has_state || files_in_folder(env).await?.is_empty()) {
                     return Err(StorageError::refused(path, WITHOUT_OWNER));
@@ -114,8 +115,8 @@ impl Found {
 }
 
 impl OwnDir {
-    /// Continues with the storage of a node that ran before. `owner` is `None` if it has run without
-    /// this directory, through [`crate::Raft::start`].
+    /// Resumes with the existing storage of a node that has run before. `owner` is `None` if the node used to
+    /// be started with [`crate::Raft::start`], and so had no data directory.
     async fn resume(
         self,
         identity: Identity,
@@ -150,7 +151,7 @@ impl OwnDir {
     }
 
     /// Creates the storage of a new node. [`FileStorage::create_as`](super::super::FileStorage::create_as)
-    /// says why an automatic founder gets a first entry.
+    /// explains why a founder that starts automatically writes its configuration as entry 1.
     pub(crate) async fn create(
         self,
         identity: Identity,
@@ -171,7 +172,7 @@ impl OwnDir {
         Ok(OwnStorage::new(inner, owner, self))
     }
 
-    /// Replaces the storage by an empty one in the term `term`.
+    /// Replaces the storage with an empty one, and sets its current term to `term`.
     pub(super) async fn resume_repair(
         self,
         owner: Owner,
@@ -204,7 +205,8 @@ fn folder(env: &Env) -> PathBuf {
     env.options.dir.join(FOLDER)
 }
 
-/// Lists the user's folder, and creates it if it is missing.
+/// Lists the folder of the user's storage, without clutter such as hidden files. Creates the folder if it is
+/// missing.
 async fn files_in_folder(env: &Env) -> Result<Vec<String>, StorageError> {
     let list = |env: &Env| {
         let path = folder(env);
@@ -243,7 +245,8 @@ pub(super) async fn begin_import(
     mark_unfinished(env, Owner::of(identity)).await
 }
 
-/// Removes the user's data, and creates an empty storage. The caller has recorded this step.
+/// Removes the user's data, and creates an empty storage. The caller must first have recorded this step on
+/// disk, so that the next start repeats it after a crash.
 pub(super) async fn replace(
     env: &Env,
     factory: &dyn StorageFactory,
@@ -251,7 +254,7 @@ pub(super) async fn replace(
     configuration: Configuration,
 ) -> Result<Arc<dyn Storage>, StorageError> {
     let clear = |env: &Env| {
-        // The folder itself stays, because it may be a mount point or a link.
+        // The folder itself stays, because it may be a mount point or a symbolic link.
         let path = folder(env);
         create_dirs(&*env.fs, &path)?;
         let names = env.fs.list(&path).map_err(StorageError::io("list", &path))?;
@@ -261,7 +264,7 @@ pub(super) async fn replace(
     env.blocking("create storage", clear).await?;
     let runtime = Arc::clone(&env.runtime);
     let storage = factory.create(&folder(env), identity, configuration, runtime).await?;
-    // A storage may rely on `load` being its first call.
+    // The result is not needed, but a storage may rely on `load` being called before any other method.
     storage.load().await?;
     Ok(storage)
 }

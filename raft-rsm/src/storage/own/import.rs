@@ -1,5 +1,5 @@
-//! Moves the data of a [`FileStorage`] into a storage of the user. A restore always creates the directory of a
-//! `FileStorage`. With this import, the same backups and commands also serve every other storage.
+//! Moves the data of a [`FileStorage`] into a user-defined storage. A restore always creates a `FileStorage`
+//! directory, so this import is what lets the same backups and restore commands work for every other storage.
 
 use std::io;
 use std::sync::Arc;

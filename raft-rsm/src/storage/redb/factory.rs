@@ -15,10 +15,10 @@ const FILE: &str = "raft.redb";
 struct Factory;
 
 impl RedbStorage {
-    /// Returns the argument for [`crate::ServeOptions::own_storage`].
+    /// Returns a factory to pass to [`crate::ServeOptions::own_storage`].
     ///
-    /// The database is the file `storage/raft.redb` in the data directory. To continue with a database of
-    /// [`RedbStorage::create`], stop its node, and move the file there.
+    /// The database is the file `storage/raft.redb` in the data directory. To keep using a database that was
+    /// created with [`RedbStorage::create`], stop its node, and move the file there.
     #[must_use]
     pub fn factory() -> impl StorageFactory {
         Factory

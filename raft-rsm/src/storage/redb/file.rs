@@ -1,4 +1,5 @@
-//! The file of the database. It remembers what redb has written, for [`crate::Storage::check`].
+//! A file backend for redb that remembers the file's header and length, so that [`crate::Storage::check`] can
+//! detect a file that was replaced or truncated.
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -15,17 +16,17 @@ use super::super::fs::{File, FileSystem, StdFileSystem};
 use super::JOIN_AGAIN;
 use crate::sync::lock;
 
-/// The header of redb fits into this many bytes. Each commit changes it.
+/// An upper bound on the size of redb's file header, in bytes. Each commit changes the header.
 const HEADER_BYTES_MAX: usize = 512;
 
-/// Passes all calls of redb on to its usual backend.
+/// Forwards redb's calls to its standard [`FileBackend`], and records header and length changes in `written`.
 #[derive(Debug)]
 pub(super) struct Backend {
     inner: FileBackend,
     pub(super) written: Arc<Written>,
 }
 
-/// The expected state of the file. This value does not keep the database locked.
+/// The expected state of the file. Keeping this value alive does not keep the database file locked.
 #[derive(Debug)]
 pub(super) struct Written {
     file: Arc<dyn File>,
@@ -54,10 +55,10 @@ impl Backend {
         Ok(Backend { inner, written: Arc::new(written) })
     }
 
-    /// Returns the file, unless a check has found that it was removed or replaced. Suppose that an operator
-    /// has overwritten the file with a copy, and redb could still use the file. redb commits when it closes
-    /// the database, and that commit would damage the copy. redb might also panic on reading the pages of the
-    /// copy.
+    /// Returns the inner backend, unless a check has found that it was removed or replaced. Suppose that an
+    /// operator has overwritten the file with a copy, and redb could still use the file. redb commits when it
+    /// closes the database, and that commit would damage the copy. redb might also panic on reading the pages
+    /// of the copy.
     fn usable(&self) -> io::Result<&FileBackend> {
         match self.written.has_changed.load(Ordering::SeqCst) {
             true => Err(io::Error::other("the file was removed or replaced while the node ran")),
@@ -94,8 +95,9 @@ impl StorageBackend for Backend {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut expected = lock(&self.written.expected);
-        // The call fails if the file was cut short. Otherwise `set_len` would fill the missing part with
-        // zeroes, and `Written::check` could no longer notice the damage by the length.
+        // The call fails if another program has truncated the file. Otherwise `set_len` would fill the
+        // missing part with zeroes, and `Written::check` could no longer detect the damage from the file's
+        // length.
         if self.inner.len()? < expected.len_bytes {
             return Err(io::Error::other("the file was cut short while the node ran"));
         }

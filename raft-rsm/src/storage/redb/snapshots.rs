@@ -1,8 +1,9 @@
-//! Stores the image of a snapshot in chunks. redb runs one write transaction at a time, so each
-//! chunk gets a transaction of its own, and writes of the log can run in between.
+//! Stores the image of a snapshot in chunks. redb runs one write transaction at a time, so each chunk gets a
+//! transaction of its own, and log writes can run in between.
 //!
-//! An image counts only once the head names it, which happens after its last chunk is stored. So a crash
-//! leaves the previous snapshot in force, and the next start removes the chunks of the unfinished image.
+//! An image becomes the current snapshot only when the `Head` row refers to it, which happens after its last
+//! chunk is stored. So a crash leaves the previous snapshot in force, and the next start removes the chunks
+//! of the unfinished image.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::RangeBounds;
@@ -20,7 +21,7 @@ use super::{HEAD, Head, Shared, begin, damaged, failed, seal, unseal};
 use crate::storage::snapshots::seek;
 use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
 
-/// The key is the number of the image, and the offset of the chunk in the image.
+/// The chunks of all images, keyed by the image's number and the chunk's offset within the image.
 const CHUNKS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("chunks");
 /// A little less than 1 MiB, because redb rounds the size of a row up to a power of two.
 const CHUNK_BYTES: usize = 1023 * 1024;
@@ -28,7 +29,7 @@ const CHUNK_BYTES: usize = 1023 * 1024;
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Image {
     pub(super) meta: SnapshotMeta,
-    /// The first part of the keys of its chunks.
+    /// Identifies this image's chunks: it is the first half of their keys in [`CHUNKS`].
     number: u64,
     bytes: u64,
 }
@@ -60,11 +61,12 @@ pub(super) fn remove_unfinished(database: &Database, newest: Option<&Image>) -> 
 
 pub(super) struct Writer {
     shared: Arc<Shared>,
-    /// The part of the image that is in the database.
+    /// Describes the part of the image that has been stored so far.
     image: Image,
     /// The bytes that are not in the database yet.
     chunk: Vec<u8>,
-    /// Whether the head may name this image. If not, dropping the writer removes the chunks.
+    /// Whether the `Head` row may already refer to this image. If not, dropping the writer removes the
+    /// chunks.
     is_newest: bool,
 }
 

@@ -11,9 +11,8 @@
 //!  24  length of the meta  8
 //! ```
 //!
-//! The trailer is at the end of the file, because the length of the image is known only after the
-//! whole image is written. The checksum of a block covers the number of the block, so a block in a
-//! wrong place is detected.
+//! The trailer is at the end of the file, because the length of the image is known only after the whole image
+//! is written. Each block's checksum also covers the block's number, so a misplaced block is detected.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -34,12 +33,12 @@ const TRAILER_BYTES: usize = 32;
 /// The maximum length of the encoded [`SnapshotMeta`], in bytes. Even the largest cluster needs
 /// less, so a greater length in a file means that the file is damaged.
 const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// The writer syncs the file each time it has written this many bytes. A single sync at the end of
-/// a large image would take long, and the syncs of the log would have to wait for it.
+/// The writer syncs the file each time it has written this many bytes. A single sync at the end of a large
+/// image would take long, and log syncs would have to wait for it.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
-/// Replaces [`SYNC_BYTES`] for a snapshot that the node receives from the leader. Such a node writes no
-/// entries until it has the snapshot, so a long sync of the snapshot delays no sync of the log. But each sync
-/// pauses the transfer, so this interval is longer. Between two syncs, the writer calls
+/// Used instead of [`SYNC_BYTES`] for a snapshot that the node receives from the leader. The interval is
+/// longer because each sync pauses the transfer. Long syncs do no harm here: the node writes no entries until
+/// it has the snapshot, so there are no log syncs to delay. Between two syncs, the writer calls
 /// `File::start_write_back`, which does not wait for the disk.
 const RECEIVED_SYNC_BYTES: u64 = 8 * SYNC_BYTES;
 
@@ -52,7 +51,7 @@ fn block_offset(number: u64) -> u64 {
     number.saturating_mul((BLOCK_BYTES + CHECKSUM_BYTES) as u64)
 }
 
-/// The length of all blocks of an image with their checksums, in bytes.
+/// The total size of an image's blocks, including their checksums, in bytes.
 fn blocks_bytes(image_bytes: u64) -> u64 {
     let blocks = image_bytes.div_ceil(BLOCK_BYTES as u64);
     image_bytes.saturating_add(blocks.saturating_mul(CHECKSUM_BYTES as u64))
@@ -64,7 +63,8 @@ pub(crate) struct ImageWriter {
     image_bytes: u64,
     /// The number of bytes that were written to the file.
     written: u64,
-    /// The number of bytes whose write-back has begun.
+    /// The number of bytes that are synced, or that the operating system has been asked to start writing to
+    /// the disk.
     flushed: u64,
     /// The number of bytes that were synced.
     synced: u64,
@@ -172,7 +172,7 @@ impl ImageReader {
     /// Opens a snapshot, and checks that its last entry is `last`.
     ///
     /// # Errors
-    /// The snapshot is damaged, or has another last entry.
+    /// The snapshot is damaged, or ends with a different entry.
     pub(super) fn open(
         file: Arc<dyn File>,
         path: PathBuf,

@@ -1,5 +1,5 @@
-//! Finds the last term and entry that a damaged log had, and cuts the log at its damage. These are the
-//! steps of `storage/repair.rs` that need the format of the log.
+//! Finds the last term and entry that a damaged log had, and truncates the log at the damage. These are the
+//! steps of `storage/repair.rs` that depend on the log's format.
 //!
 //! The term and the last entry must be proven, and never guessed. If the term were too low, the repaired node
 //! could vote twice in one term. If the last entry were too early, the node could vote for a candidate that
@@ -20,8 +20,8 @@ use super::window::Window;
 use super::{Replay, Wal};
 use crate::runtime::Runtime;
 
-/// The term and the last entry after the record `sequence`. A value is `None` if an unreadable
-/// record may have changed it.
+/// What is known about the node's term and last entry as of record number `sequence`. A value is `None` if an
+/// unreadable record may have changed it.
 #[derive(Default)]
 struct Evidence {
     sequence: u64,
@@ -30,8 +30,9 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Skips the unreadable records up to and including the record `sequence`. They may have changed the
-    /// term and the last entry, so both become unknown, unless the sync marker names exactly that record.
+    /// Skips the unreadable records up to and including the record `sequence`. They may have changed the term
+    /// and the last entry, so both become unknown, unless the sync marker points to exactly that record, and
+    /// so supplies both values.
     fn skip_to(&mut self, sequence: u64, marker: Option<SyncMarker>) {
         if let Some(SyncMarker { end, .. }) = marker.filter(|marker| marker.sequence == sequence) {
             *self = Evidence { sequence, term: Some(end.term), last: Some(end.last) };
@@ -74,7 +75,7 @@ impl Replay {
         let file_bytes = file.len_bytes().map_err(StorageError::io("read", &path))?;
         let mut window = Window::new(file.as_ref(), &path, file_bytes);
         let mut evidence = Evidence::default();
-        // The last record that is known to have been synced.
+        // The sequence number of the last record that is known to have been synced.
         let mut synced =
             segment.first_sequence.max(self.marker.map_or(0, |marker| marker.sequence));
         let mut offset = RECORDS_OFFSET;
@@ -114,8 +115,9 @@ impl Replay {
             .collect()
     }
 
-    /// Removes all records from the first damage on. If [`Replay::state`] is `None`, replaces the log
-    /// by an empty one without members. After a crash, read the log and cut it again.
+    /// Removes all records from the first damage on. If [`Replay::state`] is `None`, replaces the log with an
+    /// empty one whose configuration has no members. If a crash interrupts this call, the caller must read
+    /// the log and cut it again.
     pub(in super::super) fn cut(
         &mut self,
         fs: &dyn FileSystem,
@@ -125,7 +127,7 @@ impl Replay {
     ) -> Result<(), StorageError> {
         MarkerFile::open(fs, dir, owner.identity.incarnation, SyncMarker::of(0))?;
         if self.numbers.is_empty() {
-            // The folder may be missing too.
+            // There are no segments, so the log's folder itself may be missing.
             create_dirs(fs, dir)?;
         }
         segment::remove_unfinished(fs, dir)?;

@@ -1,8 +1,8 @@
 //! Checks that the files of the log are still those that the node has written.
 //!
-//! The check reads one header in each segment: that of the last record. That suffices to notice a replaced
-//! file. An older copy of the segment lacks this record, and a segment of another node has another salt, so
-//! the header fails its checksum.
+//! In each segment, the check reads only the last record's header, which is enough to detect a replaced file.
+//! An older copy of the segment lacks that record. Another node's segment has a different salt (the random
+//! number in each header checksum), so the header fails its checksum.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::record::{HEADER_BYTES, Header};
 use super::{Wal, segment};
 use crate::sync::lock;
 
-/// The last record that a segment had at some time.
+/// The position of a record that is, or once was, the last one in its segment.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct LastRecord {
     pub(super) segment: u64,
@@ -36,13 +36,14 @@ impl LastRecord {
 }
 
 impl Wal {
-    /// See [`crate::Storage::check`]. Writes wait only while the sync marker is checked.
+    /// See [`crate::Storage::check`]. The writer's lock is held only while the sync marker is checked, so the
+    /// other checks do not delay writes.
     pub(in super::super) fn check(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
         writer.marker.check()?;
-        // Suppose that the file was cut short or overwritten, and the log has appended to it since. The
-        // file then has the last record, but lacks earlier ones. So the check also looks for the record
-        // that was the last one at the previous check.
+        // Suppose that another program has truncated or overwritten the file, and the log has appended to it
+        // since. The file then has the last record, but lacks earlier ones. So the check also looks for the
+        // record that was the last one at the previous check.
         let last = writer.last;
         let previous = writer.checked.replace(last);
         let records: Vec<_> = writer.closed.iter().copied().chain(previous).chain([last]).collect();

@@ -1,4 +1,5 @@
-//! The positions of the log's entries on the disk.
+//! The positions of the log's entries on the disk. To save memory, a position is kept only for each *extent*,
+//! which is a range of consecutive entries in one segment.
 
 use std::collections::VecDeque;
 
@@ -13,10 +14,10 @@ use raft_core::LogIndex;
 /// segment always starts a new extent, and the extents of a short log are shorter (`EXTENT_SHARE`).
 const EXTENT_BYTES: u64 = 64 * 1024;
 
-/// The maximum length of an extent is also limited to the length of the log divided by this number. The
-/// reason is [`Positions::bytes`], the reported length of the log: it counts a whole extent until all entries
-/// of the extent are compacted. If a short log had long extents, the reported length would be far too great.
-/// The cost of this limit is small: a growing log creates at most 200 such short extents.
+/// An extent is also limited to the log's length divided by this number. The reason is that
+/// [`Positions::bytes`], which reports the log's length, counts a whole extent until all of its entries are
+/// compacted. If a short log had long extents, the reported length would be far too high. The limit costs
+/// little: a growing log creates at most 200 of these shorter extents.
 const EXTENT_SHARE: u64 = 16;
 
 /// An extent may grow to this length in bytes, however short the log is.
@@ -71,8 +72,8 @@ impl Positions {
         range.copied().zip(ends)
     }
 
-    /// Adds a record. `first` is the index of its first entry, or `None` if the record has no
-    /// entries. The offsets of the entries count from the start of the record.
+    /// Adds a record. `first` is the index of its first entry, or `None` if the record has no entries.
+    /// `entry_offsets` are relative to the start of the record.
     pub(super) fn append(
         &mut self,
         segment: u64,

@@ -1,4 +1,4 @@
-//! Reads entries from the segments, while the log is written.
+//! Reads entries from the segments, concurrently with writes to the log.
 
 use std::io;
 use std::path::PathBuf;
@@ -92,10 +92,9 @@ impl LogReader {
         let mut extents = Vec::new();
         let mut bytes = 0_u64;
         for (extent, extent_end) in view.positions.from(first) {
-            // `bytes_max` limits the sum of [`Entry::cost_bytes`]. On the disk, an entry takes less
-            // than twice its cost, including the headers. So extents of twice `bytes_max` always
-            // hold enough entries. The first extent is not counted, because the read may need only
-            // a part of it.
+            // `bytes_max` limits the sum of [`Entry::cost_bytes`]. On the disk, an entry and its headers take
+            // less than twice that cost, so extents that add up to twice `bytes_max` always hold enough
+            // entries. The first extent is not counted, because the read may need only a part of it.
             if extent.first >= end || bytes / 2 > bytes_max as u64 {
                 break;
             }

@@ -19,7 +19,7 @@
 //!   entries, each: checksum (4), entry
 //! ```
 //!
-//! The checksum of each header also covers the salt, a random number that each segment has. A
+//! The checksum of each header also covers the *salt*, a random number that is chosen for each segment. A
 //! client does not know the salt, so it cannot send a command whose bytes look like a valid record.
 
 use bytes::{Buf, BufMut};
@@ -72,7 +72,8 @@ impl Header {
             entries: rest.get_u32_le(),
             payload_checksum: rest.get_u32_le(),
         };
-        // No real log has this many records, and the sequence numbers of further ones could overflow.
+        // No real log reaches such a high sequence number. Rejecting it ensures that incrementing the number
+        // for later records cannot overflow.
         let is_possible = header.sequence < u64::MAX / 2;
         (is_possible && header.meta_len <= header.payload_len).then_some(header)
     }
@@ -215,7 +216,8 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
     let meta = bytes
         .get(HEADER_BYTES..entries_offset)
         .ok_or_else(|| at(HEADER_BYTES, "the record ends within its meta"))?;
-    // Creating a hasher detects the features of the processor each time. Cloning one is faster.
+    // `Hasher::new` detects the CPU's features on every call, so it is faster to create one hasher and clone
+    // it for each entry.
     let new_hasher = crc32fast::Hasher::new();
     let mut payload = new_hasher.clone();
     payload.update(meta);
@@ -248,8 +250,8 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
     Ok(Record { meta, entries, configurations, offsets })
 }
 
-/// Verifies the checksum of the entry at the front of `bytes`. Other data may follow the entry.
-/// Returns the id of the entry, and the length in bytes of the checksum and the entry together.
+/// Verifies the checksum of the entry at the front of `bytes`. Other data may follow the entry. Returns the
+/// id of the entry, and its length in bytes, including the checksum.
 ///
 /// # Errors
 /// A description of the damage.

@@ -1,4 +1,4 @@
-//! Removes the segments before the first one that still holds an entry of the log.
+//! Removes compacted segments, which are those before the segment with the log's first remaining entry.
 //!
 //! These segments are not needed for a restart, because the first record of each segment repeats the hard
 //! state and the rest of the log's state. The oldest segment is removed first, and each removal is synced
@@ -22,7 +22,8 @@ pub(super) struct Removal {
     oldest: Mutex<Option<u64>>,
     /// The number of the first segment that must stay.
     needed: AtomicU64,
-    /// The error of a removal on another thread.
+    /// The error from a failed removal, kept until `check` returns it, because removals may run on another
+    /// thread.
     error: Mutex<Option<StorageError>>,
 }
 
@@ -37,7 +38,8 @@ impl Removal {
         })
     }
 
-    /// Removes the segments before `needed`. With a runtime, another thread does this.
+    /// Removes the segments before number `needed`: on another thread if `runtime` is given, and otherwise
+    /// before returning.
     pub(super) fn begin(
         self: &Arc<Self>,
         needed: u64,
@@ -57,7 +59,7 @@ impl Removal {
         number >= self.needed.load(Ordering::SeqCst)
     }
 
-    /// Returns when no segment is left to remove.
+    /// Removes all compacted segments that are left, and blocks until that is done.
     pub(super) fn finish(&self) -> Result<(), StorageError> {
         self.remove();
         self.check()
@@ -68,8 +70,8 @@ impl Removal {
         lock(&self.error).take().map_or(Ok(()), Err)
     }
 
-    /// Ends all removals, and waits for the one that is in progress. Afterwards another process may use the
-    /// directory.
+    /// Cancels the pending removals, and waits for the one that is in progress. Afterwards another process
+    /// may use the directory.
     pub(super) fn stop(&self) {
         self.needed.store(0, Ordering::SeqCst);
         drop(lock(&self.oldest));

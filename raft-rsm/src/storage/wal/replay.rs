@@ -4,8 +4,8 @@
 //! only if no data follows it, and the sync marker does not show that it was synced. Any other bad record
 //! is damaged, and may have been acknowledged (Alagappan, FAST '18).
 //!
-//! Suppose that a start cut the log at any bad record. One flipped bit would then silently remove
-//! acknowledged entries, and the node could help to elect a leader that lacks them.
+//! Suppose that a starting node truncated the log at any bad record. One flipped bit would then silently
+//! remove acknowledged entries, and the node could help to elect a leader that lacks them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(in super::super) struct Replay {
     pub(super) positions: Positions,
     pub(super) next_sequence: Option<u64>,
     pub(super) tail: Option<Tail>,
-    /// The last record of each segment before that of `tail`.
+    /// The last record of each segment that precedes the segment of `tail`.
     pub(super) closed: Vec<LastRecord>,
     /// The first damage. The records after it are not read.
     pub(in super::super) damage: Option<StorageError>,
@@ -54,8 +54,8 @@ pub(super) struct Tail {
 impl Tail {
     /// Removes a torn record, and makes the other records durable. Returns the length of the file.
     ///
-    /// `was_synced` says that the sync marker names the last record. Otherwise the record may exist only in
-    /// the page cache, so it is written again before the sync. `append.rs` gives the reason.
+    /// `was_synced` is `true` if the sync marker points to the last record. Otherwise the record may exist
+    /// only in the page cache, so it is written again before the sync. `append.rs` gives the reason.
     pub(super) fn settle(&self, was_synced: bool) -> Result<u64, StorageError> {
         let Tail { file, path, last: LastRecord { offset, end, .. }, .. } = self;
         if self.torn {
@@ -73,7 +73,7 @@ impl Tail {
 }
 
 impl Replay {
-    /// Reads the log in `dir`. Damage is not returned as an error, but in [`Replay::damage`].
+    /// Reads the log in `dir`. Damage does not cause an error, but is stored in [`Replay::damage`].
     pub(in super::super) fn read(
         fs: &dyn FileSystem,
         dir: &Path,
@@ -96,13 +96,13 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Returns a sync marker that names the last intact record.
+    /// Returns a sync marker that points to the last intact record.
     pub(in super::super) fn last_marker(&self) -> Option<SyncMarker> {
         let end = self.state.as_ref()?.end();
         Some(SyncMarker { sequence: self.next_sequence?.checked_sub(1)?, end })
     }
 
-    /// Records damage if the segments lack the first entries of the log, because an older file is missing.
+    /// Sets `damage` if the log's first entries are in no segment, which means that an older file is missing.
     fn check_start(&mut self, dir: &Path) {
         let problem = match &self.state {
             None => "the log is missing".to_owned(),
@@ -162,7 +162,7 @@ impl Replay {
                 "it begins with record {}, but the file before it ends before record {expected}",
                 header.first_sequence
             );
-            // 48 is the offset of the first sequence number in the header of the segment.
+            // 48 is the offset of `first_sequence` in the segment header.
             return Err(StorageError::damaged(path, 48, &problem));
         }
         let file_bytes = tail.file.len_bytes().map_err(StorageError::io("read", path))?;
@@ -175,7 +175,7 @@ impl Replay {
             };
             let is_first = offset == RECORDS_OFFSET;
             if let Err(problem) = self.apply(header.number, offset, bytes, record, is_first) {
-                // A part of the record may have changed the state.
+                // The record may have been partly applied, so the state can no longer be trusted.
                 self.state = None;
                 return Err(StorageError::damaged(path, offset, &problem));
             }

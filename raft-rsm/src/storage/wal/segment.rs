@@ -15,8 +15,8 @@
 //! zeroes, written ahead
 //! ```
 //!
-//! Sequence numbers count the records of the whole log. The salt is a random number, and part of the
-//! checksum of each record's header.
+//! Sequence numbers count the records of the whole log. The salt is a random number that is mixed into the
+//! checksum of each record header (`record.rs` says why).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -57,8 +57,7 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}{SUFFIX}"))
 }
 
-/// Returns the number of a segment from the name of its file, or `None` if the file is not a
-/// segment.
+/// Parses a segment's number from its file name. Returns `None` if the file is not a segment.
 pub(super) fn number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
     let number = digits.parse().ok()?;
@@ -166,7 +165,7 @@ pub(super) fn read_header(
     decode_header(&bytes, path, owner, number)
 }
 
-/// Like [`read_header`], but accepts damage in the magic and the format version. The header's checksum does
+/// Like [`read_header`], but tolerates a damaged magic number or format version. The header's checksum does
 /// not cover these two fields, so it can still prove that all other fields are intact.
 pub(super) fn read_header_fields(
     file: &dyn File,

@@ -1,4 +1,4 @@
-//! Fills the file of the next segment with zeroes, on another thread.
+//! Prepares the next segment's file in advance, by filling it with zeroes on another thread.
 //!
 //! A sync is fastest if its record overwrites zeroes that are already durable (see `append.rs`). Without a
 //! prepared file, the thread that appends records must write these zeroes, which takes about a quarter of
@@ -14,8 +14,8 @@ use super::segment;
 use crate::runtime::Runtime;
 use crate::sync::lock;
 
-/// The file is synced each time this many zeroes are written. One large sync would keep the disk busy, and
-/// delay the syncs of the log.
+/// The file is synced each time this many zero bytes have been written. One large sync would keep the disk
+/// busy, and delay the syncs of the log.
 const STEP_BYTES: usize = 1024 * 1024;
 /// The next segment is prepared only if the disk has room for at least this many segments.
 const ROOM_SEGMENTS_MIN: u64 = 8;
@@ -37,9 +37,9 @@ impl Spare {
         }
         let (done, filled) = oneshot::channel();
         *spare = Some(filled);
-        // The name uses the number 0, which no segment has. The thread that fills the file may still run
-        // after this node has unlocked the directory. That is harmless, because the thread uses only the open
-        // file, and never its name, which the next process may reuse.
+        // The temporary name uses segment number 0, which no real segment has. The thread that fills the file
+        // may still run after this node has unlocked the directory. That is harmless, because the thread uses
+        // only the open file, and never its name, which the next process may reuse.
         let path = segment::temporary_path(dir, 0);
         let has_room =
             fs.available_bytes(dir).is_some_and(|room| room / ROOM_SEGMENTS_MIN >= bytes);
@@ -71,7 +71,8 @@ impl Spare {
 
     /// Empties the prepared file, to free its space. Returns `false` if no file was ready.
     pub(in super::super) fn discard(&self) -> bool {
-        // The lock keeps `begin` from using the same file meanwhile.
+        // The lock is held until the file is empty, so that `begin` cannot start to refill the same file in
+        // the meantime.
         let mut spare = lock(&self.0);
         take(&mut spare).is_some_and(|(file, _)| file.set_len(0).is_ok())
     }

@@ -1,14 +1,15 @@
-//! The sync marker: a small file beside the log that names the last synced record.
+//! The sync marker: a small file next to the log that points to the last synced record.
 //!
-//! A torn record and a damaged last record look the same. A start may remove a torn record, but a damaged one
-//! may have been acknowledged. The marker is written after the sync of a record, and before the record is
-//! acknowledged. So a bad record that the marker names is damaged, and not torn. The marker also reveals a
-//! log whose end is missing.
+//! A torn record and a damaged last record look the same. A starting node may remove a torn record, but a
+//! damaged one may have been acknowledged. The marker is written after a record is synced, and before the
+//! record is acknowledged. So if the marker points to a bad record, that record is damaged, and not torn. The
+//! marker also reveals a log whose end is missing.
 //!
-//! The marker must never name a record that was not durable, or a start would report a torn record as damage.
-//! But the marker may lag behind. Syncing the marker for each record would double the time of a write, so
-//! only a new term or vote waits for that sync. After any other record, a task syncs the marker a little
-//! later. After a power failure, the marker may therefore name an earlier record, or be torn itself.
+//! The marker must never point to a record that was not durable, or a starting node would report a torn
+//! record as damage. But the marker may lag behind. Syncing the marker for each record would double the time
+//! of a write, so only a new term or vote waits for that sync. After any other record, a task syncs the
+//! marker a little later. After a power failure, the marker may therefore point to an earlier record, or be
+//! torn itself.
 //!
 //! ```text
 //! 36 bytes, little-endian
@@ -40,18 +41,18 @@ use crate::runtime::{Runtime, blocking};
 const FIELDS_BYTES: usize = 32;
 const MARKER_BYTES: usize = FIELDS_BYTES + 4;
 
-/// The time from a write of the marker to its sync. All writes in this time share the sync.
+/// The delay between writing the marker and syncing it. One sync covers all writes during this delay.
 const SYNC_AFTER: Duration = Duration::from_millis(250);
 
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct SyncMarker {
     pub(crate) sequence: u64,
-    /// The term and the last entry after that record.
+    /// The node's term and last entry as of the record `sequence`.
     pub(super) end: LogEnd,
 }
 
 impl SyncMarker {
-    /// Returns a marker that names only a record, and no term or entry.
+    /// Returns a marker with only a sequence number. Its term and last entry are zero.
     pub(crate) fn of(sequence: u64) -> SyncMarker {
         SyncMarker { sequence, end: LogEnd::default() }
     }
@@ -93,7 +94,7 @@ pub(crate) struct MarkerFile {
     file: Arc<dyn File>,
     path: PathBuf,
     incarnation: Incarnation,
-    /// The content of the file. `None` after a failed write.
+    /// The expected contents of the file, for `check`. `None` after a failed write.
     bytes: Option<[u8; MARKER_BYTES]>,
     /// Wakes the task that syncs the file. The task ends when this sender is dropped.
     written: Option<mpsc::Sender<()>>,
@@ -134,7 +135,7 @@ impl MarkerFile {
         unchanged(&self.path, starts_with(self.file.as_ref(), bytes))
     }
 
-    /// Starts the task that syncs the file after later writes.
+    /// Starts the background task that syncs the file shortly after each write.
     pub(crate) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
         let (written, mut writes) = mpsc::channel(0);
         let file = Arc::clone(&self.file);
@@ -156,14 +157,14 @@ impl MarkerFile {
         self.written = Some(written);
     }
 
-    /// Replaces the marker, without a sync. The record that `marker` names must be durable already.
+    /// Replaces the marker, without a sync. The record that `marker` points to must already be durable.
     pub(crate) fn write(&mut self, marker: SyncMarker) -> Result<(), AppendError> {
         let bytes = marker.encode(self.incarnation);
         self.bytes = None;
         append::write_at(&*self.file, &bytes, 0, || &self.path)?;
         self.bytes = Some(bytes);
         if let Some(written) = &mut self.written {
-            // If the channel is full, a sync is due already.
+            // If the channel is full, a sync is already pending.
             let _ = written.try_send(());
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Reads a segment through a buffer, so that a start needs few system calls and little memory.
+//! Reads a segment through a buffer, so that replaying the log at startup needs few system calls and little
+//! memory.
 
 use std::path::Path;
 
@@ -6,7 +7,8 @@ use super::super::StorageError;
 use super::super::fs::{File, read_up_to};
 use super::record::{HEADER_BYTES, Header};
 
-/// The number of bytes that one read puts into the buffer. A longer record is read at once.
+/// The number of bytes that one read puts into the buffer. For a longer record, the buffer grows to hold the
+/// whole record.
 const WINDOW_BYTES: usize = 256 * 1024;
 
 pub(super) struct Window<'a> {
@@ -44,7 +46,7 @@ impl<'a> Window<'a> {
         })
     }
 
-    /// Returns the first valid header of a record at or after `offset`, with its offset.
+    /// Returns the first valid record header at or after `offset`, together with its position.
     pub(super) fn find_header(
         &mut self,
         offset: u64,
@@ -63,7 +65,8 @@ impl<'a> Window<'a> {
     pub(super) fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
         while offset < self.file_bytes {
             let bytes = (self.file_bytes - offset).min(WINDOW_BYTES as u64);
-            // Unlike `any`, this loop compiles to vector instructions.
+            // `fold` is used instead of `any`, because it has no early exit, and so compiles to SIMD
+            // instructions.
             if self.read(offset, bytes)?.iter().fold(0, |all, byte| all | byte) != 0 {
                 return Ok(false);
             }
