@@ -8,12 +8,12 @@
 //! | [`image`] | the header of a snapshot image |
 //! | [`packet`] | the packets that nodes send each other |
 //! | [`packet_codec`] | the bytes of these packets |
-//! | [`encode`] | serializes a value of any type to the end of a buffer |
+//! | [`encode`] | serializes a value of any type, and appends it to a buffer |
 //! | [`budget`] | limits the nesting and the memory of a decoded value |
 //! | [`fingerprint`] | a checksum of a command that ignores the order within its maps |
-//! | [`protocol`] | requests of clients, and the answers of nodes |
-//! | [`refusal`] | the texts of errors that decide behaviour, and their classification |
-//! | [`state`] | the image of a state that implements the traits of `serde` |
+//! | [`protocol`] | the clients' requests and the nodes' answers |
+//! | [`refusal`] | the error texts that affect behaviour, and the functions that classify them |
+//! | [`state`] | the snapshot image of a state that implements `Serialize` and `Deserialize` |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
 pub(crate) mod budget;

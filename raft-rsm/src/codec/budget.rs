@@ -1,11 +1,11 @@
-//! Limits the nesting and the memory of a value while it is decoded, whatever its type and its format.
+//! Limits the nesting depth and the memory use of a value while it is decoded, for any type and any format.
 //!
-//! A limit on the length of a request bounds neither the nesting nor the memory. A recursive type needs only
-//! one byte for each level, so a short request could overflow the stack, which aborts the process. And an item
-//! that has one byte in the request may take hundreds of bytes in memory.
+//! Limiting the length of a request bounds neither of the two. A recursive type needs only one byte per level,
+//! so a short request could overflow the stack, which aborts the process. And an item that takes one byte in
+//! the request may take hundreds of bytes in memory.
 //!
-//! [`Budget::limit`] wraps a deserializer, and with it each visitor and each accessor that passes between the
-//! format and the type.
+//! [`Budget::limit`] wraps a deserializer. The wrapper in turn wraps every visitor and every accessor (such as
+//! a `SeqAccess`), so the limits apply at each level of the value.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::fmt;
@@ -19,29 +19,29 @@ use crate::sync::lock;
 
 const MIB: usize = 1024 * 1024;
 
-/// The most structs, enums, options and collections that may enclose a value.
+/// The maximum nesting depth. Each struct, enum, option and collection counts as one level.
 const DEPTH_MAX: usize = 1024;
 
-/// The stack that decoding may use. A large type in a debug build reaches this before [`DEPTH_MAX`]. It is half
-/// of the default stack of a thread.
+/// The maximum stack space that decoding may use: half of a thread's default stack. In a debug build, a large
+/// type reaches this limit before [`DEPTH_MAX`].
 const STACK_BYTES_MAX: usize = MIB;
 
-/// A decoded request may have this much memory beyond its own length.
+/// The memory limit for a decoded request is its encoded length plus this many bytes.
 const VALUE_BYTES_MAX: usize = 32 * MIB;
 
-/// The process decodes only one value at a time that needs more memory than this. Otherwise short requests
-/// could make each thread of the process allocate [`VALUE_BYTES_MAX`] at the same time.
+/// A value that needs more memory than this is *large*. The process decodes only one large value at a time.
+/// Otherwise short requests could make all its threads allocate [`VALUE_BYTES_MAX`] each at the same time.
 const LARGE_BYTES: usize = MIB;
 static TURN: Mutex<()> = Mutex::new(());
 
-/// The least size of an allocation.
+/// The minimum size of a heap allocation.
 const ALLOCATION_BYTES: usize = 16;
 
 /// How many items fit into the first allocation of a `Vec`, and into that of a `BTreeMap`.
 const SEQUENCE_ITEMS_MIN: u8 = 4;
 const MAP_ITEMS_MIN: u8 = 11;
 
-/// The most names of ignored fields that are kept, and the most bytes of each.
+/// How many names of ignored fields a budget records, and the maximum length of each name in bytes.
 const IGNORED_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 200;
 
@@ -70,10 +70,10 @@ pub enum Exceeded {
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
-    /// An estimate of the value's memory so far. A text counts only as [`ALLOCATION_BYTES`], because the
-    /// length of the input already limits its contents.
+    /// The estimated memory use of the value so far. A string counts only as [`ALLOCATION_BYTES`], because its
+    /// contents cannot be longer than the input.
     bytes: Cell<usize>,
-    /// The lock of [`TURN`], once the value is large.
+    /// Holds the lock on [`TURN`] once the value has exceeded [`LARGE_BYTES`].
     turn: OnceCell<MutexGuard<'static, ()>>,
     depth: Cell<usize>,
     /// The size of the field or item that is being decoded. If a larger value is decoded within it, that value
@@ -82,21 +82,21 @@ pub struct Budget {
     /// The position of the stack when the budget was created.
     stack_start: usize,
     exceeded: Cell<Option<Exceeded>>,
-    /// The name of the latest field, in a format that has names.
+    /// The most recent field name, if the format includes field names.
     field: RefCell<String>,
     ignored: RefCell<Vec<String>>,
     has_map: Cell<bool>,
 }
 
 impl Budget {
-    /// Returns the limits for a command or a query that has `bytes` in postcard.
+    /// Returns the limits for a command or a query whose postcard encoding is `bytes` long.
     #[must_use]
     pub fn for_request(bytes: usize) -> Budget {
         Budget::new(VALUE_BYTES_MAX.saturating_add(bytes))
     }
 
-    /// Returns the limits for an answer that has `bytes` in postcard. They are wider than those for a request,
-    /// because an answer can be as large as the state.
+    /// Returns the limits for an answer whose postcard encoding is `bytes` long. They are higher than those for
+    /// a request, because an answer can be as large as the whole state.
     pub(crate) fn for_answer(bytes: usize) -> Budget {
         Budget::new(VALUE_BYTES_MAX.saturating_add(bytes.saturating_mul(64)))
     }
@@ -116,7 +116,7 @@ impl Budget {
         }
     }
 
-    /// Returns a deserializer that fails at a limit.
+    /// Wraps `inner` in a deserializer that fails as soon as a limit is exceeded.
     pub fn limit<'de, D: Deserializer<'de>>(
         &self,
         inner: D,
@@ -124,25 +124,27 @@ impl Budget {
         self.wrap(inner, Items::Inline)
     }
 
-    /// Returns the limit at which decoding has failed. Some formats, such as postcard, drop the text of an error.
+    /// Returns the limit that made decoding fail, if any. The error itself may not show the limit, because some
+    /// formats, such as postcard, discard error messages.
     #[must_use]
     pub fn exceeded(&self) -> Option<Exceeded> {
         self.exceeded.get()
     }
 
-    /// Returns the estimated memory of the value, without its own size and the bytes of its texts.
+    /// Returns the estimated heap memory of the value, not counting the contents of its strings.
     #[must_use]
     pub fn used_bytes(&self) -> usize {
         self.bytes.get()
     }
 
-    /// Returns whether the input has a map with several entries, whose keys may repeat.
+    /// Returns whether the input contains a map with more than one entry. Only such a map can have duplicate
+    /// keys.
     #[must_use]
     pub fn has_map(&self) -> bool {
         self.has_map.get()
     }
 
-    /// Returns the names of the first fields that the type has skipped, because it does not know them.
+    /// Returns the names of the first few unknown fields that were skipped during decoding.
     #[must_use]
     pub fn into_ignored(self) -> Vec<String> {
         self.ignored.into_inner()
@@ -188,7 +190,7 @@ impl Budget {
         }
     }
 
-    /// Begins to decode the parts of a value with this size.
+    /// Enters one level of nesting: a struct, enum, option or collection whose own size is `value_bytes`.
     #[inline]
     fn enter<E: Error>(&self, value_bytes: usize) -> Result<(), E> {
         let stack_bytes = self.stack_start.abs_diff(stack_position());
@@ -220,23 +222,23 @@ fn stack_position() -> usize {
 enum Items {
     /// Within their struct or tuple, whose size includes them.
     Inline,
-    /// In an allocation that grows.
+    /// In a growable heap allocation, as in a `Vec`.
     Collected,
-    /// Like `Collected`, for the first item. The first allocation has room for this many items, so the first
-    /// item counts this many times.
+    /// Like `Collected`, but for the first item, which is charged for the collection's whole first allocation.
+    /// The number says how many items fit into that allocation.
     First(u8),
     /// Nowhere: the value is the name of a field.
     Name,
 }
 
-/// A deserializer, a visitor, a seed or an accessor that keeps to a budget.
+/// Wraps a deserializer, a visitor, a seed or an accessor, and enforces a budget on it.
 struct Limited<'b, T> {
     inner: T,
     budget: &'b Budget,
     items: Items,
 }
 
-/// Defines methods that pass their arguments on, and wrap their visitor.
+/// Defines methods that wrap their visitor in [`Limited`], and then call the same method on `inner`.
 macro_rules! with_limited_visitor {
     ($items:ident: $($method:ident($($argument:ident: $type:ty),*))*) => {
         $(
@@ -248,7 +250,7 @@ macro_rules! with_limited_visitor {
     };
 }
 
-/// Defines methods for values without parts, which need no wrapper.
+/// Defines the methods for scalar values, whose visitor needs no wrapper.
 macro_rules! with_same_visitor {
     ($($method:ident)*) => {
         $(
@@ -296,7 +298,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
     }
 }
 
-/// Defines methods of a visitor for values without parts, which allocate `$bytes` each.
+/// Defines the visitor methods for values that contain no other values. Each call charges `$bytes` to the
+/// budget.
 macro_rules! visit_plain {
     ($bytes:expr; $($method:ident($($value:ident: $type:ty)?))*) => {
         $(
@@ -309,7 +312,7 @@ macro_rules! visit_plain {
     };
 }
 
-/// Defines methods of a visitor for values that have parts.
+/// Defines the visitor methods for values that contain other values.
 macro_rules! visit_nested {
     ($($method:ident: $access:ident, $items_min:expr;)*) => {
         $(
@@ -371,7 +374,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
     #[inline]
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
         self.budget.place_bytes.set(size_of::<S::Value>());
-        // Items without a size count too, because the input could claim 2^64 of them.
+        // A zero-sized item counts as one byte. Otherwise the input could announce 2^64 such items at no cost.
         let bytes = size_of::<S::Value>().max(1);
         match self.items {
             Items::First(count) => self.budget.take(bytes.saturating_mul(count.into()))?,
@@ -383,7 +386,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
 }
 
 impl<T> Limited<'_, T> {
-    /// Returns how the next item counts, and moves on to the one after it.
+    /// Returns how the next item is charged to the budget, and advances to the item after it.
     #[inline]
     fn next_item(&mut self) -> Items {
         match self.items {

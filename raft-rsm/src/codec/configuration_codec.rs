@@ -1,10 +1,10 @@
 //! The binary format of a configuration, in entries and on the network.
 //!
 //! A configuration has three lists: voters, outgoing voters, learners. During a joint
-//! configuration, the outgoing voters are the voters of the old configuration. Otherwise their list
-//! is empty. Each list starts with the number of its members (4 bytes). A member is an id (8), a
-//! byte that is 1 if the incarnation is known (1), the incarnation (8), the length of the address
-//! (2) and the address in UTF-8. Numbers are little-endian.
+//! A configuration has three lists: voters, outgoing voters, learners. In a joint configuration, the outgoing
+//! voters are the voters of the old configuration. Otherwise their list is empty. Each list starts with its
+//! member count (4 bytes). A member is an id (8), a byte that is 1 if the incarnation is known (1), the
+//! incarnation (8), the length of the address (2) and the address in UTF-8. Numbers are little-endian.
 
 use bytes::{Buf, BufMut};
 use raft_core::{Configuration, Incarnation, Member, NodeId};
@@ -55,7 +55,8 @@ pub(crate) fn decode_configuration(input: &mut impl Buf) -> Result<Configuration
 fn members(input: &mut impl Buf) -> Result<Vec<Member>, NoConfiguration> {
     let count = input.try_get_u32_le().map_err(|_| NoConfiguration)?;
     let count = usize::try_from(count).map_err(|_| NoConfiguration)?;
-    // Memory is allocated only for members that the input can hold.
+    // Reject a count that the remaining input is too short for, so that a damaged count cannot cause a huge
+    // allocation.
     if count.checked_mul(MEMBER_BYTES).is_none_or(|bytes| bytes > input.remaining()) {
         return Err(NoConfiguration);
     }

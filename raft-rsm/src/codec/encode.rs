@@ -1,4 +1,4 @@
-//! Serializes values to the end of a buffer.
+//! Serializes values by appending them to a buffer.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -6,10 +6,11 @@ use bytes::BufMut;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
-/// Appends the postcard form of a value to a buffer.
+/// Appends the postcard encoding of a value to a buffer.
 pub(crate) trait Encode {
     /// # Errors
-    /// The value cannot be serialized, or its `Serialize` has panicked. The buffer may end with a part of it.
+    /// The value cannot be serialized, or its `Serialize` implementation has panicked. The buffer may then end
+    /// with a partly written value.
     fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()>;
 }
 

@@ -1,8 +1,8 @@
 //! The binary format of an entry, on disk and on the network.
 //!
 //! An entry is its term (8 bytes), index (8), kind (1), length of the payload (7) and the payload.
-//! Numbers are little-endian. The header, which is everything before the payload, has a fixed
-//! length, so that a few instructions can copy it.
+//! Numbers are little-endian. The header, which is everything before the payload, has a fixed length, so
+//! copying it takes only a few instructions.
 
 use bytes::{Buf, BufMut, Bytes};
 use raft_core::{Configuration, Entry, EntryId, LogIndex, Payload, Term};
@@ -69,7 +69,7 @@ pub(crate) fn encode_entry(entry: &Entry, out: &mut impl BufMut) {
     }
 }
 
-/// Like [`encode_entry`], but returns the command of the entry instead of appending it.
+/// Like [`encode_entry`], but returns the entry's command instead of appending it to `out`.
 pub(crate) fn encode_without_command<'e>(
     entry: &'e Entry,
     out: &mut impl BufMut,

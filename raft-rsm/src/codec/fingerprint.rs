@@ -16,7 +16,8 @@ use serde::ser::{self, Serializer};
 
 use crate::versions;
 
-/// Returns `None` if the order of the serialized command cannot vary, or if it cannot be serialized.
+/// Returns the fingerprint of `command`. Returns `None` if the command contains no map or hash set with several
+/// items, or if it cannot be serialized.
 pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
     let sum = |_| {
         let mut sum = Sum::default();
@@ -173,8 +174,8 @@ impl<'s> Serializer for &'s mut Sum {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
-        // Serde passes a set like a list, so only the name of the type tells them apart. A hash set whose type
-        // has another name counts as a list.
+        // Serde serializes a set in the same way as a list, so only the type name tells them apart. A hash set
+        // whose type name does not end in `HashSet` is treated as a list.
         let is_set =
             type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"));
         let mut items = items.into_iter();

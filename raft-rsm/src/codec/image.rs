@@ -4,17 +4,16 @@
 //! [6: u8][version of the state machine: u32 LE][skipped indexes: u64 LE][log time: u64 LE, nanoseconds][has a checksum: u8][running checksum: u32 LE]
 //! ```
 //!
-//! The first byte is the format. While the version and the skipped indexes are both 0, the image has format 5,
-//! which lacks these two fields. So older programs that know only format 5 can still read it.
+//! The first byte is the format number. Format 5 lacks the version and the skipped indexes. It is written as
+//! long as both are 0, so that older releases, which know only format 5, can still read the image.
 //!
-//! Once a version of the library is in force, the image has format 7, in which this version (u32 LE) follows
-//! the first byte. If the version of the library is 2 or later, the offset of the date (u64 LE, nanoseconds)
-//! comes next.
+//! Once a library version is in force, the image has format 7, in which the library version (u32 LE) follows
+//! the first byte. From library version 2 on, the date offset (u64 LE, nanoseconds) comes next.
 //!
-//! The table of sessions (`sessions/image.rs`) follows the header.
+//! The session table (`sessions/image.rs`) follows the header.
 //!
-//! A *stub* is an image of the single byte 255. It stands for the state in the machine's own
-//! database.
+//! A *stub* is an image that consists of the single byte 255. It means that the state is in the state machine's
+//! own database.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -34,12 +33,11 @@ const FORMAT_WITHOUT_VERSION: u8 = 5;
 /// The state of a replica apart from the state machine and the sessions.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ImageHeader {
-    /// The version of the state machine that is in force at the last entry of the snapshot, or
-    /// [`versions::UNKNOWN`].
+    /// The state machine version that is in force at the snapshot's last entry, or [`versions::UNKNOWN`].
     pub(crate) version: u32,
-    /// The version of the library that is in force at that entry, or 0.
+    /// The library version that is in force at the snapshot's last entry, or 0 if there is none.
     pub(crate) library: u32,
-    /// The value of [`versions::Rules::date_offset`] at that entry.
+    /// The value of [`versions::Rules::date_offset`] at the snapshot's last entry.
     pub(crate) date_offset: u64,
     /// The difference between [`crate::Context::index`] and the index in the log.
     pub(crate) skipped: u64,
@@ -79,9 +77,9 @@ impl ImageHeader {
         let format = read_array(image)?;
         let has_library = format == [FORMAT_WITH_LIBRARY];
         let library = if has_library { u32::from_le_bytes(read_array(image)?) } else { 0 };
-        // If the image has a later version of the library than this program, its fields are unknown, and the
-        // values that are read below are meaningless. This is harmless, because the caller refuses such an
-        // image for its version.
+        // If the image has a newer library version than this program, its layout is unknown, and the values
+        // read below are meaningless. This is harmless, because the caller checks the version and rejects such
+        // an image.
         let has_date = (versions::LIBRARY_WITH_DATES..=versions::LIBRARY).contains(&library);
         let date_offset = if has_date { read_number(image)? } else { 0 };
         let (version, skipped) = match format {
@@ -129,7 +127,8 @@ pub(crate) struct Counting<W> {
     pub(crate) bytes: u64,
     /// A write beyond this size fails like a write to a full disk.
     pub(crate) bytes_max: u64,
-    /// Whether a write has found the disk full. A state machine may replace this error by its own.
+    /// Whether a write has failed because the disk is full. It is recorded here because the state machine may
+    /// return an error of its own in place of the original one.
     pub(crate) is_full: bool,
     /// Whether `is_full` was set because of `bytes_max`, and not because of the disk.
     pub(crate) is_at_limit: bool,

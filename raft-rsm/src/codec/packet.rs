@@ -50,9 +50,9 @@ impl SnapshotChunk {
         self
     }
 
-    /// Returns whether the part is unchanged since its sender read it. This checksum protects the
-    /// data on the whole way from the disk of one node to the disk of the other. The checksums of a
-    /// transport protect it only on the network, not in memory and queues.
+    /// Returns whether the part is unchanged since its sender read it. This checksum protects the data end to
+    /// end, from the sender's disk to the receiver's. A transport's checksums protect the data only on the
+    /// network, not in memory and in queues.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.checksum == self.expected_checksum()
@@ -74,7 +74,7 @@ impl SnapshotChunk {
     }
 }
 
-/// The answer of a snapshot's receiver to a [`SnapshotChunk`].
+/// The receiver's answer to a [`SnapshotChunk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotResponse {
     /// The node that receives the snapshot and sends this answer.
@@ -92,8 +92,8 @@ pub struct SnapshotResponse {
 pub enum SnapshotStatus {
     /// The receiver has a part of the image, or nothing yet, and waits for the rest.
     Continue {
-        /// Identifies the data that the receiver holds. It is random. A changed value means that
-        /// the receiver has lost its data and starts again.
+        /// A random number that identifies the receiver's partial image. If it changes, the receiver has lost
+        /// that data, and starts again from the beginning.
         reception: u64,
         /// The receiver has all bytes before this offset.
         offset: u64,
@@ -112,23 +112,23 @@ pub enum SnapshotStatus {
     },
 }
 
-/// A checksum of a replica's state, or another short message. `index` tells them apart.
-/// No log reaches the reserved indexes.
+/// A checksum of a replica's state, or another short message. The other messages are marked by reserved values
+/// of `index`, which are higher than any real log index.
 ///
 /// | `index` | meaning of `checksum` | answer of the receiver |
 /// |---|---|---|
 /// | an index of the log | a checksum over the commands that the sender has applied up to `index`, and over their responses | may be a checksum of its own |
-/// | `u64::MAX` | the version of the sender's state machine, as a question for the receiver's | its version |
-/// | `u64::MAX - 1` | the version of the sender's state machine, as an answer | none |
+/// | `u64::MAX` | the version of the sender's state machine, sent to ask for the receiver's version | the receiver's version |
+/// | `u64::MAX - 1` | the version of the sender's state machine, sent in answer to that question | none |
 /// | `u64::MAX - 2` | 1 if the sender's disk is full, 0 if it has free space again | none |
 /// | `u64::MAX - 3` | the sender's priority, as an offer to take over the leadership | none |
 /// | `u64::MAX - 4` | 0; an operator has chosen the receiver as the next leader | none |
 /// | `u64::MAX - 5` | 0; the sender has dropped entries, and now has room for them | the entries |
-/// | 2^33 indexes from `u64::MAX - 2^34` on | like `u64::MAX - 1`; the index also encodes the sender's version of the library | none |
+/// | the 2^33 indexes starting at `u64::MAX - 2^34` | like `u64::MAX - 1`; the index also encodes the sender's library version | none |
 ///
-/// The receiver of a state's checksum compares it with its own at that index, to notice if the two
-/// replicas differ. An answer is another packet of this type. So a transport must carry these packets
-/// unchanged in both directions, and must not merge or filter them by index.
+/// A node that receives a state checksum compares it with its own checksum at the same index, to detect
+/// divergence. Any answer is another packet of this type. So a transport must carry these packets unchanged in
+/// both directions, and must not merge or filter them by index.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checksum {
     /// The node that sends the packet.
@@ -137,7 +137,7 @@ pub struct Checksum {
     pub to: NodeId,
     /// The last index that the checksum covers, or a reserved index.
     pub index: LogIndex,
-    /// The checksum. With a reserved index, a version or the state of the disk instead.
+    /// The checksum. If `index` is reserved, this field has the meaning given in the table above.
     pub checksum: u32,
 }
 

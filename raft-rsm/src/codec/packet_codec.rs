@@ -36,7 +36,7 @@ pub enum DecodePacketError {
         /// The unknown value.
         kind: u8,
     },
-    /// A list states this number of items, which is more than the packet can hold.
+    /// A list claims to have this many items, which is more than the packet can hold.
     #[error("a list of {0} items is longer than the packet")]
     Count(u32),
     /// An entry is invalid.
@@ -79,8 +79,8 @@ pub(crate) fn encode_packet(packet: &Packet, out: &mut BytesMut) {
     encode_packet_with(packet, out, &mut |payload, out| out.extend_from_slice(payload));
 }
 
-/// Like [`encode_packet`], but leaves commands and chunks of snapshots to `put`, so that the caller
-/// can send them without a copy.
+/// Like [`encode_packet`], but passes commands and snapshot data to `put` instead of appending them, so that
+/// the caller can send them without copying.
 pub(crate) fn encode_packet_with<'p>(
     packet: &'p Packet,
     out: &mut BytesMut,
@@ -169,8 +169,7 @@ pub fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
     }
 }
 
-/// Returns the approximate encoded length of a packet, in bytes. It counts towards the limit of a
-/// queue.
+/// Returns the approximate encoded length of a packet, in bytes. Queues use it to enforce their size limits.
 pub(crate) fn packet_bytes(packet: &Packet) -> usize {
     const FIELDS_BYTES: usize = 64;
     FIELDS_BYTES

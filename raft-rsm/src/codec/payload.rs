@@ -18,14 +18,15 @@
 //! limits      = age_max:u64 (nanoseconds) count_max:u64 bytes_max:u64           (all numbers little-endian)
 //! ```
 //!
-//! The second form is for commands that need a later version of the state machine than 1. If 64 is added to the
+//! The second form is for commands that need version 2 or later of the state machine. If 64 is added to the
 //! kind, a date (u64 LE, nanoseconds since 1970) directly follows the log time.
 //!
-//! When [`Draft`] encodes a command, it leaves space for the log time. The leader fills in the time
-//! when it proposes the command. The disk and all followers then share one buffer.
+//! When [`Draft`] encodes a command, it leaves space for the log time, which the leader fills in when it
+//! proposes the command. So the command is not copied again: the same buffer is written to disk and sent to all
+//! followers.
 //!
-//! `limits` are the limits of the leader for the table of sessions or of names. They are in the
-//! entry, so that all replicas apply the same limits.
+//! `limits` are the leader's limits for the session table or for the table of command names. They are stored in
+//! the entry, so that all replicas apply the same limits.
 
 mod sharing;
 
@@ -59,9 +60,9 @@ const RECOVERED_TO: u8 = 9;
 const VERSIONS: u8 = 10;
 const NAMED_UNORDERED: u8 = 11;
 
-/// This bit of the kind says that the payload names the version of its command.
+/// This bit of the kind is set if the payload includes the version of its command.
 const HAS_VERSION: u8 = 0x80;
-/// This bit of the kind says that the payload has a date.
+/// This bit of the kind is set if the payload includes a date.
 const HAS_DATE: u8 = 0x40;
 
 /// How replicas recognize a command that arrives twice.
@@ -82,13 +83,14 @@ pub(crate) struct Draft {
     command_at: usize,
     /// The version of the state machine that must be in force before the entry is created.
     needs: u32,
-    /// The [fingerprint](super::fingerprint) of a named command, until it is part of `bytes`.
+    /// The [fingerprint](super::fingerprint) of a named command. `None` again once it has been written into
+    /// `bytes`.
     fingerprint: Option<u32>,
 }
 
 impl Draft {
-    /// Encodes a command in the lowest version that has all of its fields. If possible, this is a
-    /// version that programs of earlier versions can read.
+    /// Encodes a command in the lowest state machine version that has all of the command's fields. So older
+    /// programs can read the command whenever possible.
     ///
     /// # Errors
     /// The `Serialize` implementation of the command has failed.
@@ -107,7 +109,8 @@ impl Draft {
         draft
     }
 
-    /// Creates the payload for a command that is already encoded, in the form of `version`.
+    /// Creates the payload for a command that is already encoded. `version` is the version that it was encoded
+    /// in.
     pub(crate) fn encoded_command(known: Deduplicated<'_>, version: u32, command: &[u8]) -> Draft {
         let mut draft = Draft::before_command(known, version, command.len());
         draft.bytes.extend_from_slice(command);
@@ -139,7 +142,7 @@ impl Draft {
         Draft::new(VERSION, &version.to_le_bytes(), 0)
     }
 
-    /// Like [`Draft::activate_version`], but also for a version of the library. Releases up to 0.1.2 cannot
+    /// Like [`Draft::activate_version`], but also puts a library version in force. Releases up to 0.1.2 cannot
     /// read this payload.
     pub(crate) fn activate_versions(machine: u32, library: u32) -> Draft {
         Draft::new(VERSIONS, [machine, library].map(u32::to_le_bytes).as_flattened(), 0)
@@ -158,8 +161,8 @@ impl Draft {
         Draft::new(CLOSE, &session.0.to_le_bytes(), 0)
     }
 
-    /// Creates the first payload of a cluster after a disaster recovery. The state machine does not
-    /// see the next `skipped` indexes.
+    /// Creates the first payload of a recovered cluster. It makes the indexes that the state machine sees jump
+    /// ahead by `skipped`.
     pub(crate) fn recovered(skipped: u64) -> Draft {
         Draft::new(RECOVERED, &skipped.to_le_bytes(), 0)
     }
@@ -205,7 +208,7 @@ impl Draft {
     }
 
     /// Returns the version of the state machine that must be in force before the entry is created.
-    /// This is the version in whose form the command is encoded, unless [`Draft::since`] has raised it.
+    /// This is the version that the command was encoded in, unless [`Draft::since`] has raised it.
     pub(crate) fn needs(&self) -> u32 {
         self.needs
     }
@@ -255,8 +258,8 @@ pub(crate) struct Payload<'a> {
     /// The log time when the entry was proposed. It is zero if the leader did not know the log time
     /// yet.
     pub(crate) time: Duration,
-    /// The leader's wall clock, in nanoseconds since 1970. Only an entry by which the leader corrects the date
-    /// of the replicas has one.
+    /// The leader's wall clock, in nanoseconds since 1970. The leader includes it only when it needs to correct
+    /// the replicas' date.
     pub(crate) date: Option<u64>,
     /// The version of the state machine with which the command was serialized.
     pub(crate) version: u32,
@@ -296,7 +299,7 @@ pub(crate) enum Content<'a> {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Skip {
     By(u64),
-    /// To this index. If the index is not ahead, 2^32 numbers are skipped instead.
+    /// Skips to this index. If the current index has already reached it, 2^32 numbers are skipped instead.
     To(u64),
 }
 
@@ -432,9 +435,9 @@ pub(crate) fn decode_limited<C: DeserializeOwned>(
     }
 }
 
-/// Decodes a command, query or response in the form of `version`. The value must use all bytes of
-/// `body`. No [`Budget`] applies, because the log may hold commands that an earlier release has admitted
-/// without one, and these must still be applied.
+/// Decodes a command, query or response that was encoded in `version`. The value must use all bytes of `body`.
+/// No [`Budget`] applies here: earlier releases admitted commands without such limits, and those commands must
+/// still be applied.
 pub(crate) fn decode_body<C: DeserializeOwned>(
     version: u32,
     body: &[u8],

@@ -1,23 +1,23 @@
-//! The requests of clients and the answers of nodes. Both have the same format:
+//! The clients' requests and the nodes' answers. Both have the same format:
 //!
 //! ```text
 //! [protocol version: u8][kind: u8][body: postcard]
 //! ```
 //!
-//! If a client has a later version of the state machine than 1, its commands and queries also name
-//! versions:
+//! If a client has version 2 or later of the state machine, its commands and queries also carry two version
+//! numbers:
 //!
 //! ```text
 //! [protocol version][kind + 128][version that the client can read: u32 LE][version of the body: u32 LE][body]
 //! ```
 //!
-//! If the answer has a later form than that of version 1, its kind is 3, and its version (u32 LE)
-//! comes before the body.
+//! If an answer is encoded in version 2 or later, its kind is 3, and its version (u32 LE) comes before the
+//! body.
 //!
 //! **Invariant: a client of every release must be able to decode each refusal that it can receive.** A client
 //! that cannot decode an answer must assume the worst about its command. If a full disk were a new variant of
 //! [`Failure`], for example, an old client would report *maybe* for a command that definitely had no effect.
-//! So such refusals travel as a text in an old variant, and `refusal.rs` recognizes them.
+//! So newer refusals are sent as a text inside an existing variant, and `refusal.rs` recognizes these texts.
 
 mod backup;
 mod forward;
@@ -46,7 +46,7 @@ use crate::versions::{self, FIRST};
 
 const VERSION: u8 = 1;
 
-/// This bit of a request's kind says that [`RequestVersions`] follow.
+/// This bit of a request's kind is set if [`RequestVersions`] follow.
 const HAS_VERSIONS: u8 = 0x80;
 
 const ANSWERED: u8 = 1;
@@ -62,9 +62,9 @@ pub(crate) struct RequestVersions {
     pub(crate) body: u32,
 }
 
-/// The version that a client names in a request for the [`crate::Status`], to get the fields that are
-/// marked with `Since`. A node answers in the latest form that both sides know. This version does not
-/// depend on the version of the state machine.
+/// The version that a client sends in a [`crate::Status`] request, so that the answer includes the fields
+/// marked with `Since`. The node answers in the latest version that both sides know. This number is unrelated
+/// to the version of the state machine.
 pub(crate) const STATUS_WITH_VERSIONS: u32 = 4;
 
 /// The incarnation and the address of a node that starts on a copied data directory. That node sends
@@ -95,14 +95,14 @@ pub(crate) enum Kind {
     ProposeInSession,
     /// The body is a name and a command.
     ProposeOnce,
-    /// The body is the longest time that the node waits, and a query.
+    /// The body is the maximum time that the node may wait, followed by a query.
     QueryWhenReady,
     /// A poll of a subscription. The body is a query and the subscriber's [`Position`].
     Subscribe,
     /// The body is a member with its new incarnation. A node may send this request for itself, and
     /// an operator for any node.
     Rejoin,
-    /// The body says whether the sender founds a cluster. Only a node without data answers.
+    /// The body says whether the sender is about to found a cluster. Only a node without data answers.
     IsEmpty,
     /// A proposal that another node passes on: see `forward.rs`. Only a node may send this request.
     Forward,
@@ -111,7 +111,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Returns whether the request is for one type of state machine. The others work with any service.
+    /// Returns whether the request depends on the type of the state machine. All other requests work with any
+    /// service.
     fn is_for_machine(self) -> bool {
         let is_for_node =
             matches!(self, Kind::Status | Kind::Rejoin | Kind::IsEmpty | Kind::Forward);
@@ -133,15 +134,15 @@ impl Kind {
             | Kind::OpenSession
             | Kind::CloseSession => Access::Write,
             Kind::Change | Kind::Transfer | Kind::Snapshot | Kind::Backup => Access::Operator,
-            // The sender is a node, which has this role. The server also checks the role of the client
-            // from which the proposal comes.
+            // The sender is a node, and every node has this role. The server separately checks the role of the
+            // client that made the proposal.
             Kind::Forward => Access::Read,
         }
     }
 }
 
-/// Defines both conversions from one list. A missing kind is a compile error. No byte may have
-/// the bits [`HAS_VERSIONS`] or [`HAS_SERVICE`].
+/// Defines `Kind::byte` and `Kind::of_byte` from one list. A missing kind is a compile error. No byte may have
+/// the bits [`HAS_VERSIONS`] or [`HAS_SERVICE`] set.
 macro_rules! kind_bytes {
     ($($kind:ident $(($consistency:path))? => $byte:literal,)*) => {
         impl Kind {
@@ -180,9 +181,9 @@ kind_bytes! {
     Subscribe => 19,
 }
 
-/// Why a node did not carry out a request, in its serialized form. Postcard stores neither the
-/// names of variants nor those of fields. So new variants are added at the end, and existing
-/// variants keep their fields.
+/// Why a node did not carry out a request, as sent to the client. Postcard identifies variants and fields by
+/// position, not by name. So new variants must be added at the end, and existing variants must keep their
+/// fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Failure {
     NotLeader { leader: Option<NodeId> },
@@ -202,8 +203,8 @@ pub(crate) enum Failure {
     SessionBusy,
     ResponseForgotten,
     NameTaken,
-    // Older clients cannot decode this variant, but they never get it: it answers only a request that names a
-    // service, and older clients name none.
+    // Older clients cannot decode this variant, but they never receive it. It is only sent in answer to a
+    // request that includes a service name, and older clients send no service name.
     OtherService { own: String, wanted: String },
     // The request was carried out. An older client cannot decode this variant, and therefore assumes, correctly,
     // that the request may have taken effect.
@@ -311,7 +312,7 @@ pub(crate) enum ProtocolError {
     TooNew { own: u32 },
 }
 
-/// Encodes a request that contains nothing of the state machine.
+/// Encodes a request whose body does not depend on the state machine's types.
 pub(crate) fn encode_request<B: Serialize>(
     kind: Kind,
     body: Option<&B>,
@@ -330,7 +331,7 @@ pub(crate) fn encode_status_request() -> Bytes {
 /// nodes as possible can read it.
 ///
 /// # Errors
-/// The body cannot be serialized, or has a field of a later version than `client`.
+/// The body cannot be serialized, or has a field that was added in a version after `client`.
 pub(crate) fn encode_service_request<B: Serialize + ?Sized>(
     service: Option<&str>,
     kind: Kind,
@@ -345,7 +346,7 @@ pub(crate) fn encode_service_request<B: Serialize + ?Sized>(
     Ok(Bytes::from(request))
 }
 
-/// Encodes a request that names no service.
+/// Encodes a request without a service name.
 #[cfg(test)]
 pub(crate) fn encode_machine_request<B: Serialize + ?Sized>(
     kind: Kind,
@@ -355,18 +356,19 @@ pub(crate) fn encode_machine_request<B: Serialize + ?Sized>(
     encode_service_request(None, kind, client, body)
 }
 
-/// The length of a [`Position`] at the end of a request: the index (u64 LE), whether a digest is known
-/// (u8), and the digest (u64 LE). The length is fixed, so a client encodes its query only once.
+/// The length of the [`Position`] at the end of a request: the index (u64 LE), whether a digest is known (u8),
+/// and the digest (u64 LE). Because the length is fixed, a client can encode its query once, and append a new
+/// position for each poll.
 const POSITION_BYTES: usize = 17;
 
-/// Completes a request of the kind [`Kind::Subscribe`].
+/// Appends the subscriber's position to a [`Kind::Subscribe`] request.
 pub(crate) fn with_position(request: &[u8], Position { index, digest }: Position) -> Bytes {
     let index = index.0.to_le_bytes();
     let has_digest = [u8::from(digest.is_some())];
     Bytes::from([request, &index, &has_digest, &digest.unwrap_or(0).to_le_bytes()].concat())
 }
 
-/// Splits the body of a request of the kind [`Kind::Subscribe`] into its query and its position.
+/// Splits the body of a [`Kind::Subscribe`] request into its query and its position.
 pub(crate) fn split_position(body: &[u8]) -> Result<(&[u8], Position), ProtocolError> {
     let (query, end) = body.split_last_chunk::<POSITION_BYTES>().ok_or(ProtocolError::TooShort)?;
     let mut end = &end[..];
@@ -376,7 +378,8 @@ pub(crate) fn split_position(body: &[u8]) -> Result<(&[u8], Position), ProtocolE
     Ok((query, Position { index, digest: (has_digest != 0).then_some(digest) }))
 }
 
-/// A serialized command of a session. It may be sent several times, with different numbers.
+/// A serialized command for a client session. It may be sent several times, each time with a different
+/// [`SessionRequest`].
 pub(crate) struct SessionCommand {
     versions: RequestVersions,
     bytes: Vec<u8>,
@@ -386,7 +389,7 @@ impl SessionCommand {
     /// Encodes a command of a state machine. `client` is the client's version of this machine.
     ///
     /// # Errors
-    /// The command cannot be serialized, or has a field of a later version than `client`.
+    /// The command cannot be serialized, or has a field that was added in a version after `client`.
     pub(crate) fn new<C: Serialize>(
         client: u32,
         command: &C,
@@ -399,7 +402,7 @@ impl SessionCommand {
         Ok(SessionCommand { versions, bytes })
     }
 
-    /// Returns the request that contains this command under the numbers in `request`.
+    /// Encodes a request that consists of this command and the session and sequence numbers in `request`.
     pub(crate) fn to_request(&self, request: SessionRequest) -> Result<Bytes, ProtocolError> {
         let buffer = head(Kind::ProposeInSession, self.versions);
         let buffer = postcard::to_extend(&request, buffer);
@@ -436,21 +439,21 @@ fn head(kind: Kind, RequestVersions { client, body }: RequestVersions) -> Vec<u8
     buffer
 }
 
-/// Begins a request or an answer. Most of them fit into the buffer before it has to grow.
+/// Creates the buffer for a request or an answer. Its initial capacity is enough for most messages.
 fn new_buffer() -> Vec<u8> {
     let mut buffer = Vec::with_capacity(384);
     buffer.push(VERSION);
     buffer
 }
 
-/// Returns the versions that a request names, if it names any.
+/// Returns the versions in a request's header, if it has any.
 pub(crate) fn versions_of(request: &[u8]) -> Option<RequestVersions> {
     let (_, versions, _) = decode_versioned(request).ok()?;
     (versions.client > FIRST).then_some(versions)
 }
 
-/// Returns the same request without versions, for a node that knows no versions. Returns `None` if
-/// the request names none, or if its body has a form that such a node cannot read.
+/// Removes the versions from a request's header, for an older node that does not support them. Returns `None`
+/// if the request has no versions, or if its body is encoded in a version that such a node cannot read.
 pub(crate) fn without_versions(request: &[u8]) -> Option<Bytes> {
     let (kind, RequestVersions { client, body: version }, body) = decode_versioned(request).ok()?;
     let can_read = client > FIRST && version <= FIRST;
@@ -474,14 +477,14 @@ pub(crate) fn decode_versioned(
     Ok((Kind::of_byte(kind & !(HAS_VERSIONS | HAS_SERVICE))?, versions, body))
 }
 
-/// Encodes an answer in the form of version 1: see [`encode_response_in`].
+/// Encodes an answer in version 1: see [`encode_response_in`].
 pub(crate) fn encode_response<T: Encode>(result: Result<&T, Failure>) -> Bytes {
     encode_response_in(FIRST, result)
 }
 
-/// Encodes an answer in the form of `version`. If the response cannot be serialized, the result is deliberately
-/// an answer that the client cannot read, so the client reports an unknown outcome. A refusal would be wrong,
-/// because the request may have taken effect.
+/// Encodes an answer in `version`. If the response cannot be serialized, this function deliberately returns an
+/// unreadable answer, which makes the client report an unknown outcome. A refusal would be wrong, because the
+/// request may have taken effect.
 pub(crate) fn encode_response_in<T: Encode>(version: u32, result: Result<&T, Failure>) -> Bytes {
     // This answer has no kind and no body, so the client returns `ClientError::Unreadable`.
     try_encode_response(version, result).unwrap_or(Bytes::from_static(&[VERSION]))
@@ -516,7 +519,7 @@ pub(crate) fn encode_no_response(problem: String) -> Bytes {
     encode_response::<()>(Err(Failure::NoResponse { problem }))
 }
 
-/// Decodes the body of a successful answer, within the limits for answers.
+/// Decodes the body of a successful answer, and enforces the [`Budget`] for answers.
 pub(crate) fn read_answer<T: DeserializeOwned>(
     version: u32,
     body: &[u8],
@@ -525,7 +528,7 @@ pub(crate) fn read_answer<T: DeserializeOwned>(
     value.map_err(|error| ProtocolError::Body(error.to_string()))
 }
 
-/// The body of a successful answer, and the version in whose form it is written.
+/// The version that a successful answer is encoded in, and the answer's body.
 pub(crate) type Answer<'a> = (u32, &'a [u8]);
 
 pub(crate) fn decode_response(
@@ -545,12 +548,12 @@ pub(crate) fn is_unreadable(response: &[u8]) -> bool {
     matches!(decode_response(response), Ok(Err(Failure::Unreadable { .. })))
 }
 
-/// Decodes a value that uses the whole body, in the form of `version`.
+/// Decodes a value that was encoded in `version`. The value must use all bytes of `body`.
 pub(crate) fn read<T: DeserializeOwned>(version: u32, body: &[u8]) -> Result<T, ProtocolError> {
     decode_body(version, body).map_err(|error| ProtocolError::Body(error.to_string()))
 }
 
-/// Like [`read`], within the limits for requests.
+/// Like [`read`], but enforces the [`Budget`] for requests.
 pub(crate) fn read_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, ProtocolError> {
     let value = decode_limited(FIRST, body, &Budget::for_request(body.len()));
     value.map_err(|error| ProtocolError::Body(error.to_string()))

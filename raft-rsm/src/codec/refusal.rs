@@ -1,4 +1,4 @@
-//! The texts of refusals that decide what a program does next.
+//! The refusal texts that determine what a program does next.
 //!
 //! **Invariant: types decide behaviour, and only this file classifies the text of an error.** It holds the
 //! constants from which such texts are made, and the functions that classify them. All other code works
@@ -12,8 +12,8 @@
 //!
 //! - A node sends them as a text, because clients of earlier releases cannot decode a new variant of
 //!   [`Failure`](super::protocol::Failure). These texts are part of the protocol, and must never change.
-//! - Public errors such as [`CallError`](crate::transport::CallError) have only a text field for their
-//!   cause. Users construct them in their own connectors, so a new field would break their programs.
+//! - Public errors such as [`CallError`](crate::transport::CallError) have only a text field for their cause.
+//!   Users construct these errors in their own connectors, so a new field would break their programs.
 //!
 //! The two texts for a full disk are defined in `error.rs`, because the errors that print them lie in a
 //! lower layer than this file.
@@ -24,22 +24,23 @@ use crate::error::{DISK_FULL, SNAPSHOT_DISK_FULL};
 
 // A connector writes the following texts into the reason of a `CallError` or an `IdentifyError`.
 
-/// Begins the reason if the node has too many connections.
+/// The prefix of the reason when the node has too many connections.
 pub(crate) const BUSY: &str = "it is busy: ";
-/// The whole reason if the client has reached its own limit of requests to the node.
+/// The whole reason when the client has reached its own limit on concurrent requests to the node.
 pub(crate) const TOO_MANY_CALLS: &str = "too many requests are in flight";
-/// Begins the reason if the request is too long for any connection.
+/// The prefix of the reason when the request is too long for any connection.
 pub(crate) const TOO_LONG: &str = "the request is too long";
-/// Begins the reason if the node requires TLS, or if one side refuses a certificate.
+/// The prefix of the reason when the node requires TLS, or when one side refuses a certificate.
 pub(crate) const DENIED: &str = "no secure connection: ";
 /// Follows the address of a node that has closed a connection instead of answering the first TLS message.
 pub(crate) const NO_TLS: &str =
     "closed the connection at the start of TLS; the node has no TLS, or is overloaded";
-/// Stands between the address of a node and the text with which this node has refused a handshake.
+/// Separates a node's address from the reason that the node has given for refusing a handshake.
 pub(crate) const REFUSED: &str = "refused the connection: ";
 /// Says that the received bytes belong to another protocol.
 pub(crate) const NO_FRAME: &str = "does not start with a frame header";
-/// The whole reason in the error of the default [`Connector::identify`](crate::transport::Connector::identify).
+/// The whole reason that the default implementation of
+/// [`Connector::identify`](crate::transport::Connector::identify) returns.
 pub(crate) const NOT_IMPLEMENTED: &str = "this connector dials no addresses";
 
 // A client writes the following texts into the reason of a `ClientError`.
@@ -53,23 +54,24 @@ pub(crate) const IS_BUSY: &str = "is busy";
 
 /// Follows the id of a node that starts automatically, and has not found its cluster yet.
 pub(crate) const NO_DATA: &str = "has no data yet";
-/// Begins the refusal of a connection without TLS.
+/// The prefix of the text with which a node refuses a connection without TLS.
 pub(crate) const REQUIRES_TLS: &str = "this node requires TLS";
 /// Why a data directory has no state that a backup could copy.
 pub(crate) const IN_DATABASE: &str = "its state is in the state machine's own database; ask the node \
                                       for a snapshot, and then begin the backup within a minute";
-/// The answer of a host to a request that is meant for a single node.
+/// A host's answer to a request that is meant for a single node.
 pub(crate) const NO_GROUP: &str = "this is a host of many groups, and the request names none of them or is too \
                                    new; use `ConnectOptions::connect_hosts`";
-/// Is part of each error that has found a host, or the data of a host, in place of a single node.
+/// Appears in every error that says that a host, or a host's data, was found where a single node was expected.
 pub(crate) const OF_HOST: &str = "host of many groups";
 
-// The following texts say that a single node and a host were mixed up. They only select a hint.
+// The following texts say that a single node and a host were mixed up. Programs use them only to choose which
+// hint to show.
 
 /// Why a single node refuses the data directory of a host.
 pub(crate) const HAS_SHARED_LOG: &str = "it has the folder 'shared' of a host of many groups, and is no data \
                                          directory of a single node; check the path, or back up a group of the host";
-/// Follows the id of a node that was called as a host.
+/// Follows the id of a single node that has received a request meant for a host.
 pub(crate) const IS_SINGLE_NODE: &str = "is a single node";
 /// Says that a host was given the data directory of a single node.
 pub(crate) const OF_SINGLE_NODE: &str = "belongs to a single node";
@@ -79,7 +81,7 @@ pub(crate) const OF_SINGLE_NODE: &str = "belongs to a single node";
 pub(crate) enum NotSent<'r> {
     /// The node has too many connections. `detail` is the rest of the reason.
     TooManyConnections { detail: &'r str },
-    /// The client has reached its own limit of requests to the node.
+    /// The client has reached its own limit on concurrent requests to the node.
     TooManyCalls,
     /// The request is too long for any connection.
     TooLong,
@@ -129,8 +131,8 @@ impl NotAdmitted {
 
 /// A cause of failure that only the text of an error reveals.
 ///
-/// Errors quote other errors, and a client joins the errors of several nodes. So a symptom may appear
-/// anywhere in a text, and one text may show several symptoms.
+/// An error may quote other errors, and a client combines the errors from several nodes into one text. So a
+/// symptom may appear anywhere in a text, and one text may show several symptoms.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Symptom {
     /// One side refuses the certificate of the other, or only one side uses TLS.
@@ -149,18 +151,19 @@ pub enum Symptom {
     InDatabase,
     /// The other side speaks another protocol, for example HTTP.
     OtherProtocol,
-    /// The connector cannot ask an address for the identity of its node.
+    /// The connector does not implement `Connector::identify`, so it cannot find out which node listens at an
+    /// address.
     DialsNoAddresses,
-    /// A host of many groups, or its data, was found in place of a single node.
+    /// A host, or a host's data, was found where a single node was expected.
     ManyGroups,
-    /// A single node has answered in place of a host.
+    /// A single node has answered where a host was expected.
     SingleNode,
     /// A host was given the data directory of a single node.
     DataOfSingleNode,
 }
 
 impl Symptom {
-    /// The words that a program puts into an error of its own, to give it [`Symptom::ManyGroups`].
+    /// A program includes this text in its own error message to make the message match [`Symptom::ManyGroups`].
     pub const MANY_GROUPS_TEXT: &'static str = OF_HOST;
 
     /// Returns whether the text of an error shows this symptom.
@@ -183,8 +186,9 @@ impl Symptom {
     }
 }
 
-/// A part of an error's text that tells a programmer which item of this crate to use. A program replaces
-/// it, because its operator knows only the command line. The replacement changes no behaviour.
+/// The part of an error message that tells a programmer which item of this crate to use. A command-line program
+/// replaces it with advice that its operators can follow, such as a flag. The replacement does not affect
+/// behaviour.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Advice {
     /// Found a new cluster.
@@ -195,12 +199,12 @@ pub enum Advice {
     BeginAgain,
     /// Raise a host's limit of groups.
     GroupsMax,
-    /// Use the client for hosts. This advice includes the clause that leads up to it.
+    /// Use the client for hosts. The replaced text also includes the clause before the advice.
     ConnectToGroups,
 }
 
 impl Advice {
-    /// Returns `text` with `replacement` in each place of this advice.
+    /// Returns `text` with each occurrence of this advice replaced by `replacement`.
     #[must_use]
     pub fn replace_in(self, text: &str, replacement: &str) -> String {
         let words = match self {

@@ -1,8 +1,8 @@
-//! Nodes and clients of different releases send each other the same bytes. The library of release
-//! 0.1.0 encoded the values below as `released/0.1.0.txt` shows. The file of each later release has
-//! the forms that this release added. `host/released.rs` does the same for the requests to hosts.
+//! Checks that nodes and clients of different releases send each other the same bytes. `released/0.1.0.txt`
+//! shows how release 0.1.0 encoded the values below. The file for each later release has the encodings that
+//! were new in that release. `host/released.rs` does the same for the requests to hosts.
 //!
-//! These tests only encode, because the tests of each codec show that decoding is the reverse.
+//! These tests only encode, because each codec's own tests show that decoding reverses encoding.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -287,7 +287,7 @@ fn second_status() -> Status {
     }
 }
 
-/// Returns the form that `serde` gives to a message, for transports and storages that use it.
+/// Serializes a message with `serde`, as a user-defined transport or storage might.
 fn serialize(packet: &Packet) -> Bytes {
     let serialized = match packet {
         Packet::Raft(message) => postcard::to_allocvec(message),

@@ -1,4 +1,4 @@
-//! Writes and reads the image of a state that implements the traits of `serde`.
+//! Writes and reads the snapshot image of a state that implements `Serialize` and `Deserialize`.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 
@@ -8,18 +8,19 @@ use serde::de::DeserializeOwned;
 
 use crate::SnapshotView;
 
-/// The greatest length of a sequence for which a type may reserve memory before it has read the items.
+/// The `size_hint` that [`Reader`] gives to postcard. A sequence preallocates memory for its items only if
+/// its length is at most this, so a damaged length cannot cause a huge allocation.
 const RESERVED_ITEMS_MAX: usize = 4096;
 
-/// The least size of a [`Block`], in bytes.
+/// The minimum size of a [`Block`], in bytes.
 const BLOCK_BYTES: usize = 64 * 1024;
 
 /// Implements [`StateMachine::snapshot`](crate::StateMachine::snapshot): clones `state`, and returns a
 /// view that writes the clone with `postcard`. [`restore_into`] reads the image.
 ///
-/// Commands wait for the clone. So a large state should be a persistent collection, or be behind an
-/// `Arc` that `apply` changes through `Arc::make_mut`. The image is written piece by piece, and is
-/// never in memory as a whole.
+/// No command is applied while the state is being cloned. So a large state should be cheap to clone: use a
+/// persistent collection, or an `Arc` that `apply` changes through `Arc::make_mut`. The image is streamed, and
+/// is never in memory as a whole.
 ///
 /// The state must follow the same rules as a command. Attributes such as `flatten`, `untagged` and
 /// `skip_serializing_if` do not work, and a later version marks a new field with
@@ -53,8 +54,8 @@ pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn 
 /// Implements [`StateMachine::restore`](crate::StateMachine::restore): replaces `state` with the state
 /// in an image of [`snapshot_of`]. A field with `#[serde(skip)]` gets its default value.
 ///
-/// The image is read piece by piece. Only values that ask to borrow from their input, such as a UUID,
-/// stay in memory until the end. The old state is dropped after the new one is complete.
+/// The image is streamed. But some types, such as a UUID, deserialize from borrowed bytes, and those bytes stay
+/// in memory until this function returns. The old state is dropped after the new one is complete.
 ///
 /// # Errors
 /// The image cannot be read, or does not contain exactly one `T`. `state` is unchanged then.
@@ -84,7 +85,7 @@ pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) ->
 
 struct Writer<'w> {
     image: BufWriter<&'w mut dyn Write>,
-    /// Why writing has failed. The errors of `postcard` carry no cause.
+    /// The I/O error that made writing fail. It is kept here because a `postcard` error cannot carry a cause.
     error: Option<io::Error>,
 }
 
@@ -111,26 +112,26 @@ impl ser_flavors::Flavor for &mut Writer<'_> {
 /// strings of the state, and their total size is not known in advance.
 struct Reader<'de> {
     image: &'de mut dyn BufRead,
-    /// The I/O error at which reading has failed. It stays `None` if the image only ends too early.
+    /// The I/O error that made reading fail. It stays `None` if the image merely ends too early.
     error: &'de mut Option<io::Error>,
-    /// The bytes of the latest string or number.
+    /// A scratch buffer for the string or number that was read last.
     value: Vec<u8>,
-    /// The unused part of the latest block.
+    /// The unused part of the newest [`Block`].
     free: &'de mut [u8],
     next_block: Option<&'de mut Blocks>,
 }
 
-/// A list of blocks, which can grow while parts of the earlier blocks are borrowed.
+/// A linked list of blocks. Unlike a `Vec`, it can grow while the earlier blocks are borrowed.
 struct Blocks(Option<Box<Block>>);
 
-/// Holds values that borrow from the input.
+/// Owns bytes that were copied from the image, so that deserialized values can borrow from them.
 struct Block {
     bytes: Vec<u8>,
     rest: Blocks,
 }
 
 impl Drop for Blocks {
-    /// A recursive drop would overflow the stack.
+    /// Frees the blocks in a loop. The default drop is recursive, and would overflow the stack on a long list.
     fn drop(&mut self) {
         while let Some(mut block) = self.0.take() {
             self.0 = block.rest.0.take();
@@ -159,7 +160,8 @@ impl<'de> de_flavors::Flavor<'de> for Reader<'de> {
         Some(RESERVED_ITEMS_MAX)
     }
 
-    /// `len` may be damaged, so the buffer grows only with the bytes that arrive.
+    /// Grows the buffer only as bytes are read. Allocating `len` bytes up front could exhaust the memory,
+    /// because `len` comes from the image and may be damaged.
     fn try_take_n_temp<'a>(&'a mut self, len: usize) -> postcard::Result<&'a [u8]>
     where
         'de: 'a,

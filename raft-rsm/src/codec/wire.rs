@@ -25,8 +25,8 @@ pub fn encode_packet(packet: &Packet) -> Bytes {
     body.freeze()
 }
 
-/// Encodes a command as in a client's request and in a log entry: in the lowest version of the
-/// state machine that has all of its fields ([`crate::Since`]).
+/// Encodes a command in the same way as in a client's request or a log entry: in the lowest state machine
+/// version that has all of the command's fields ([`crate::Since`]).
 ///
 /// # Errors
 /// The `Serialize` implementation of the command has failed.
@@ -69,8 +69,7 @@ pub enum Request<'b> {
     Query(&'b [u8]),
     /// A request for the status of the node.
     Status,
-    /// A request of an operator: a change of membership, a transfer of leadership, a snapshot, or a
-    /// backup.
+    /// An operator's request: a membership change, a leadership transfer, a snapshot, or a backup.
     Operation,
     /// A command, or a request to open or close a session, that a node passes to its leader
     /// ([`crate::Forwarding`]). [`Service::call`](crate::transport::Service::call) refuses it.

@@ -6,8 +6,8 @@ use super::{Draft, SHORT_BYTES};
 
 /// The length of a buffer that short payloads share.
 const SHARED_BYTES: usize = 16 * 1024;
-/// The length of a new buffer for a proposal that arrives alone. It is small, so that a replica with little
-/// load holds little memory.
+/// The length of a new shared buffer if no other proposal has arrived together with the current one. It is
+/// small, so that a lightly loaded replica holds little memory.
 const ALONE_BYTES: usize = 512;
 
 impl Draft {
@@ -33,12 +33,12 @@ impl Draft {
 
 /// Keeps entries out of shared buffers that also hold refused proposals.
 ///
-/// An entry keeps its whole shared buffer in memory, including the bytes of refused proposals. The limits of
-/// the log count only the entry itself, so the memory could grow far beyond these limits. Therefore, after a
+/// An entry keeps its whole shared buffer alive, including the bytes of refused proposals. The log's size
+/// limits count only the entry itself, so memory use could grow far beyond these limits. Therefore, after a
 /// refusal, the next [`SHARED_BYTES`] of accepted proposals get buffers of their own.
 #[derive(Default)]
 pub(crate) struct UnusedBytes {
-    /// The length of the accepted proposals that must still get buffers of their own.
+    /// How many more bytes of accepted proposals must get buffers of their own.
     bytes: usize,
 }
 

@@ -1,8 +1,8 @@
-//! The requests by which a client copies the data directory of a node, and their answers.
+//! The requests that a client uses to copy a node's data directory, and their answers.
 
 use serde::{Deserialize, Serialize};
 
-/// The body of a request of the kind [`super::Kind::Backup`].
+/// The body of a [`super::Kind::Backup`] request.
 #[derive(Copy, Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum BackupRequest {
     /// The node verifies and opens its files. The answer is [`Begun`].
@@ -34,10 +34,10 @@ pub(crate) struct Begun {
 /// The contents of a backup, apart from the bytes of its log and its snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    /// The text of the node's file `identity`.
+    /// The contents of the node's `identity` file.
     pub(crate) identity: String,
     /// The bytes of the sync marker, which names the last record of the log.
     pub(crate) marker: Option<Vec<u8>>,
-    /// The files of the log and the snapshot: the path with `/` between its parts, and the length.
+    /// The log and snapshot files, each with its `/`-separated path and its length.
     pub(crate) files: Vec<(String, u64)>,
 }

@@ -13,10 +13,10 @@ use crate::codec::payload::Draft;
 use crate::versions::FIRST;
 use crate::{Access, Principal};
 
-/// The origin of a proposal.
+/// Who has made a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
-    /// The process of the forwarding node. It needs no role and no authorization.
+    /// Code in the forwarding node's own process. It needs no role and no authorization.
     Node,
     /// A client that has not proved its identity.
     Anonymous,
@@ -31,7 +31,7 @@ impl Origin {
         }
     }
 
-    /// Checks that the origin has the role for a proposal.
+    /// Checks that the proposing client, if it is authenticated, has the write role.
     pub(crate) fn check_role(&self) -> Result<(), String> {
         self.principal().map_or(Ok(()), |client| client.require(Access::Write))
     }
@@ -40,8 +40,9 @@ impl Origin {
 /// The fields before the payload.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Forwarded {
-    /// The incarnation that the sender expects of the leader. Another process at the leader's
-    /// address may belong to a second cluster with the same id, and must refuse the proposal.
+    /// The leader's incarnation, as the sender knows it. A process with another incarnation must refuse the
+    /// proposal: although it listens at the leader's address, it may belong to a second cluster with the same
+    /// id.
     pub(crate) leader: Option<Incarnation>,
     pub(crate) origin: Origin,
 }
@@ -62,7 +63,7 @@ impl Forwarded {
     }
 }
 
-/// A principal as two texts: its name and its role.
+/// Serializes a principal as two strings: its name and its role.
 mod principal {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 

@@ -1,4 +1,4 @@
-//! The suffix by which a request names the service that it is meant for:
+//! The suffix that says which service a request is meant for:
 //!
 //! ```text
 //! [protocol version][kind + 32][the rest of the request][name: UTF-8][length of the name: u32 LE]
@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{ProtocolError, decode_versioned};
 
-/// This bit of a request's kind says that the request ends with the name of a service.
+/// This bit of a request's kind is set if the request ends with a service name.
 pub(super) const HAS_SERVICE: u8 = 0x20;
 
 /// Returns whether the request depends on the type of the state machine.
@@ -27,7 +27,8 @@ pub(super) fn add_service(service: &str, request: &mut Vec<u8>) {
     }
 }
 
-/// Returns the request with the name of a service. A request that has a name is not copied.
+/// Returns the request with `service` appended. A request that already has a service name is returned as it is,
+/// without copying.
 pub(crate) fn for_service(service: &str, request: &Bytes) -> Bytes {
     if let Ok((Some(_), _)) = split_service(request) {
         return request.clone();
@@ -38,7 +39,7 @@ pub(crate) fn for_service(service: &str, request: &Bytes) -> Bytes {
     Bytes::from(named)
 }
 
-/// Returns the request without the name of a service.
+/// Returns the request with its service name removed.
 pub(crate) fn without_service(request: Bytes) -> Bytes {
     match split_service(&request) {
         Ok((Some(_), [version, kind, rest @ ..])) => {
@@ -48,7 +49,7 @@ pub(crate) fn without_service(request: Bytes) -> Bytes {
     }
 }
 
-/// Returns the service that a request names, if any, and the request without this suffix.
+/// Splits a request into its service name, if any, and the bytes before that suffix.
 pub(crate) fn split_service(request: &[u8]) -> Result<(Option<&[u8]>, &[u8]), ProtocolError> {
     if request.get(1).is_none_or(|kind| kind & HAS_SERVICE == 0) {
         return Ok((None, request));
