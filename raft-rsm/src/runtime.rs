@@ -1,11 +1,11 @@
-//! The trait [`Runtime`], by which a node runs tasks and blocking work, reads the time, and draws
-//! random numbers. [`ThreadRuntime`] implements it on plain threads. With [`block_on`], a program without
-//! an async runtime waits for the result of a call.
+//! The [`Runtime`] trait, which a node uses to run tasks and blocking work, to read the time, and to draw
+//! random numbers. [`ThreadRuntime`] implements it on plain threads. A program without an async runtime can use
+//! [`block_on`] to wait for the result of a call.
 
-// `threads.rs` and `tokio.rs` implement the trait. Both use `pool.rs` for blocking work, `random.rs` for
-// random numbers, and `suspension.rs` for their clock. `timer.rs` serves the sleeps of `ThreadRuntime`.
-// `event_loop.rs` is a private runtime, on which the sockets and the driver of a node share a thread.
-// `job.rs` names the kinds of blocking work.
+// `threads.rs` and `tokio.rs` implement the trait. Both use `pool.rs` for blocking work, `random.rs` for random
+// numbers, and `suspension.rs` for their clock. `timer.rs` implements `sleep` for `ThreadRuntime`.
+// `event_loop.rs` is a private runtime, on which a node's sockets and its driver share a thread. `job.rs` lists
+// the kinds of blocking work.
 
 pub(crate) mod event_loop;
 mod job;
@@ -50,7 +50,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// at most 32 calls at a time.
     fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>);
 
-    /// Like [`Runtime::spawn_blocking`], for work of a known kind. Only a runtime of this crate overrides it.
+    /// Like [`Runtime::spawn_blocking`], but also tells the runtime what kind of work this is. Only this
+    /// crate's own runtimes override it.
     #[doc(hidden)]
     fn spawn_job(&self, job: Job, work: Box<dyn FnOnce() + Send>) {
         self.spawn_blocking(job.name(), work);
@@ -79,8 +80,8 @@ pub trait Runtime: Send + Sync + 'static {
         SystemTime::now()
     }
 
-    /// Returns whether the driver must verify, whenever a round skips the duties, that the duties really had
-    /// no work. Only the simulator returns `true`.
+    /// Returns whether the driver must check, whenever a driver round skips the duties, that the duties really
+    /// had no work. Only the simulator returns `true`.
     #[doc(hidden)]
     fn audits_steps(&self) -> bool {
         false
@@ -95,7 +96,7 @@ pub trait Runtime: Send + Sync + 'static {
 #[error("the runtime did not finish the work: it is shutting down, or the work panicked")]
 pub struct WorkLost;
 
-/// Runs `work` by [`Runtime::spawn_blocking`], and returns its result.
+/// Runs `work` through [`Runtime::spawn_blocking`], and returns its result.
 ///
 /// # Errors
 /// [`WorkLost`] if the work did not finish. A part of the work may have been done.
@@ -109,7 +110,7 @@ pub async fn blocking<T: Send + 'static>(
     receiver.await.map_err(|_| WorkLost)
 }
 
-/// Returns a function that runs `work` in the current span, and sends its result.
+/// Returns a closure that runs `work` in the caller's tracing span, and sends the result to `sender`.
 fn with_result<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     sender: oneshot::Sender<T>,

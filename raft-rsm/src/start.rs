@@ -6,9 +6,9 @@
 //! | `launch.rs` | the steps of that start |
 //! | `connect.rs` | `connect` and `ConnectOptions`, which create clients |
 //! | `begin.rs` | `Begin` opens or creates the data directory, as the caller says |
-//! | `auto.rs` | an automatic start finds out by itself whether to restart, to found or to join |
-//! | `own_storage.rs` | the same starts with a storage of the user |
-//! | `sockets.rs` | checks and opens the connections of a node or a host |
+//! | `auto.rs` | automatic starts, at which the node finds out whether to restart, to found a cluster or to join one |
+//! | `own_storage.rs` | both kinds of start with a user-defined storage |
+//! | `sockets.rs` | checks the network settings of a node or a host, and opens its port |
 //! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
 //! | `restart.rs` | opens an existing data directory, and starts `storage/repair.rs` if it is damaged |
 //! | `copy.rs` | refuses to start from a copy of a running node's directory |

@@ -1,12 +1,12 @@
 //! Runs the tasks, timers and sockets of a node on one thread.
 //!
 //! The loop works in rounds: it waits for sockets and timers, and then runs the tasks that are ready.
-//! A message passes from the reading task through the driver to the writing task in one round,
-//! without a switch of threads.
+//! So a message passes from the reading task through the driver to the writing task in one round, without a
+//! thread switch.
 //!
-//! A task may call code of the user that blocks, or many tasks may need the processor at once. This
-//! must not stop the heartbeats. So a *standby* thread takes the loop over if a round lasts too long.
-//! It then gives each ready task a thread of its own for a while.
+//! A task may call user code that blocks, or many tasks may need the CPU at once. Neither must stop the
+//! heartbeats. So if a round lasts too long, a *standby* thread takes over the loop. For a while after that,
+//! each ready task runs on a thread of its own.
 //!
 //! Only the thread of the current *generation* may run the loop. A takeover increases the generation, and the
 //! old thread checks it after each task. Without this check, the old thread would continue the loop when its
@@ -36,7 +36,8 @@ use super::suspension::Suspension;
 use super::timer::Timer;
 use crate::sync::{OnDrop, lock};
 
-/// The standby thread takes over after a round has lasted between once and twice this time.
+/// The standby thread checks the loop's progress at this interval. So it takes over once a round has lasted
+/// between one and two intervals.
 const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// Replaces [`ROUND_MAX`] after [`EventLoop::expect_long_rounds`].
@@ -48,8 +49,8 @@ const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
 /// The pause before the next attempt to start the standby thread.
 const STANDBY_AGAIN: Duration = Duration::from_secs(1);
 
-/// A round makes at most this many passes over the ready tasks. So tasks that are always ready do not
-/// delay the sockets and timers.
+/// The maximum number of passes over the ready tasks in one round. Without this limit, tasks that are always
+/// ready would starve the sockets and timers.
 const PASSES_MAX: usize = 4;
 
 /// A runtime whose tasks share one thread. It uses two threads while it has tasks, and none otherwise.
@@ -57,7 +58,7 @@ const PASSES_MAX: usize = 4;
 pub(crate) struct EventLoop(Arc<Shared>);
 
 struct Shared {
-    /// Provides all threads, and the random numbers.
+    /// The underlying runtime, which provides the loop's threads and random numbers.
     threads: Arc<dyn Runtime>,
     timer: Arc<Timer>,
     poller: Poller,
@@ -76,8 +77,8 @@ struct State {
     /// Identifies the thread that runs the loop. A thread that was started for an earlier generation must
     /// leave the loop.
     generation: u64,
-    /// Grows with each round, and with each task that moves to another thread. The standby thread takes over
-    /// if this number stands still during a round.
+    /// Incremented for each round, and for each task that is handed to another thread. The standby thread takes
+    /// over if a round is running and this counter has not changed since its previous check.
     progress: u64,
     /// Whether the standby thread sleeps until the next round begins.
     is_standby_parked: bool,
@@ -90,7 +91,8 @@ enum Phase {
     /// The loop has no thread.
     #[default]
     Stopped,
-    /// The thread waits for sockets and timers, and must be interrupted for any other work.
+    /// The thread is blocked waiting for sockets and timers. It must be interrupted before it can do any other
+    /// work.
     Waiting,
     /// The thread will begin a round without waiting, so it needs no interruption.
     Awake,
@@ -99,10 +101,10 @@ enum Phase {
 }
 
 impl EventLoop {
-    /// Creates a loop. It gets its threads from [`Runtime::spawn_blocking`] of `threads`.
+    /// Creates a loop, which gets its threads by calling [`Runtime::spawn_blocking`] on `threads`.
     ///
     /// # Errors
-    /// The process cannot open three more descriptors.
+    /// The process cannot open the three file descriptors that the loop needs.
     pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<EventLoop> {
         let timer = Timer::new();
         let poller = Poller::new()?;
@@ -177,7 +179,7 @@ impl Shared {
         }
     }
 
-    /// Makes the loop begin a round, if it waits.
+    /// If the loop is waiting, wakes it so that it begins a round.
     fn interrupt(&self, mut state: MutexGuard<'_, State>) {
         if state.phase == Phase::Waiting {
             state.phase = Phase::Awake;
@@ -186,8 +188,8 @@ impl Shared {
         }
     }
 
-    /// Runs the loop until no task is left, or until another thread has taken over. Until the time
-    /// `threads_until`, the tasks run on other threads.
+    /// Runs the loop until no task is left, or until another thread has taken over. Until the clock reaches
+    /// `threads_until`, each ready task is handed to a separate thread.
     fn run(self: &Arc<Self>, generation: u64, threads_until: Duration) {
         self.timer.attach(Waker::from(Arc::clone(self)));
         let mut standby = self.start_standby(generation);
@@ -201,8 +203,9 @@ impl Shared {
             let is_idle = state.ready.is_empty();
             state.phase = if is_idle { Phase::Waiting } else { Phase::Awake };
             drop(state);
-            // `phase` was set to `Waiting` before this call of `next_wait`. So a sleep that begins too late
-            // for `next_wait` to see it finds that phase, and interrupts the wait below.
+            // `phase` must be set to `Waiting` before `next_wait` is called. If another thread registers a
+            // sleep just after that call, `timeout` misses the sleep. But that thread then sees `Waiting`, and
+            // interrupts the wait below.
             let timeout = if is_idle { self.timer.next_wait() } else { Duration::ZERO };
             if let Err(error) = self.poller.wait(&mut events, timeout) {
                 return tracing::error!(%error, "cannot wait for the sockets");
@@ -242,7 +245,8 @@ impl Shared {
             self.changed.notify_all();
         }
         for _ in 0..PASSES_MAX {
-            // Take only one task at a time. If it blocks, the standby thread finds the others in the queue.
+            // Take the tasks from the queue one at a time. If a task blocks, the others are then still in the
+            // queue, where the standby thread can find them.
             for _ in 0..state.ready.len() {
                 let Some(task) = state.ready.pop_front() else { break };
                 drop(state);
@@ -259,8 +263,8 @@ impl Shared {
                     return None;
                 }
                 if uses_threads {
-                    // Starting many threads takes long. Count each start as progress, so that the standby
-                    // thread does not take over again.
+                    // Starting many threads takes a long time. Count each start as progress, so that the
+                    // standby thread does not take over again.
                     state.progress += 1;
                 }
             }
@@ -268,7 +272,8 @@ impl Shared {
         Some(state)
     }
 
-    /// Watches the thread of this generation, and takes the loop over if a round lasts too long.
+    /// The body of the standby thread: watches this generation's loop thread, and takes over if a round lasts
+    /// too long.
     fn stand_by(self: &Arc<Self>, generation: u64) {
         let mut state = lock(&self.state);
         loop {
@@ -299,7 +304,8 @@ impl Shared {
         self.run(generation + 1, self.timer.now() + THREAD_PER_TASK_FOR);
     }
 
-    /// Returns a value that drops all tasks if the thread of this generation fails or cannot start.
+    /// Returns a guard that stops the loop and drops all tasks if this generation's thread fails or cannot
+    /// start.
     fn abort_on_drop(self: &Arc<Self>, generation: u64) -> impl Send + use<> {
         let shared = Arc::clone(self);
         OnDrop(move || {
@@ -325,7 +331,7 @@ impl Shared {
     }
 }
 
-/// The timer wakes the loop when a sleep begins that ends before all others.
+/// The timer uses this waker to interrupt the loop when a new sleep has the earliest deadline.
 impl Wake for Shared {
     fn wake(self: Arc<Self>) {
         self.interrupt(lock(&self.state));

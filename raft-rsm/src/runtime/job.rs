@@ -1,7 +1,7 @@
 //! The kinds of blocking work that a replica starts, apart from the I/O of its log.
 //!
-//! A runtime of the user sees only the name of each kind. A runtime with a limited number of threads chooses
-//! a pool by the kind, so that a slow snapshot, for example, cannot take the threads that commands need.
+//! A user-defined runtime sees only the name of each kind. A runtime with a limited number of threads uses the
+//! kind to choose a pool, so that slow snapshots, for example, cannot occupy the threads that commands need.
 
 use futures::channel::oneshot;
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::sync::lock;
 
-/// The time that an idle thread waits for new work before it ends. A busy node reuses its threads
-/// and rarely starts new ones, and the additional threads of a peak end soon.
+/// How long an idle thread waits for new work before it exits. This is long enough for a busy node to reuse its
+/// threads, and short enough for the extra threads to exit soon after a load peak.
 const IDLE: Duration = Duration::from_secs(10);
 
 pub(super) type Work = Box<dyn FnOnce() + Send>;
@@ -27,8 +27,8 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// The idle threads. The last one gets the next work, because its data is still in the processor's
-    /// cache. So if the pool has more threads than it needs, the first ones stay idle and end.
+    /// The idle threads, used as a stack. The most recently used thread gets the next work, because its data is
+    /// still in the CPU cache. So surplus threads stay at the bottom, time out and exit.
     idle: Vec<Thread>,
     /// The work for each thread that was woken.
     assigned: Vec<(ThreadId, Work)>,

@@ -1,4 +1,4 @@
-//! Random numbers for the runtimes, and for the faults of a network in memory.
+//! Random numbers for the runtimes, and for fault injection in the in-memory network.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};

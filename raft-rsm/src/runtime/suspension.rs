@@ -1,4 +1,4 @@
-//! The time for which the machine was suspended.
+//! Measures how long the machine has been suspended.
 //!
 //! A leader may trust its lease only if its clock includes this time. Suppose that the leader's machine is
 //! suspended for a minute, and its clock stands still. The other nodes elect a new leader meanwhile. When the
@@ -13,22 +13,23 @@ use std::time::Duration;
 /// `Instant` stands still during a suspension on Linux, and runs on under Windows. On other
 /// systems, this type measures nothing.
 pub(super) struct Suspension {
-    /// The result of `lag` at the start of the runtime.
+    /// The result of `lag` when the runtime was created.
     lag_at_start: Duration,
-    /// The greatest total time of suspension that was measured so far, in nanoseconds.
+    /// The highest total suspension time measured so far, in nanoseconds.
     measured_nanos: AtomicU64,
     /// The result of `coarse_date` before the latest measurement.
     measured_at: AtomicU64,
 }
 
 impl Suspension {
-    /// Whether `Instant` plus the time that this type measures includes suspensions on this system.
+    /// Whether adding the measured time to `Instant` gives a clock that includes suspensions on this operating
+    /// system.
     pub(super) const IS_COUNTED: bool =
         cfg!(any(target_os = "linux", target_os = "android", target_os = "windows"));
 
     pub(super) fn new() -> Suspension {
-        // If the thread is preempted within `lag`, the result is too small, but never too great. So the
-        // greatest of three readings is the most accurate.
+        // If the thread is preempted within `lag`, the result is too small. It is never too large, so the
+        // largest of three readings is the most accurate.
         let lag_at_start = lag().max(lag()).max(lag());
         Suspension {
             lag_at_start,
@@ -48,8 +49,9 @@ impl Suspension {
     }
 
     fn total_at(&self, date: u64, lag: impl Fn() -> Duration) -> Duration {
-        // `lag` is slow, so reuse the latest measurement while `coarse_date` stays the same. The date
-        // advances during a suspension, so an unchanged date proves that there was none.
+        // `lag` is slow, so reuse the latest measurement while `coarse_date` stays the same. The wall clock
+        // keeps running during a suspension, so an unchanged date proves that the machine has not been
+        // suspended.
         if date == self.measured_at.load(Ordering::Acquire) {
             return Duration::from_nanos(self.measured_nanos.load(Ordering::Relaxed));
         }
@@ -59,9 +61,9 @@ impl Suspension {
     }
 
     fn measure(&self, lag: Duration) -> Duration {
-        /// The measured time must grow by more than this to count as a suspension. Smaller steps are errors
-        /// of measurement. If they counted, the runtime's clock would advance even while a test has paused
-        /// the clock of tokio.
+        /// The measured time must grow by more than this to count as a suspension. Smaller increases are
+        /// measurement noise. If they counted, the runtime's clock would advance even while a test has paused
+        /// tokio's clock.
         const ERROR_NANOS: u64 = 100_000;
         let nanos = lag.saturating_sub(self.lag_at_start).as_nanos();
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);
@@ -96,8 +98,8 @@ fn lag() -> Duration {
     Duration::ZERO
 }
 
-/// Returns the date in nanoseconds as of the kernel's last tick, which is a few milliseconds old.
-/// This takes a fraction of the time of `lag`.
+/// Returns the wall-clock time of the kernel's last tick, in nanoseconds, which may be a few milliseconds old.
+/// This is much faster than `lag`.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn coarse_date() -> u64 {
     let date = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);

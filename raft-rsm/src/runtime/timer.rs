@@ -1,11 +1,11 @@
-//! The timer of [`ThreadRuntime`](super::ThreadRuntime). One thread serves all sleeps. It starts
-//! with the first sleep, and ends some time after the last one. An event loop can serve the sleeps
-//! instead.
+//! The timer of [`ThreadRuntime`](super::ThreadRuntime). A single thread wakes all sleeping tasks. The thread
+//! starts with the first sleep, and exits some time after the last one. An event loop can take the place of
+//! this thread.
 //!
-//! Each pending sleep must have its waker in `State::sleepers`, where a thread serves it. To save work, a
-//! sleep remembers that it has registered, and does not register at each poll. So code that removes pending
-//! wakers, or leaves them without a thread, must increase `Timer::generation` and wake them. Otherwise, for
-//! example, a sleep that outlives its event loop would never end.
+//! Each pending sleep must have its waker in `State::sleepers`, and a thread must be watching that map. To save
+//! work, a sleep remembers that it has registered, and does not register again on each poll. So any code that
+//! removes pending wakers, or leaves the map unwatched, must increment `Timer::generation` and call these
+//! wakers. Otherwise, for example, a sleep that outlives its event loop would never end.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,23 +30,23 @@ pub(super) struct Timer {
     origin: Instant,
     suspension: Suspension,
     state: Mutex<State>,
-    /// Interrupts the wait of the timer's thread.
+    /// Interrupts the timer thread's wait.
     changed: Condvar,
-    /// Grows whenever the sleeps must register again.
+    /// Incremented whenever all pending sleeps must register again.
     generation: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
-    /// The waker of each [`Sleep`] that was polled. The key is the time at which to wake it, and
-    /// the id of the sleep. Dropping the sleep removes the entry.
+    /// The waker of each [`Sleep`] that has been polled, keyed by the sleep's deadline and id. Dropping the
+    /// sleep removes the entry.
     sleepers: BTreeMap<(Duration, u64), Waker>,
     last_id: u64,
     /// When the current wait ends. Only a sleep that ends earlier has to interrupt the wait.
     waits_until: Duration,
-    /// Whether the timer's thread runs.
+    /// Whether the timer thread is running.
     running: bool,
-    /// Wakes the event loop, while it serves the sleeps.
+    /// The event loop's waker, while a loop takes the place of the timer thread.
     event_loop: Option<Waker>,
 }
 
@@ -85,9 +85,9 @@ impl Timer {
             state.last_id
         });
         state.sleepers.insert((wake_at, id), waker.clone());
-        // Interrupt the current wait if this sleep ends earlier, and also if the wait is overdue. A wait
-        // becomes overdue when the machine is suspended, because the timeout of the operating system does not
-        // count that time. Such a wait may still last long.
+        // Interrupt the current wait if this sleep ends earlier, and also if the wait should have ended
+        // already. The latter happens after the machine was suspended: the operating system's timeout does not
+        // count suspended time, so the wait could go on for much longer.
         let must_interrupt = wake_at < state.waits_until || state.waits_until <= now;
         state.waits_until = state.waits_until.min(wake_at);
         if let Some(event_loop) = &state.event_loop {
@@ -130,7 +130,7 @@ impl Timer {
         // A waker may panic or poll a sleep, so it is called without the lock.
         drop(state);
         for waker in due {
-            // The panic of one caller's waker must not end the sleeps of all others.
+            // A panic in one waker must not kill this thread, because all other sleeps depend on the thread.
             let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
         }
     }
@@ -155,8 +155,8 @@ impl Timer {
 }
 
 impl Timer {
-    /// Lets the caller serve the sleeps instead of the timer's thread. The timer wakes `event_loop` when a
-    /// new sleep ends before the wait that [`Timer::next_wait`] has returned.
+    /// Lets the caller's event loop take the place of the timer thread. The timer wakes `event_loop` whenever a
+    /// new sleep ends sooner than the timeout that [`Timer::next_wait`] last returned.
     pub(super) fn attach(&self, event_loop: Waker) {
         lock(&self.state).event_loop = Some(event_loop);
         self.changed.notify_one();

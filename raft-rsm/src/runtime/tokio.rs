@@ -19,8 +19,8 @@ use super::suspension::Suspension;
 /// blocking threads of tokio: tokio limits their number, and a tokio runtime that is dropped waits
 /// until they have ended.
 ///
-/// On Linux, Android and Windows, the clock also runs while the machine is suspended. Otherwise it
-/// follows the clock of tokio, which tests can pause.
+/// The clock follows tokio's clock, which tests can pause. On Linux, Android and Windows, it also counts the
+/// time for which the machine is suspended.
 pub struct TokioRuntime {
     handle: Handle,
     origin: Instant,

@@ -1,8 +1,9 @@
 //! Automatic starts: the node finds out by itself whether to restart, to found a cluster, or to join
 //! one.
 //!
-//! A node with data restarts. A node without data is *empty*. It draws its incarnation, listens, and
-//! asks the listed nodes in rounds, until it can create its data directory.
+//! A node with data restarts. A node without data is *empty*. An empty node picks a random incarnation, and
+//! opens its port. It then asks the *listed nodes*, which are those in the user's `Cluster`, in repeated
+//! rounds, until it knows enough to create its data directory.
 //!
 //! Invariant: a node founds a cluster only if all listed nodes were empty at one moment. Suppose that two of
 //! three nodes have lost their disks, and the third is slow to answer. If a majority of empty nodes sufficed,
@@ -10,11 +11,11 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `empty.rs` | the answers of an empty node |
+//! | `empty.rs` | how an empty node answers the other nodes |
 //! | `round.rs` | one round of questions to the other nodes |
-//! | `decision.rs` | the rules that decide from the answers of a round |
-//! | `rejoin.rs` | asks the leader to put the node in the place of its former incarnation |
-//! | `claims.rs` | notices that the node has founded a cluster alone, while another cluster has it as a member |
+//! | `decision.rs` | the rules that turn a round's answers into a decision |
+//! | `rejoin.rs` | asks the leader to replace the node's former incarnation with the new one |
+//! | `claims.rs` | detects that the node has founded a cluster alone, although it is a member of another cluster |
 
 mod claims;
 mod decision;
@@ -38,24 +39,24 @@ use crate::{Cluster, ClusterId, Identity, Runtime, ServeError};
 /// The pause before the node asks the other nodes for their state again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// The automatic start of a node. This type is for the simulator, and no part of the public
-/// interface: programs use [`crate::ServeOptions::auto`].
+/// Runs the automatic start of a node. This type exists for the simulator, and is not part of the public API.
+/// Programs use [`crate::ServeOptions::auto`].
 pub struct Automatic {
     /// The listed nodes.
     pub cluster: Cluster,
-    /// The address at which the node believes that other nodes reach it, if it knows one.
+    /// The address at which other nodes can reach this node according to its own settings, if known.
     pub address: Option<String>,
-    /// The longest wait for one answer.
+    /// The timeout for each request to another node.
     pub patience: Duration,
-    /// The network of the node.
+    /// Creates the node's transport and connectors.
     pub ports: Arc<dyn TransportFactory>,
     /// The runtime of the node.
     pub runtime: Arc<dyn Runtime>,
 }
 
 impl Automatic {
-    /// Waits until the node knows its cluster, and creates its data directory. Returns `None` if the
-    /// directory has data already. `waits_for` gets the reason for each delay.
+    /// Waits until the node knows its cluster, and creates its data directory. Returns `None` if the directory
+    /// has data already. Whenever the node has to wait, it calls `waits_for` with the reason.
     ///
     /// # Errors
     /// The directory does not exist or cannot be written, or the port is not available.
@@ -75,7 +76,8 @@ impl Automatic {
         Ok(Some(dir.create(&env, configuration).await?))
     }
 
-    /// Answers as an empty node until [`Automatic::find_cluster`] has a result, and returns that.
+    /// Opens the port and answers requests as an empty node, until [`Automatic::find_cluster`] has a result.
+    /// Returns that result.
     pub(super) async fn choose_cluster(
         &self,
         node: NodeId,
@@ -109,7 +111,8 @@ impl Automatic {
         };
         say("answers from the listed nodes".to_owned());
         let mut asker = Asker::new(self, own.id);
-        // The first configuration that the previous round has suggested.
+        // The configuration from the previous round, if its decision was `Found`. A second round must confirm
+        // it.
         let mut suggested = None;
         loop {
             let foundings = empty.foundings();

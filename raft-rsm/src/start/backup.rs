@@ -1,4 +1,4 @@
-//! Lets the state machine verify the database in the backup of a stopped node.
+//! Lets the state machine verify its database when a stopped node is backed up.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::storage::{Inspection, StateFolder, StorageError};
 
 impl Inspection {
     /// Like [`Inspection::back_up`], but `machine` verifies the copy of a [`crate::Database`]: it opens
-    /// the copy, and reads the whole state. This finds the damage that the database itself can notice.
+    /// the copy, and reads the whole state. This finds any damage that the database itself can detect.
     ///
     /// # Errors
     /// Those of [`Inspection::back_up`]. The call also fails if the database is damaged, is too old for
@@ -30,7 +30,7 @@ impl Inspection {
         )
     }
 
-    /// Like [`Inspection::back_up_with`], between the file systems of a test.
+    /// Like [`Inspection::back_up_with`], but on the given file systems. For tests.
     #[doc(hidden)]
     pub fn back_up_between_with(
         machine: &mut impl StateMachine,

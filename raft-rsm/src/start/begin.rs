@@ -1,4 +1,4 @@
-//! Opens or creates the data directory of a node whose caller knows whether it has run before.
+//! Opens or creates a node's data directory, when the caller says whether the node has run before.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,8 @@ use crate::storage::{
 use crate::transport::{BindError, Connector};
 use crate::{Cluster, ClusterId, Incarnation, JoinError, Runtime, StartError, StateMachine};
 
-/// How long a node of a new cluster waits for the other nodes to say whether they know it from an
-/// earlier start. The time is short, because most of the other nodes do not run yet and cannot
-/// answer.
+/// How long a node of a new cluster waits for the other nodes to say whether they know it from an earlier
+/// start. The wait is short, because most of the other nodes are not up yet and cannot answer.
 const RAN_BEFORE_WAIT: Duration = Duration::from_secs(1);
 
 /// Whether a node has run before. Its directory does not show this: after the loss of a disk, it
@@ -40,12 +39,11 @@ pub enum Begin {
     /// cluster.
     #[doc(alias = "restart")]
     Again,
-    /// The first start of a node in a cluster that runs, or the start of a node that has lost its
-    /// disk. The data directory must be empty or absent. The node gets a new incarnation.
+    /// The first start of a node that joins a running cluster, or the start of a node that has lost its disk.
+    /// The data directory must be empty or absent. The node gets a new incarnation.
     ///
-    /// The node waits until a leader contacts it, and neither votes nor starts elections until
-    /// then. A change of membership that names the new incarnation adds the node: see
-    /// [`crate::MembershipChange::AddVoter`].
+    /// The node waits until a leader contacts it, and neither votes nor starts elections until then. To add the
+    /// node, make a membership change with its new incarnation: see [`crate::MembershipChange::AddVoter`].
     Join,
 }
 
@@ -56,17 +54,19 @@ impl Begin {
     /// cluster. If `options.cluster` is `None`, the joining node asks the nodes in `cluster` for
     /// the id through `connector`, for up to ten seconds.
     ///
-    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node asks the
-    /// nodes of `connector`, for up to ten seconds, whether a voter has its entries. If so, it
-    /// removes the damaged data, and gets the entries from the leader once it runs
-    /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start
-    /// fails with [`StorageError::Damaged`], and the directory is unchanged. The start also fails if
-    /// a majority of the nodes in `cluster` answers for another cluster than that of the directory,
-    /// and if the directory is a copy of a node that runs ([`ServeError::Copied`]). For this last
-    /// check, the node must not listen yet.
+    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node spends up to ten
+    /// seconds looking for a voter that has its entries, among the nodes that `connector` knows. If there is
+    /// one, the node removes the damaged data, and gets the entries from the leader after the start
+    /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start fails with
+    /// [`StorageError::Damaged`], and the directory is unchanged.
     ///
-    /// If the files of a [`crate::Database`] are gone, the node rebuilds it in the same way. Only
-    /// [`crate::ServeOptions`] also notices a damaged database, because it has the state machine.
+    /// The start also fails if a majority of the nodes in `cluster` belong to a different cluster than the
+    /// directory, or if the directory is a copy of a running node's directory ([`ServeError::Copied`]). The
+    /// check for a copy dials the node's own address, so call this method before the node starts to listen.
+    ///
+    /// If the files of a [`crate::Database`] are missing, the node rebuilds the database in the same way. This
+    /// method cannot detect a damaged database, because that needs the state machine. [`crate::ServeOptions`]
+    /// can.
     ///
     /// # Errors
     /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
@@ -83,8 +83,8 @@ impl Begin {
         self.storage_for(&mut None::<()>, cluster, options, connector, fs, runtime).await
     }
 
-    /// Like [`Begin::storage`], but a restart also looks at the [`crate::Database`] of `machine`, and
-    /// repairs its loss. The machine is gone afterwards only if it has panicked.
+    /// Like [`Begin::storage`], but a restart also checks the [`crate::Database`] of `machine`, and rebuilds
+    /// the database if it is lost. On return, `machine` is still `Some`, unless the state machine has panicked.
     #[doc(hidden)]
     pub async fn storage_for<M: StateMachine>(
         self,
@@ -134,7 +134,8 @@ impl Begin {
         Ok((id, Configuration::default()))
     }
 
-    /// If a first start has found the data of an earlier run, changes the error to say so.
+    /// If `Anew` or `Join` has failed because the directory holds data from an earlier run, rewrites the error
+    /// to say so.
     pub(super) fn explain(self, mut error: ServeError) -> ServeError {
         if let ServeError::Storage(StorageError::Refused { path, problem }) = &mut error
             && self != Begin::Again
@@ -149,11 +150,12 @@ impl Begin {
     }
 }
 
-/// Returns the cluster of a majority of the listed nodes, if the data of the node `own` may belong to another
-/// cluster. The caller then refuses a directory of another cluster.
+/// Returns the cluster that a majority of the listed nodes belong to, so that the caller can refuse a data
+/// directory from a different cluster.
 ///
-/// `stored` is the cluster id in the data. If it is the id that follows from the list, no node is asked.
-/// Otherwise either the members have changed since the first start, or this is the wrong directory.
+/// `stored` is the cluster id in the directory. If it equals the id that is derived from the list, the
+/// directory is the right one, and the result is `None` without asking any node. Otherwise either the members
+/// have changed since the first start, or this is the wrong directory.
 pub(super) async fn cluster_of_others(
     own: NodeId,
     stored: ClusterId,
@@ -166,7 +168,8 @@ pub(super) async fn cluster_of_others(
     cluster_of_majority(connector, cluster, own, RAN_BEFORE_WAIT).await
 }
 
-/// Opens the data directory of a replica that ran before, and begins to repair its log or its database.
+/// Opens the data directory of a replica that has run before, and begins to repair its log or its database if
+/// necessary.
 async fn reopen<M: StateMachine>(
     machine: &mut Option<M>,
     mut env: Env,
@@ -185,8 +188,8 @@ async fn reopen<M: StateMachine>(
     restart::open(&env, connector).await
 }
 
-/// Runs `work` on a thread that may block, if `machine` has a [`crate::Database`]. The machine is gone
-/// afterwards only if it has panicked.
+/// Runs `work` on a thread that may block, if `machine` has a [`crate::Database`]. On return, `machine` is
+/// still `Some`, unless the state machine has panicked.
 pub(super) async fn with_database<M: StateMachine, T: Send + 'static>(
     machine: &mut Option<M>,
     env: &Env,
@@ -226,8 +229,8 @@ pub enum ServeError {
         /// The other node.
         by: NodeId,
     },
-    /// The data directory is a copy, and its original runs. The copy would join the cluster of the
-    /// original in its place.
+    /// The data directory is a copy, and the original node is still running. If the copy started, it would take
+    /// the original's place in the cluster.
     #[error(
         "the data directory of node {id} is a copy: its incarnation {incarnation} already runs at {address}; to move the node, stop it there first; for a separate cluster with this data, restore a backup"
     )]
@@ -239,7 +242,7 @@ pub enum ServeError {
         /// The address at which the original has answered.
         address: String,
     },
-    /// The process may open too few files to run a node. The failed start has changed nothing.
+    /// The process's limit on open files is too low to run a node. The failed start has changed nothing.
     #[error(
         "the process may open only {limit} files, and a node needs at least {needed}; raise the limit on open files (`ulimit -n`)"
     )]
@@ -250,8 +253,8 @@ pub enum ServeError {
         /// The lowest limit with which a node starts.
         needed: usize,
     },
-    /// The other nodes would refuse the certificate of this node, whichever authorities they trust.
-    /// The failed start has changed nothing.
+    /// The other nodes would refuse this node's certificate, no matter which certificate authorities they
+    /// trust. The failed start has changed nothing.
     #[error("{problem}")]
     #[non_exhaustive]
     Certificate {
@@ -275,7 +278,7 @@ pub enum ServeError {
     #[error("cannot use `{feature}`: {problem}")]
     #[non_exhaustive]
     Unsupported {
-        /// The name of the feature, usually that of its method in the options.
+        /// The name of the feature, which is usually the name of the method that sets it in the options.
         feature: &'static str,
         /// The reason and the remedy.
         problem: String,

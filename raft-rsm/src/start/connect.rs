@@ -26,12 +26,12 @@ use crate::{Addresses, Client, ClientOptions, Cluster, ClusterId, Runtime, State
 /// # }
 /// ```
 ///
-/// The list does not have to contain all members or their ids. Before its first request, the client
-/// asks the listed nodes for them. So one running node suffices.
+/// The list does not have to contain all members, or their ids. Before its first request, the client asks the
+/// listed nodes for the full membership. So it is enough that one listed node is up.
 ///
-/// A plain address may also be that of a TCP load balancer, or a name with several IP addresses. If
-/// the client cannot reach the members at their own addresses, it dials the plain address until the
-/// wanted node answers. With TLS, the certificates of the nodes must also name the listed host.
+/// An address without a node id may also belong to a TCP load balancer, or be a name with several IP addresses.
+/// If the client cannot reach the members at their own addresses, it dials that address repeatedly until the
+/// right node answers. With TLS, the nodes' certificates must also be valid for the listed host name.
 #[derive(Clone)]
 pub struct ConnectOptions {
     addresses: Addresses,
@@ -58,8 +58,8 @@ impl ConnectOptions {
         }
     }
 
-    /// Restricts the client to the nodes of this cluster. Default: `None`, with which the client uses
-    /// the cluster of the majority of its addresses.
+    /// Restricts the client to the nodes of this cluster. Default: `None`, which means the cluster that most of
+    /// the listed addresses belong to.
     #[must_use]
     pub fn cluster_id(mut self, id: impl Into<Option<ClusterId>>) -> ConnectOptions {
         self.cluster = id.into();
@@ -74,8 +74,8 @@ impl ConnectOptions {
     }
 
     /// Sets [`ClientOptions::call_timeout`], the longest wait for one node. Default: 1 s.
-    /// [`ConnectOptions::connect`] lowers it to the deadline, and raises
-    /// [`TcpLimits::connect_timeout`] to it, if necessary.
+    /// If necessary, [`ConnectOptions::connect`] caps this timeout at the deadline, and raises
+    /// [`TcpLimits::connect_timeout`] to at least this timeout.
     #[must_use]
     pub fn call_timeout(mut self, timeout: Duration) -> ConnectOptions {
         self.options.call_timeout = timeout;
@@ -111,7 +111,7 @@ impl ConnectOptions {
         self
     }
 
-    /// Runs the client on a tokio runtime, with the sockets of tokio. Within tokio, the handle is
+    /// Runs the client on a tokio runtime, with tokio's sockets. From within a tokio task, pass
     /// `tokio::runtime::Handle::current()`.
     #[cfg(feature = "tokio")]
     #[must_use]
@@ -166,7 +166,7 @@ impl std::fmt::Debug for ConnectOptions {
 /// [`ConnectOptions`] supersedes this function, which remains supported.
 ///
 /// `cluster` does not have to contain all members, because the client learns the others. If the
-/// listed nodes belong to several clusters, the client uses the cluster of their majority.
+/// listed nodes belong to several clusters, the client uses the one that most of them belong to.
 #[must_use]
 pub fn connect<M: StateMachine>(cluster: &Cluster) -> Client<M> {
     ConnectOptions::new(cluster).connect()

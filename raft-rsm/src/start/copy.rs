@@ -1,4 +1,4 @@
-//! Refuses to start a copy of a data directory while the original runs.
+//! Refuses to start from a copy of a data directory while the original node is running.
 //!
 //! The copy would look like a node that has moved: it would dial the addresses in its configuration,
 //! and the nodes there would take it for the original.
@@ -12,11 +12,12 @@ use crate::codec::protocol;
 use crate::transport::Connector;
 use crate::{Cluster, Identity, ServeError, Storage};
 
-/// The longest wait for the original. Usually no process listens at the address, which shows at once.
+/// How long to wait for the original's answer. Usually no process listens at the address, and the connection
+/// fails at once.
 pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// Asks the address that the configuration in `storage` records for the node. The node must not
-/// listen yet.
+/// Fails if this incarnation already answers at the node's address, as recorded in the configuration in
+/// `storage`. Call this before the node starts to listen, or it would take itself for the original.
 pub(super) async fn refuse_copy(
     own: Identity,
     storage: &dyn Storage,

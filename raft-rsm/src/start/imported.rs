@@ -1,4 +1,4 @@
-//! Creates a data directory whose state has not come from a log.
+//! Creates a data directory from an imported state, which was not built by applying a log.
 
 use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
@@ -19,8 +19,9 @@ use crate::storage::{FileStorage, FileStorageOptions, Inspection, StorageError};
 use crate::{ClusterId, Runtime, SnapshotView, Storage, block_on, versions};
 
 impl Inspection {
-    /// Writes a backup whose only content is a snapshot of a machine in `version`. The absent directory `scratch`
-    /// gets a second copy.
+    /// Writes a backup to `to` that contains only a snapshot of `view`, at state machine version `version`. The
+    /// data is first written to the directory `scratch`, which must not exist yet, and is left there as a
+    /// second copy.
     ///
     /// # Errors
     /// One of the two directories is not empty, or cannot be written.

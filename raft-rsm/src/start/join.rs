@@ -1,4 +1,4 @@
-//! The requests of a node to the other nodes before it starts.
+//! The requests that a node sends to the other nodes before it starts.
 //!
 //! A node that joins a running cluster asks for the id of the cluster. So the operator does not
 //! have to copy the id, and cannot copy a wrong one. A node of a new cluster asks whether another
@@ -14,8 +14,9 @@ use crate::transport::Connector;
 use crate::transport::request::{identify, status_of};
 use crate::{Cluster, ClusterId, Incarnation, Runtime};
 
-/// How long a joining node waits for the other nodes to answer with the id of their cluster. If the
-/// first name server does not answer, many systems ask the second one after five seconds.
+/// How long a joining node waits for the other nodes to answer with the id of their cluster. This must allow
+/// for a slow DNS lookup: if the first name server does not answer, many systems ask the second one only after
+/// five seconds.
 const CLUSTER_ID_WAIT: Duration = Duration::from_secs(10);
 
 /// The pause before a joining node asks the other nodes again.
@@ -56,8 +57,8 @@ pub enum JoinError {
     },
 }
 
-/// Asks all nodes of `cluster` except `own` for the id of their cluster, at the same time. One
-/// answer is enough. `patience` is the longest wait for each answer.
+/// Asks all nodes of `cluster` except `own` for their cluster id, concurrently. One answer is enough.
+/// `patience` is the timeout for each answer.
 ///
 /// [`crate::ServeOptions::auto`] supersedes this function, which remains supported.
 ///
@@ -111,8 +112,8 @@ pub(super) async fn wait_for_cluster(
     }
 }
 
-/// Returns the cluster to which a majority of the nodes in `cluster` belong. The node `own` is not
-/// asked, and never belongs to the majority.
+/// Returns the cluster that a majority of the nodes in `cluster` belong to. The node `own` is not asked, so it
+/// counts towards the total but never towards the majority.
 pub(crate) async fn cluster_of_majority(
     connector: &dyn Connector,
     cluster: &Cluster,
@@ -122,7 +123,7 @@ pub(crate) async fn cluster_of_majority(
     let others = cluster.addresses().filter(|(id, _)| *id != own);
     let answers = join_all(others.map(|(_, address)| identify(connector, address, patience))).await;
     let ids = || answers.iter().flatten().map(|identity| identity.cluster);
-    // A majority of all listed nodes, which are those that were asked and `own`.
+    // The total is the nodes that were asked, plus one for `own`.
     ids().find(|id| ids().filter(|other| other == id).count() * 2 > answers.len() + 1)
 }
 
@@ -145,9 +146,9 @@ pub(crate) async fn known_already(
         }
         let status = status_of(connector, other, patience).await?;
         let member = status.configuration.member(own)?;
-        // `id` usually follows from the list of nodes. But after an automatic founding or a recovery, the
-        // running cluster has another id. So the answer of a node with another cluster id counts too, if that
-        // node's configuration has `own` at the listed address.
+        // `id` is usually derived from the list of nodes. But after an automatic founding or a recovery, the
+        // running cluster has a different id. So an answer with a different cluster id is accepted too,
+        // provided that its configuration has `own` at the listed address.
         if identity.cluster != id && cluster.address(own) != Some(&member.address) {
             return None;
         }

@@ -1,5 +1,5 @@
-//! The start that [`crate::ServeOptions`] describes: opens the storage and the connections of a node, and
-//! launches its replica.
+//! Starts a node as its [`crate::ServeOptions`] describe: opens the storage and the connections, and launches
+//! the replica.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::{
 /// An automatic start waits at least this long for an answer, even with a short election timeout.
 const PATIENCE_MIN: Duration = Duration::from_secs(1);
 
-/// The shortest pause before a start tries again on a full disk.
+/// The minimum pause before a start is retried after it has failed on a full disk.
 const OPEN_AGAIN: Duration = Duration::from_millis(500);
 
 pub(super) struct Start {
@@ -56,7 +56,7 @@ impl Opened {
 }
 
 impl Start {
-    /// Returns when the replica runs or begins to wait.
+    /// Returns as soon as the replica is running, or the start has to wait for other nodes or for disk space.
     pub(super) async fn run<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
         let runtime = Arc::clone(&self.connections.runtime);
         let mut starting = Starting::new(self.options.clone(), &machine, &runtime)?;
@@ -85,8 +85,8 @@ impl Start {
         Ok(raft)
     }
 
-    /// Finds the errors that an automatic start would otherwise report only after its wait. `has_state`
-    /// tells whether the machine has opened a database with a state.
+    /// Detects errors early that an automatic start would otherwise report only after waiting for its cluster.
+    /// `has_state` says whether the state machine has opened a database that already contains a state.
     fn check_automatic<M: StateMachine>(
         &self,
         starting: &Starting<M>,
@@ -157,7 +157,8 @@ impl Start {
         let others = Some(self.connections.connector(Some(identity.cluster)));
         let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
         starting.launch(machine, storage, transport, Arc::clone(runtime), others).await?;
-        // An automatic node keeps its wait for the cluster, until `keep_place` finds that it is a member.
+        // After an automatic start, `waits_for` stays set until `keep_place` sees that the node is a member.
+        // But a wait for disk space is over in any case.
         let has_waited_for_room = raft.wait_kind() == Some(WaitKind::Room);
         if self.begin.is_some() || has_waited_for_room {
             raft.set_waits_for(None);
@@ -169,7 +170,7 @@ impl Start {
         Ok(())
     }
 
-    /// Opens or creates the data directory, and waits while the disk has no room for that.
+    /// Opens or creates the data directory, and keeps retrying while the disk is full.
     async fn open_with_room<M: StateMachine>(
         &self,
         machine: &Mutex<Option<M>>,
@@ -186,8 +187,8 @@ impl Start {
             let open = || self.open(begin, machine, automatic, &waits_for);
             match retry_while_held(runtime, is_locked, open).await {
                 Err(ServeError::Storage(error)) if error.is_full() => {
-                    // The text of the error ends with a remedy for a start that has failed, after the first
-                    // semicolon. This start only waits, so that remedy is replaced.
+                    // After its first semicolon, the error message says what to do about a failed start. This
+                    // start has not failed and is only waiting, so that advice is replaced.
                     let text = with_causes(&error);
                     let problem = text.split("; ").next().unwrap_or(&text);
                     let text = format!("room on the disk ({problem}); free some space");
@@ -200,7 +201,7 @@ impl Start {
             if [IDENTITY, OWNER].iter().any(|name| self.storage.dir.join(name).exists()) {
                 begin = begin.map(|_| Begin::Again);
             }
-            // An attempt reads all data, so a long attempt is followed by a long pause.
+            // Each attempt reads all data, which can be slow. So pause at least as long as the attempt took.
             runtime.sleep(OPEN_AGAIN.max(runtime.now().saturating_sub(began_at))).await;
         }
     }

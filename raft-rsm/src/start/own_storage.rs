@@ -1,5 +1,5 @@
-//! Opens or creates a storage of the user. The decisions are those of `begin.rs`, `auto.rs` and
-//! `restart.rs`; `storage/own.rs` has the files.
+//! Opens or creates a user-defined storage. It follows the same rules as `begin.rs`, `auto.rs` and
+//! `restart.rs`. The files in the data directory are handled by `storage/own.rs`.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ use crate::{Automatic, Begin, Cluster, Identity, Incarnation, Runtime, ServeErro
 const NO_SOURCE: &str = "no voter that answers can replace it; start the other nodes, and then this \
                          one; if there are none, or they elect no leader, restore a backup";
 
-/// The start of a storage of the user. This type is for the simulator, and no part of the public
-/// interface: programs use [`crate::ServeOptions::own_storage`].
+/// Opens or creates a user-defined storage when a node starts. This type exists for the simulator, and is not
+/// part of the public API. Programs use [`crate::ServeOptions::own_storage`].
 ///
-/// After each method, `machine` is gone only if it has panicked.
+/// When a method returns, its `machine` argument is still `Some`, unless the state machine has panicked.
 pub struct OwnStart<'a> {
-    /// The data directory and its node.
+    /// The path of the data directory, the node's id, and the other storage options.
     pub options: FileStorageOptions,
-    /// The file system of that directory.
+    /// The file system that holds the data directory.
     pub fs: Arc<dyn FileSystem>,
     /// The runtime of the node.
     pub runtime: Arc<dyn Runtime>,
@@ -31,12 +31,13 @@ pub struct OwnStart<'a> {
     pub factory: Arc<dyn StorageFactory>,
     /// The listed nodes.
     pub cluster: &'a Cluster,
-    /// Calls these nodes.
+    /// The connector for requests to the listed nodes.
     pub others: &'a dyn Connector,
 }
 
 impl OwnStart<'_> {
-    /// Opens the storage, or waits for the cluster and creates it.
+    /// Runs an automatic start: opens the storage if it has data. Otherwise waits until the node knows its
+    /// cluster, and then creates the storage.
     ///
     /// # Errors
     /// The data cannot be used.
@@ -112,8 +113,8 @@ impl OwnStart<'_> {
                 let nodes = other_nodes(own, &loss.members, others)?;
                 await_source(&nodes, (own, loss.last, &loss.error), others, &*self.runtime).await
             };
-            // The advice from `await_source` is replaced. It tells the operator to run `recover`, which cannot
-            // read a storage of the user.
+            // Replace the advice from `await_source`. It would tell the operator to run `recover`, which cannot
+            // read a user-defined storage.
             if source.await.is_err() {
                 return Err(loss.error.with_advice(NO_SOURCE).into());
             }

@@ -39,9 +39,9 @@ pub(super) async fn open(
         Opened::Intact(storage) => return Ok(storage),
         Opened::Damaged(damage) => damage,
     };
-    // At least entry 1 counts as lost, even if the log was empty. An empty log still has a configuration, and
-    // the repair may remove that configuration. A node without a configuration votes only if it knows that it
-    // has lost an entry. So without a lost entry, this node would stop voting.
+    // Treat at least entry 1 as lost, even if the log had no entries. Such a log still has a configuration,
+    // which the repair may remove. A node without a configuration votes only if it knows that it has lost an
+    // entry. So if no entry were marked as lost, this node would stop voting.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
     let own = damage.identity();
     let last = damage.last;
@@ -74,7 +74,8 @@ pub(crate) fn other_nodes(
     )
 }
 
-/// Waits for a voter that can replace a log that ended with `last`. The error is advice for the operator.
+/// Waits for a voter that has the entries of the damaged log, whose last entry was `last`. The error is advice
+/// for the operator.
 pub(crate) async fn await_source(
     others: &[NodeId],
     (own, last, damage): (Identity, EntryId, &StorageError),
@@ -94,7 +95,8 @@ pub(crate) async fn await_source(
     Ok(())
 }
 
-/// Returns the first of the nodes `others` that can replace a log that ended with `last`.
+/// Returns the first node in `others` to report that it has the entries of the damaged log, whose last entry
+/// was `last`.
 async fn find_source(
     others: &[NodeId],
     own: Identity,

@@ -104,8 +104,8 @@ impl ServeOptions {
         self
     }
 
-    /// Changes the options of the replica's storage, except its node id. With
-    /// [`FileStorageOptions::cluster`], the replica takes part in no other cluster.
+    /// Changes the replica's storage options, except its node id. If you set [`FileStorageOptions::cluster`],
+    /// the replica takes part only in that cluster.
     #[must_use]
     pub fn storage(mut self, change: impl FnOnce(&mut FileStorageOptions)) -> ServeOptions {
         change(&mut self.storage);
@@ -114,9 +114,9 @@ impl ServeOptions {
     }
 
     /// Sets [`raft_core::Options::election_timeout`]. Default: 500 ms. The options
-    /// [`raft_core::Options::write_stall_max`] and [`TcpLimits::place_held`] must be at least as
-    /// long, and [`TcpLimits::connect_timeout`] a fifth as long, so [`ServeOptions::serve`] raises
-    /// them if necessary.
+    /// [`raft_core::Options::write_stall_max`] and [`TcpLimits::place_held`] must be at least as long as this
+    /// timeout, and [`TcpLimits::connect_timeout`] must be at least a fifth of it. [`ServeOptions::serve`]
+    /// raises them if necessary.
     #[must_use]
     pub fn election_timeout(mut self, timeout: Duration) -> ServeOptions {
         self.options.core.election_timeout = timeout;
@@ -162,12 +162,13 @@ impl ServeOptions {
         self
     }
 
-    /// Keeps the log and the snapshots in a [`Storage`](crate::Storage) of your own. The replica still
-    /// needs its data directory, and the [guide](crate::guide::embedding#what-each-plug-in-keeps) lists the
-    /// features that it keeps.
+    /// Keeps the log and the snapshots in a [`Storage`](crate::Storage) of your own. The replica still needs
+    /// its data directory. The [guide](crate::guide::embedding#what-each-plug-in-keeps) lists the features that
+    /// remain available.
     ///
-    /// If the directory has the library's own files, as after a restore, the replica moves their contents
-    /// into your storage. To return to these files, restore a backup, or let the node join again.
+    /// If the directory contains the built-in storage's files, for example after a restore, the replica moves
+    /// their contents into your storage. To switch back to the built-in storage, restore a backup, or let the
+    /// node join again.
     #[must_use]
     pub fn own_storage(mut self, factory: impl StorageFactory) -> ServeOptions {
         self.own_storage = Some(Arc::new(factory));
@@ -176,8 +177,8 @@ impl ServeOptions {
 
     /// Runs the replica on this runtime. Its TCP sockets get a thread of their own.
     ///
-    /// By default, the replica starts its own threads. Its driver then shares a thread with its sockets,
-    /// which saves switches of threads. On a runtime that is given here, the two never share a thread, not
+    /// By default, the replica starts its own threads. Its driver then shares a thread with its sockets, which
+    /// saves thread switches. If you set a runtime here, the driver and the sockets never share a thread, not
     /// even on a [`crate::runtime::ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ServeOptions {
@@ -185,7 +186,7 @@ impl ServeOptions {
         self
     }
 
-    /// Runs the replica on a tokio runtime, with the sockets of tokio. Within tokio, the handle is
+    /// Runs the replica on a tokio runtime, with tokio's sockets. From within a tokio task, pass
     /// `tokio::runtime::Handle::current()`.
     #[cfg(feature = "tokio")]
     #[must_use]
@@ -243,7 +244,7 @@ impl std::fmt::Debug for ServeOptions {
 /// [`ServeOptions::auto`] supersedes this function, which remains supported.
 ///
 /// At the first start, all nodes in `cluster` become voters. Later, the replica reads the members
-/// from its log, and `cluster` only gives the address to listen on and addresses of other nodes. A
+/// from its log, and uses `cluster` only for its own listen address and the other nodes' addresses. A
 /// replica that [joins](Begin::Join) asks the other nodes in `cluster` for the id of their cluster.
 ///
 /// # Errors

@@ -1,5 +1,5 @@
-//! The connections of a node or a host: over its own port, over the streams of the application, or
-//! over a transport of the user.
+//! Sets up the connections of a node or a host: over its own TCP port, over the application's streams, or over
+//! a user-defined transport.
 //!
 //! Nodes and hosts both start through [`Sockets::prepare`], so they have the same checks.
 
@@ -25,12 +25,11 @@ use crate::transport::{
 };
 use crate::{Cluster, ClusterId, Identity, Quoted, Runtime, ServeError, Transport, check_address};
 
-/// How long a starting node waits for the process of its previous run to release the directory or
-/// the port. The kernel needs some milliseconds to end a killed process, and longer if the process
-/// has much memory.
+/// How long a starting node waits for its previous process to release the directory or the port. The kernel
+/// needs a few milliseconds to clean up a killed process, and longer if the process used a lot of memory.
 const RELEASED_WITHIN: Duration = Duration::from_secs(1);
 
-/// The pause before a node looks up its own name again.
+/// The pause between attempts to resolve the node's own host name.
 const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
 
 /// The settings of a node's connections.
@@ -42,7 +41,7 @@ pub(crate) struct Sockets {
     pub(crate) listen: Option<String>,
     pub(crate) advertise: Option<String>,
     pub(crate) limits: TcpLimits,
-    /// `None` means an event loop on threads of the library.
+    /// `None` selects the default: an event loop on the library's own threads.
     pub(crate) runtime: Option<RuntimeKind>,
     pub(crate) tls: MaybeTls,
     pub(crate) streams: Option<Streams>,
@@ -62,7 +61,7 @@ pub(crate) enum RuntimeKind {
 pub(crate) struct Prepared {
     pub(crate) sockets: Sockets,
     pub(crate) runtime: Arc<dyn Runtime>,
-    /// The runtime, if it is the default one.
+    /// The same object as `runtime` if that is the default event loop, and otherwise `None`.
     pub(crate) event_loop: Option<EventLoop>,
     network: Network,
 }
@@ -95,12 +94,12 @@ impl Sockets {
         }
     }
 
-    /// Raises the limits that a long election timeout would otherwise contradict.
+    /// Raises the connection timeouts that would be too short for this election timeout.
     pub(crate) fn fit_to(&mut self, election_timeout: Duration) {
         let limits = &mut self.limits;
         limits.place_held = limits.place_held.max(election_timeout);
-        // A new connection takes a round trip. The election timeout should be about ten round trips, so a fifth
-        // of it allows two.
+        // Opening a connection takes one round trip. The election timeout should be about ten round trips, so a
+        // fifth of it leaves time for two.
         limits.connect_timeout = limits.connect_timeout.max(election_timeout / 5);
     }
 
@@ -210,8 +209,8 @@ impl Prepared {
         bound.map(drop).map_err(|source| self.sockets.cannot_listen(source))
     }
 
-    /// Waits until the name in the listen address belongs to this machine. An orchestrator may
-    /// publish the name only after it has started the process.
+    /// Waits until the host name in the listen address resolves to this machine. An orchestrator may publish
+    /// the DNS record only after it has started the process.
     pub(crate) async fn wait_for_own_name(&self, waits_for: &(dyn Fn(String) + Sync)) {
         let Some(address) = self.port() else { return };
         if address.parse::<SocketAddr>().is_ok() || check_address(address).is_err() {

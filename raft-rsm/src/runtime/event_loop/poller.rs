@@ -21,11 +21,11 @@ use crate::sync::lock;
 /// A round serves at most this many sockets, so that it stays short. The next round serves the others.
 pub(super) const EVENTS_MAX: usize = 256;
 
-/// The token of the events by which [`Poller::interrupt`] ends a wait. The tokens of sockets are greater.
+/// The token of the event that [`Poller::interrupt`] uses to end a wait. All socket tokens are greater.
 const INTERRUPTION: Token = Token(0);
 
 pub(super) struct Poller {
-    /// The thread of the loop holds this lock while it waits.
+    /// The loop's thread holds this lock while it waits for events.
     poll: Mutex<mio::Poll>,
     registry: Registry,
     interruption: mio::Waker,
@@ -33,7 +33,7 @@ pub(super) struct Poller {
     next_token: AtomicUsize,
 }
 
-/// A non-blocking socket whose events the loop reports.
+/// A non-blocking socket that is registered with an event loop.
 pub(crate) struct Registered<S: Source> {
     pub(crate) socket: S,
     event_loop: EventLoop,
@@ -41,7 +41,7 @@ pub(crate) struct Registered<S: Source> {
     readiness: Arc<Mutex<Readiness>>,
 }
 
-/// Only one task at a time may wait for each side of a socket.
+/// The read side or the write side of a socket. Only one task at a time may wait on each side.
 #[derive(Copy, Clone)]
 pub(crate) enum Side {
     Read,
@@ -50,7 +50,7 @@ pub(crate) enum Side {
 
 #[derive(Default)]
 struct Readiness {
-    /// The index is a [`Side`].
+    /// Indexed by [`Side`].
     sides: [Waiter; 2],
     /// Whether the connection has ended. No further event follows then, so a task must not wait for one, even
     /// after it has read all data. Instead, its next call on the socket returns the end of the stream or an
@@ -60,7 +60,7 @@ struct Readiness {
 
 #[derive(Default)]
 struct Waiter {
-    /// Whether the next call must wait for an event.
+    /// Whether the task must wait for an event before its next call on the socket.
     must_wait: bool,
     waker: Option<Waker>,
 }
@@ -122,8 +122,8 @@ impl EventLoop {
         self.register_with(socket, Readiness::default())
     }
 
-    /// Adds a socket that is being connected, so that its first write waits for an event. On Windows, only this
-    /// event tells that the connection exists.
+    /// Adds a socket that is still connecting. Its first write waits for an event, because on Windows only that
+    /// event shows that the connection is established.
     pub(crate) fn register_connecting<S: Source>(&self, socket: S) -> io::Result<Registered<S>> {
         let mut readiness = Readiness::default();
         readiness.sides[Side::Write as usize].must_wait = true;
@@ -143,10 +143,11 @@ impl EventLoop {
 }
 
 impl<S: Source> Registered<S> {
-    /// Makes `call` if the socket may be ready. If the call would block, the next event wakes the task.
+    /// Runs `call` on the socket, unless the socket is known not to be ready. If the call would block, returns
+    /// `Pending`, and the next event wakes the task.
     ///
-    /// `is_drained` returns whether a result shows that the next call would block, as a short read does. The
-    /// task then waits for an event without making that call.
+    /// `is_drained` tells from a result, such as a short read, that the next call would block. The next poll
+    /// then skips that call, and waits for an event right away.
     pub(crate) fn poll<T>(
         &self,
         side: Side,
@@ -183,7 +184,7 @@ impl<S: Source> Registered<S> {
         std::mem::replace(&mut waiter.must_wait, true)
     }
 
-    /// Lets the next [`Registered::poll`] make its call, even without an event.
+    /// Lets the next [`Registered::poll`] try the socket without waiting for an event.
     pub(crate) fn assume_ready(&self, side: Side) {
         lock(&self.readiness).sides[side as usize].must_wait = false;
     }

@@ -14,14 +14,14 @@ use futures::future::BoxFuture;
 use super::Shared;
 use crate::sync::lock;
 
-/// The flag of a task that must be polled again.
+/// Set when the task has been woken, and must be polled again.
 const WOKEN: u8 = 1;
-/// The flag of a task that a thread polls, or that has ended. Such a task does not enter the queue.
+/// Set while a thread is polling the task, and after the task has ended. A wake-up does not queue such a task.
 const TAKEN: u8 = 2;
 
 pub(super) struct Task {
     pub(super) id: u64,
-    /// `None` while a thread polls the future, and after its end.
+    /// `None` while a thread is polling the future, and after the future has completed.
     future: Mutex<Option<BoxFuture<'static, ()>>>,
     flags: AtomicU8,
     shared: Arc<Shared>,

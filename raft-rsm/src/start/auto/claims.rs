@@ -1,9 +1,10 @@
-//! Notices that a node has founded a cluster alone, while another cluster has it as a member. The node's
-//! status then shows a wait, so that it does not count as ready.
+//! Detects that a node has founded a cluster alone, although it is a member of another cluster. The node then
+//! sets `Status::waits_for`, so that it does not count as ready.
 //!
-//! Suppose that a cluster has grown from this node alone, and that the node's list still names only itself.
-//! After the loss of its disk, the node founds a second cluster, which lacks all data. Its former peers still
-//! connect to it, which reveals their *claim* on the node.
+//! Suppose that a cluster began with only this node and has grown since, but the node's list still contains
+//! only the node itself. If the node loses its disk, it founds a second cluster, which has none of the data.
+//! Its former peers keep dialling it, and so reveal that they still consider it a member. This file calls that
+//! a *claim*.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,15 +18,16 @@ use super::rejoin::{LOOK_AGAIN, all_members};
 use crate::replica::wait::Wait;
 use crate::{Cluster, Identity, Raft, StateMachine, Status};
 
-/// How long a claim lasts after the other cluster has last connected. Its nodes connect more often than this.
+/// How long a claim stays in effect after the other cluster's last connection attempt. That cluster's nodes
+/// retry at shorter intervals, so the claim does not expire while they are up.
 const CLAIM_LASTS: Duration = Duration::from_secs(30);
 
-/// The reason why the node is not ready, and until when it holds.
+/// The current claim, if any: the reason why the node is not ready, and the time at which the claim expires.
 #[derive(Default)]
 pub(super) struct Claim(Option<(String, Duration)>);
 
 impl Claim {
-    /// Returns the wait that the status must show while another cluster has this node as a member.
+    /// Returns the reason to show in `Status::waits_for`, or `None` if no other cluster claims this node.
     pub(super) fn check<M: StateMachine>(
         &mut self,
         raft: &Raft<M>,
@@ -47,9 +49,9 @@ impl Claim {
     }
 }
 
-/// Whether the node is the only member of a cluster that it has founded, which shows in the cluster id: a
+/// Whether the node is the only member of a cluster that it has founded. The cluster id reveals this, because a
 /// founder derives the id from the first configuration. A recovered node is alone too, and its former peers
-/// also connect to it. But its cluster id does not follow from its configuration, so it does not count.
+/// also dial it. But its cluster id is not derived from its configuration, so the result is `false` for it.
 fn is_sole_founder(status: &Status, own: Identity) -> bool {
     let members = &status.configuration;
     let listed = Cluster::new(members.voters().iter().map(|it| (it.id, it.address.as_str())));
@@ -59,7 +61,8 @@ fn is_sole_founder(status: &Status, own: Identity) -> bool {
 }
 
 impl Automatic {
-    /// Starts the check on a node that does not call [`Automatic::keep_place`], which includes it.
+    /// Starts a task that checks for claims. A node that calls [`Automatic::keep_place`] does not need it,
+    /// because that method's task does the same check.
     pub(crate) fn watch_claims<M: StateMachine>(self, raft: Raft<M>, own: Identity) {
         if !is_sole_founder(&raft.status(), own) {
             return;

@@ -1,4 +1,4 @@
-//! The rules by which an empty node decides from the answers of one round.
+//! The rules by which an empty node turns the answers from one round into a decision.
 
 use raft_core::{Configuration, Member, NodeId, Role};
 
@@ -7,7 +7,7 @@ use crate::codec::refusal::Symptom;
 use crate::identity::hash;
 use crate::{Cluster, ClusterId, Incarnation, Status};
 
-/// The node that decides.
+/// What the deciding node knows about itself.
 pub(super) struct Own<'a> {
     pub(super) id: NodeId,
     pub(super) incarnation: Incarnation,
@@ -22,9 +22,9 @@ pub(super) struct Own<'a> {
 pub(super) enum Decision {
     /// The node belongs to this cluster, and its log begins with this configuration.
     Join(ClusterId, Configuration),
-    /// All listed nodes are empty, and this node is the founder. This is the first configuration.
+    /// All listed nodes are empty, and this node must found the cluster, with this first configuration.
     Found(Configuration),
-    /// The node stays empty for now. The text names what it waits for.
+    /// The node stays empty for now. The text says what it is waiting for.
     Wait(String),
 }
 
@@ -63,8 +63,8 @@ impl Own<'_> {
         self.first_configuration(round).map_or_else(Decision::Wait, Decision::Found)
     }
 
-    /// Returns the leader whose configuration has the id and the address of this node, with its
-    /// cluster. The error says what the node waits for.
+    /// Finds a leader whose configuration contains this node's id at this node's address. Returns the leader's
+    /// cluster and status. The error says what the node is waiting for.
     pub(super) fn leader_with_place<'r>(
         &self,
         round: &'r Round,
@@ -149,7 +149,7 @@ impl Own<'_> {
         Some(Configuration::of_members(voters?, [], []))
     }
 
-    /// Returns the other nodes that have data, unless they are outside the pinned cluster.
+    /// Returns the other nodes that have data. If a cluster is pinned, nodes of other clusters are left out.
     fn running<'r>(&self, round: &'r Round) -> impl Iterator<Item = (ClusterId, &'r Status)> {
         let own = self.incarnation;
         let pinned = self.pinned;
@@ -170,22 +170,22 @@ impl Own<'_> {
         }
     }
 
-    /// Returns the listed address of this node, if another process answers there with its id.
+    /// Returns this node's listed address if a different process with the same node id answers there.
     fn address_of_rival<'r>(&self, round: &'r Round) -> Option<&'r str> {
         let (address, incarnation) = self.at_listed_address(round)?;
         (incarnation != self.incarnation).then_some(address)
     }
 
-    /// Whether other nodes find this node at `address`. Behind a router, a node may be unable to
-    /// reach itself, so its own setting counts too. An empty address means that the transport finds
-    /// nodes by their id.
+    /// Whether other nodes reach this node at `address`. This is so if the node has reached itself there.
+    /// Behind a router, a node may be unable to reach itself, so its configured address is accepted too. An
+    /// empty address always matches, because it means that the transport finds nodes by their id.
     fn is_at(&self, address: &str, round: &Round) -> bool {
         address.is_empty()
             || self.address == Some(address)
             || self.at_listed_address(round) == Some((address, self.incarnation))
     }
 
-    /// Describes those answers of the other nodes that `is_wanted` selects.
+    /// Describes the other nodes' answers for the operator, leaving out those that `is_wanted` rejects.
     fn describe(&self, round: &Round, is_wanted: impl Fn(&Answer) -> bool) -> String {
         let others = round.iter().filter(|(id, (_, answer))| **id != self.id && is_wanted(answer));
         let texts = others.map(|(id, (address, answer))| match answer {

@@ -1,4 +1,4 @@
-//! The answers of a node that has no data yet.
+//! How a node that has no data yet answers the other nodes.
 
 use std::sync::Mutex;
 
@@ -13,14 +13,14 @@ use crate::transport::{Inbox, Packet, Reply, Service};
 use crate::versions::FIRST;
 use crate::{ClusterId, Incarnation, Principal};
 
-/// The body of a request of the kind [`Kind::IsEmpty`].
+/// The body of a [`Kind::IsEmpty`] request.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Question {
-    /// Whether the asking node founds a cluster if all nodes are still empty.
+    /// Whether the asking node will found a cluster if this round shows that all nodes are still empty.
     pub(super) founds: bool,
 }
 
-/// The answer of an empty node to a [`Question`].
+/// An empty node's answer to a [`Question`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Empty {
     /// The incarnation that its data directory will have.
@@ -37,7 +37,7 @@ impl Empty {
     }
 }
 
-/// Serves the port of an empty node.
+/// Handles the requests that arrive at an empty node's port.
 pub(super) struct EmptyNode {
     state: Mutex<State>,
 }
@@ -60,18 +60,19 @@ impl EmptyNode {
         text.clone_into(&mut lock(&self.state).waits_for);
     }
 
-    /// Returns the argument for [`EmptyNode::leave`]. Call this before asking the other nodes.
+    /// Returns how many questions from a founder this node has answered. Call this before asking the other
+    /// nodes, and pass the result to [`EmptyNode::leave`].
     pub(super) fn foundings(&self) -> u64 {
         lock(&self.state).foundings
     }
 
     /// Stops answering that the node is empty, so that it can create its data directory.
     ///
-    /// Returns `false` if this node has answered a founder since the call of [`EmptyNode::foundings`]. The node
-    /// must then discard the answers that it has collected meanwhile. Suppose that one of them was delayed, and
-    /// comes from a cluster whose nodes have all lost their disks since. The founder begins a new cluster,
-    /// because it has found all nodes empty. If this node acted on the delayed answer, it would revive the old
-    /// cluster beside the new one.
+    /// Returns `false` if this node has answered a founder since the call to [`EmptyNode::foundings`]. The node
+    /// must then discard the answers that it has collected meanwhile. Suppose that one of these answers was
+    /// delayed, and that all nodes of the cluster that sent it have lost their disks since. The founder finds
+    /// all nodes empty, and creates a new cluster. If this node acted on the delayed answer, it would revive
+    /// the old cluster alongside the new one.
     pub(super) fn leave(&self, foundings: u64) -> bool {
         let mut state = lock(&self.state);
         state.foundings == foundings && state.answer.take().is_some()

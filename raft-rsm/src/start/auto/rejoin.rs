@@ -1,7 +1,7 @@
-//! Puts a node in the place of its former incarnation, without an operator.
+//! Lets a node replace its former incarnation in the configuration, without an operator's help.
 //!
-//! The node asks the leader for this change of members. The leader carries it out only while its
-//! configuration has the id and the address of the node, so a removed node stays removed.
+//! The node asks the leader for this membership change. The leader carries it out only if its configuration
+//! still contains the node's id at the node's address, so a removed node stays removed.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,14 +19,15 @@ use crate::replica::wait::Wait;
 use crate::transport::request::identify;
 use crate::{Identity, MembershipError, Raft, StateMachine, Status};
 
-/// How often a node checks that it is still a member, while it is one and has a leader.
+/// How often a node checks that it is still a member, once its membership is committed.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 const ADMISSION: &str = "the leader to send its log and to admit this node";
 
 impl Automatic {
-    /// Starts a task that watches the configuration. Whenever it names another incarnation of this
-    /// node, the task asks the leader to replace that one. The task ends when the node stops.
+    /// Starts a task that watches the configuration. Whenever the configuration contains another incarnation of
+    /// this node, the task asks the leader to replace it with the current one. The task ends when the node
+    /// stops.
     pub fn keep_place<M: StateMachine>(self, raft: Raft<M>, identity: Identity) {
         // The configuration may still name an earlier incarnation of this node. The status must
         // then show at once that the node waits, even before the task below has run.
@@ -53,13 +54,14 @@ impl Automatic {
     async fn watch_place<M: StateMachine>(&self, raft: &Raft<M>, identity: Identity) {
         let own = self.own(identity);
         let mut asker = Asker::new(self, own.id);
-        // The last index of the log at the time when the configuration first named this incarnation.
+        // The last log index at the moment when this incarnation first appeared in the configuration. Once this
+        // index is committed, so is the node's membership.
         let mut placed_at = None;
         let mut claim = Claim::default();
         loop {
             let status = raft.status();
             let is_placed = has_place(&status.configuration, &own);
-            // A new leader may shorten the log, so `placed_at` follows the last index downward.
+            // A new leader may truncate the log, so lower `placed_at` if the log has become shorter.
             let last = status.last.index;
             placed_at = is_placed.then(|| placed_at.map_or(last, |index| last.min(index)));
             let is_committed = placed_at.is_some_and(|index| index <= status.commit);
@@ -68,8 +70,8 @@ impl Automatic {
             }
             if !is_placed || status.leader.is_none() {
                 let text = self.ask_for_place(&own, &status, &mut asker).await;
-                // The status shows a wait only if the configuration still lacks this incarnation. A
-                // member that merely has no leader during an election does not count as waiting.
+                // Set `waits_for` only if the configuration still lacks this incarnation. A member that merely
+                // has no leader during an election does not count as waiting.
                 if !has_place(&raft.status().configuration, &own) {
                     raft.set_waits_for(Some(Wait::for_cluster(text)));
                 }
@@ -116,8 +118,8 @@ impl Automatic {
             Some(Err(Failure::NotAdmitted { problem })) => {
                 format!("the leader, which refuses to admit this node: {problem}")
             }
-            // A timeout of the request does not end the change at the leader. Each further `Rejoin` request
-            // extends the time in which this node may catch up.
+            // If the request times out, the leader still continues the membership change. Each further `Rejoin`
+            // request gives this node more time to catch up.
             Some(_) | None => catches_up(),
         }
     }
@@ -127,16 +129,16 @@ pub(super) fn all_members(configuration: &Configuration) -> impl Iterator<Item =
     configuration.voters().iter().chain(configuration.outgoing()).chain(configuration.learners())
 }
 
-/// Whether the configuration names this incarnation of the node, and no other one.
+/// Whether the configuration contains this incarnation of the node, and no other one.
 fn has_place(configuration: &Configuration, own: &Own<'_>) -> bool {
     let mut places = all_members(configuration).filter(|member| member.id == own.id);
     configuration.contains(own.id) && places.all(|place| place.incarnation == Some(own.incarnation))
 }
 
-/// Whether this node, with the configuration `ours`, may rejoin at a leader with the configuration `theirs`.
-/// Two clusters that were started by hand can have the same id, and a member of one must not bring its log into
-/// the other. So if `ours` names this node's incarnation, the two configurations must have an incarnation in
-/// common.
+/// Whether this node, whose configuration is `ours`, may rejoin through a leader whose configuration is
+/// `theirs`. Two clusters that were started by hand can have the same id, and a member of one must not bring
+/// its log into the other. So if this incarnation is a member in `ours`, the two configurations must have at
+/// least one incarnation in common.
 fn may_follow(ours: &Configuration, theirs: &Configuration, own: &Own<'_>) -> bool {
     let named = |configuration| all_members(configuration).filter_map(|member| member.incarnation);
     let is_member = named(ours).any(|incarnation| incarnation == own.incarnation);

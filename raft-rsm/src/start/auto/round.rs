@@ -20,7 +20,7 @@ use crate::{Cluster, ClusterId, Status};
 /// The result of asking one node.
 #[derive(Clone, Debug)]
 pub(super) enum Answer {
-    /// The node has given no usable answer, for this reason. It may have data.
+    /// The node has given no usable answer, so it may or may not have data. The string says what went wrong.
     Silent(String),
     Empty(Empty),
     Running(ClusterId, Box<Status>),
@@ -29,7 +29,7 @@ pub(super) enum Answer {
 /// The address and the answer of each node that was asked.
 pub(super) type Round = BTreeMap<NodeId, (String, Answer)>;
 
-/// Asks the listed nodes, and the voters that they name.
+/// Asks the listed nodes, and also any other voters that appear in their configurations.
 pub(super) struct Asker {
     id: NodeId,
     list: Cluster,
@@ -38,7 +38,7 @@ pub(super) struct Asker {
     pub(super) running: Arc<dyn Connector>,
     /// Reaches only empty nodes.
     empty: Arc<dyn Connector>,
-    /// Voters that the latest round has named, and that do not answer at a listed address.
+    /// The voters that the next round asks at the address from the configurations, and not at a listed address.
     voters: Vec<(NodeId, String)>,
 }
 
@@ -54,7 +54,7 @@ impl Asker {
         }
     }
 
-    /// Asks all nodes at once, this node too. `founds` is [`Question::founds`].
+    /// Asks all nodes concurrently, including this node itself. `founds` is sent as [`Question::founds`].
     pub(super) async fn round(&mut self, founds: bool) -> Round {
         self.running.learn(&self.voters);
         let voters = self.voters.iter().map(|(id, address)| (*id, address.as_str()));
@@ -93,9 +93,9 @@ impl Asker {
         }
     }
 
-    /// Returns the voters that the next round asks at another address than the listed one. The result has all
-    /// voters that the answers name, and not only the leader. An answer may come from a removed node, which
-    /// knows the voters, but not which of them leads.
+    /// Returns the voters that the next round must ask at an address that is not in the list. All voters in the
+    /// answers' configurations are considered, not only the leader. The reason is that an answer may come from
+    /// a removed node, which knows the voters but not the current leader.
     fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
         // Whether the next round asks the voter at its listed address, and not at the address in the
         // configurations. If the voter has answered in this round, the next round uses the same address.
