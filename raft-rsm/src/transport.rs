@@ -9,11 +9,11 @@
 //! | `tcp` | the transports and connectors over TCP, on threads and on tokio |
 //! | `options` | their options and limits |
 //! | `listen` | opens a port |
-//! | `budget` | keeps clients from using up the open files of the process |
-//! | `net` | their implementation, also over streams: connections, handshakes, frames and queues |
-//! | `tls` | mutual TLS: reads certificates, and checks the certificate of the other side |
-//! | [`memory`] | a network in memory, for tests |
-//! | `request` | sends one request to a node of any release |
+//! | `budget` | keeps clients from using up the process's file descriptors |
+//! | `net` | the implementation of `tcp` and of [`Streams`]: connections, handshakes, frames and queues |
+//! | `tls` | mutual TLS: reads certificates, and checks the other side's certificate |
+//! | [`memory`] | an in-memory network, for tests |
+//! | `request` | sends one request to a node that may run an older release |
 
 pub(crate) mod budget;
 mod listen;
@@ -55,10 +55,10 @@ use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 /// Packets may be lost, duplicated and reordered, but never changed: a damaged packet is not
 /// delivered.
 ///
-/// A node sends no more than a link delivers in about half an election timeout, but it cannot split a
-/// command. On a slow link, a long command can therefore delay the heartbeats. While such a packet
-/// arrives, the TCP transports deliver the sender's last heartbeat again, which prevents an election.
-/// Your own transport can do the same.
+/// A node limits its unacknowledged data to what the link can deliver in about half an election timeout, but it
+/// cannot split a command. On a slow link, a long command can therefore delay the heartbeats behind it. While
+/// such a packet is arriving, the TCP transports deliver the sender's last heartbeat again, which prevents an
+/// election. Your own transport can do the same.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     /// Starts delivery: packets for this node go to `inbox`, client requests to `service`. The node
@@ -113,8 +113,8 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Returns the address that a peer has reported when it connected. If a node's log
-    /// has no address for its leader, the node uses this address to ask for the leader's status.
+    /// Returns the address that a peer reported when it connected. If a node's log has no address for its
+    /// leader, the node uses this address to ask for the leader's status.
     fn address_of(&self, _peer: NodeId) -> Option<String> {
         None
     }
@@ -131,8 +131,8 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Returns the cluster and the id of a refused peer that has dialled this node since the last call. The peer
-    /// belongs to another cluster, and has named this node's id as the receiver.
+    /// Returns the cluster id and the node id of a foreign peer that has been refused since the last call. Such
+    /// a peer belongs to another cluster, but was trying to reach a node with this node's id.
     ///
     /// If this node has founded a cluster alone, it reports that it is not ready after such a peer has
     /// dialled it. The node was then probably a member of the peer's cluster, and has lost its disk.
@@ -162,8 +162,9 @@ pub trait Transport: Send + Sync + 'static {
 /// Creates the transport and the connectors of one node, for [`crate::ServeOptions::own_transport`].
 #[async_trait]
 pub trait TransportFactory: Send + Sync + 'static {
-    /// Returns a new connector of this node to the listed nodes. With `cluster`, it calls only nodes of that
-    /// cluster. Its requests must arrive at [`Service::call_from_node`], or the node cannot forward commands.
+    /// Returns a new connector that this node uses to call the listed nodes. If `cluster` is given, the
+    /// connector calls only nodes of that cluster. Its requests must arrive at [`Service::call_from_node`], or
+    /// the node cannot forward commands.
     ///
     /// An automatic start needs [`Connector::identify`], and so does a node that joins without knowing the id
     /// of its cluster.
@@ -209,9 +210,9 @@ pub trait Service: Send + Sync + 'static {
     /// later, on any thread.
     fn call(&self, request: Bytes, reply: Reply);
 
-    /// Like [`Service::call`], for a request of another node of the cluster, which may also be a
-    /// [forwarded](crate::Forwarding) command. The service trusts the sender to name the client of such a
-    /// command. So a sender could bypass the roles and [`crate::StateMachine::authorization`].
+    /// Like [`Service::call`], for a request from another node of the cluster, which may also be a
+    /// [forwarded](crate::Forwarding) command. The service believes whatever the sender says about the client
+    /// behind such a command. So a sender could bypass the roles and [`crate::StateMachine::authorization`].
     ///
     /// Call this method only for a sender whose packets the transport would deliver too. On plain TCP
     /// that is every sender. A service that wraps another one must forward this method, or the node
@@ -225,22 +226,25 @@ pub trait Service: Send + Sync + 'static {
     /// request needs, so it serves only operators.
     ///
     /// # Errors
-    /// The client may not send this request. The service has ended the request, and returns the
-    /// reason for the log of the transport.
+    /// The client is not allowed to send this request. The service has already ended the request, and returns
+    /// the reason so that the transport can log it.
     fn call_as(&self, client: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
         client.require(Access::Operator).map(|()| self.call(request, reply))
     }
 
-    /// Returns a short answer that reports `problem`, for a request whose answer the transport cannot carry.
+    /// Returns a short error answer that reports `problem`, for a request whose real answer is too long for the
+    /// transport.
     ///
-    /// A transport with a limit on the length of answers should send it in place of a longer one. If it sends no
-    /// answer, the client repeats its request. A service that wraps another one must forward this method.
+    /// A transport that limits the length of answers should send this short answer in place of an oversized
+    /// one. If the transport sends no answer at all, the client repeats its request. A service that wraps
+    /// another one must forward this method.
     fn instead_of_long_answer(&self, _problem: String) -> Option<Bytes> {
         None
     }
 
-    /// Returns what the node waits for, if it has no data yet. The transport then refuses all
-    /// connections but those that name its own cluster id, and gives this text as the reason.
+    /// Returns what the node is waiting for, if it has no data yet. The transport then accepts only connections
+    /// that ask for the node's placeholder cluster id. It refuses all others, and gives this text as the
+    /// reason.
     #[doc(hidden)]
     fn waits_for(&self) -> Option<String> {
         None
@@ -251,7 +255,7 @@ pub trait Service: Send + Sync + 'static {
 /// learns that there is no answer.
 pub struct Reply(Option<Box<dyn Recipient>>);
 
-/// The client behind a [`Reply`].
+/// The destination of a [`Reply`], usually a client's connection.
 pub(crate) trait Recipient: Send + 'static {
     fn send(self: Box<Self>, answer: Option<Bytes>);
 
@@ -260,8 +264,8 @@ pub(crate) trait Recipient: Send + 'static {
         false
     }
 
-    /// On a host, each group may use only a share of the requests in flight on a connection. Counts this request
-    /// against the share of `group`. Returns `false` if the share is used up.
+    /// On a host, each group may use only a share of a connection's in-flight requests. This method charges the
+    /// request to the share of `group`. Returns `false` if that share is used up.
     fn take_share(&mut self, _group: GroupId) -> bool {
         true
     }
@@ -293,7 +297,7 @@ impl Reply {
         self.0.as_mut().is_none_or(|recipient| recipient.take_share(group))
     }
 
-    /// Moves the reply out. The remaining value sends nothing.
+    /// Moves the reply out, and leaves behind an empty one that sends nothing.
     pub(crate) fn take(&mut self) -> Reply {
         Reply(self.0.take())
     }
@@ -382,8 +386,8 @@ pub trait Connector: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the addresses that the connector got without ids ([`crate::ConnectOptions`]). The connector
-    /// knows the node at such an address after [`Connector::identify`].
+    /// Returns the addresses that the connector was given without node ids ([`crate::ConnectOptions`]). The
+    /// connector learns which node is at such an address through [`Connector::identify`].
     #[doc(hidden)]
     fn plain_addresses(&self) -> Vec<String> {
         Vec::new()
@@ -401,8 +405,9 @@ pub trait Connector: Send + Sync + 'static {
         None
     }
 
-    /// If this connector has too many requests in flight to `node`, returns a future that waits until it may
-    /// send another one. The result is `false` if the node seems to hang, or the connection has closed.
+    /// If this connector has too many requests in flight to `node`, returns a future that completes when
+    /// another request may be sent. The future yields `false` if the node seems to hang, or the connection has
+    /// closed.
     #[doc(hidden)]
     fn await_room(&self, _node: NodeId) -> Option<futures::future::BoxFuture<'static, bool>> {
         None
@@ -414,7 +419,7 @@ pub trait Connector: Send + Sync + 'static {
         false
     }
 
-    /// Asks the host `node` for the label of a backup, if this is the connector of a group.
+    /// If this connector belongs to a group, asks the host `node` for the group's backup label.
     #[doc(hidden)]
     async fn group_label(
         &self,

@@ -1,10 +1,10 @@
-//! Divides the open files of the process between clients and everything else.
+//! Divides the process's file descriptors between client connections and everything else.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// The number of descriptors that are reserved for the program itself: its standard streams, its runtime,
-/// name look-ups, and connections that are about to be refused.
+/// The number of descriptors that are reserved for the program itself: its standard streams, its runtime, DNS
+/// lookups, and connections that are about to be refused.
 const PROGRAM_FILES: usize = 32;
 /// The number of descriptors that are reserved for each node, for its storage and its peers.
 const NODE_FILES: usize = 48;
@@ -17,14 +17,14 @@ static PORTS: AtomicUsize = AtomicUsize::new(0);
 static NODES: AtomicUsize = AtomicUsize::new(0);
 static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// Keeps the clients of one port from using up the open files of the process (`ulimit -n`), so
-/// that nodes can still open files and reach their peers.
+/// Keeps one port's clients from using up the process's file descriptors (`ulimit -n`), so that nodes can still
+/// open files and reach their peers.
 ///
-/// All values of this type share one budget: the limit, less 32 descriptors for the program and 48
-/// for each node. Several nodes together take at most half of the limit from the budget. A part of
-/// the budget is kept for each port, so that the clients of one port cannot lock out those of
-/// another. The TCP transports use the budget by themselves. A program that accepts further
-/// connections creates one value for each of its ports:
+/// All values of this type share one budget: the limit, minus 32 descriptors for the program and 48 for each
+/// node. With several nodes, their reservations together are capped at half of the limit. A part of the budget
+/// is set aside for each port, so that one port's clients cannot lock out another's. The TCP transports use the
+/// budget automatically. A program that accepts other connections should create one value for each of its own
+/// ports:
 ///
 /// ```no_run
 /// # fn serve(_: std::net::TcpStream) {}
@@ -45,7 +45,7 @@ static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 /// Only Unix systems have such a limit. On other systems, the budget is never exceeded.
 #[derive(Debug)]
 pub struct ConnectionBudget {
-    /// The number of connections of this port.
+    /// The number of open connections on this port.
     open: Arc<AtomicUsize>,
     is_node: bool,
 }
@@ -56,7 +56,7 @@ pub struct ConnectionBudget {
 pub struct Counted(Arc<AtomicUsize>);
 
 impl ConnectionBudget {
-    /// Adds a port to the budget of the process, until the value is dropped.
+    /// Adds a port to the process-wide budget, until the returned value is dropped.
     #[must_use]
     pub fn new() -> ConnectionBudget {
         PORTS.fetch_add(1, Relaxed);
@@ -126,12 +126,12 @@ impl Drop for Counted {
     }
 }
 
-/// A port may take a connection from its own share, or from the common one.
+/// The current connection limits. A port may accept a connection if either limit allows it.
 #[derive(Debug, PartialEq)]
 struct Shares {
     /// The number of connections that each port may have, however many the others have.
     own: usize,
-    /// Beyond its own share, a port grows until all ports together have this many connections.
+    /// Beyond its own share, a port may accept connections until all ports together have this many.
     common: usize,
 }
 
@@ -166,9 +166,9 @@ pub(crate) fn open_files_max() -> usize {
     usize::MAX
 }
 
-/// Returns a lower bound for the number of descriptors in use, including those that no budget counts. The
-/// system gives a new descriptor the lowest free number, so the function duplicates one and returns its
-/// number.
+/// Returns a lower bound on the number of descriptors in use, including those that no budget counts. The
+/// operating system always assigns the lowest free descriptor number. So this function duplicates stderr, and
+/// returns the number of the copy.
 fn lowest_free_descriptor() -> usize {
     #[cfg(unix)]
     match rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), 0) {

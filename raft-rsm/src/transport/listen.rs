@@ -12,13 +12,13 @@ use crate::addresses::host_in;
 /// [`TcpOptions::listen`](super::TcpOptions::listen). A program can open the ports of other protocols
 /// in the same way.
 ///
-/// Debian maps the name of a machine to 127.0.1.1 in `/etc/hosts`. Other machines cannot reach a
-/// node there. So the port is opened on all addresses if the host name has only loopback addresses
-/// and `cluster` has nodes on other machines. Only then does the function return a string with the
-/// listener: the `HOST:PORT` that other machines can dial.
+/// Debian maps a machine's own name to 127.0.1.1 in `/etc/hosts`, where other machines cannot reach it. So if
+/// the host name resolves only to loopback addresses, and `cluster` has nodes on other machines, the port is
+/// opened on all interfaces. Only in that case does the function also return a string: the `HOST:PORT` that
+/// other machines can dial.
 ///
 /// # Errors
-/// The address is unknown, or the port is in use.
+/// The address cannot be resolved, or the port is in use.
 pub fn listen(
     address: &str,
     node: NodeId,
@@ -49,9 +49,8 @@ pub fn listen(
 
 fn bind(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addresses)?;
-    // Raise the backlog of the port. The standard library lets only 128 connections wait to be accepted, and
-    // each further one is delayed by a second. That is too few, because thousands of clients connect at once
-    // after a change of leader.
+    // Raise the listen backlog. The standard library's backlog is 128, and each connection beyond it is delayed
+    // by a second. That is too small, because thousands of clients connect at once after a leader change.
     #[cfg(unix)]
     rustix::net::listen(&listener, 4096)?;
     Ok(listener)
@@ -65,8 +64,8 @@ pub(super) fn is_public(address: &SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
 }
 
-/// Returns whether another node of the cluster is on another machine. A name that cannot be looked
-/// up counts as another machine, because the names of this machine need no name server.
+/// Returns whether any other node of the cluster is on a different machine. A name that cannot be resolved
+/// counts as a different machine, because this machine's own names resolve even without a name server.
 fn has_peer_elsewhere(node: NodeId, cluster: &Cluster) -> bool {
     let mut others = cluster.addresses().filter(|(id, _)| *id != node);
     others.any(|(_, address)| match (host_in(address), 0).to_socket_addrs() {

@@ -1,8 +1,7 @@
-//! A network in memory, for tests. It can lose, delay, duplicate and reorder messages, and
-//! partition nodes.
+//! An in-memory network, for tests. It can lose, delay, duplicate and reorder messages, and partition nodes.
 //!
-//! `node` has the transport, and `connector` the connector. `faults` draws the faults of each message,
-//! and `transit` delivers the message when it is due.
+//! `node` implements the transport, and `connector` the connector. `faults` chooses each message's random
+//! faults, and `transit` delivers the message when it is due.
 
 mod connector;
 mod faults;
@@ -39,8 +38,7 @@ pub struct MemoryOptions {
     pub flight_max: usize,
 }
 
-/// A network in memory, which connects the nodes and clients of one process. Clones share the same
-/// network.
+/// An in-memory network, which connects the nodes and clients of one process. Clones share the same network.
 #[derive(Clone)]
 pub struct MemoryNetwork {
     shared: Arc<Shared>,
@@ -115,8 +113,8 @@ impl MemoryNetwork {
         MemoryNetwork { shared: Arc::new(Shared { runtime, options, transit, state }) }
     }
 
-    /// Creates the transport of one node. A restarted node needs a new transport. The shutdown of a
-    /// transport releases its inbox and service.
+    /// Creates the transport for one node. A restarted node needs a new transport. Shutting down a transport
+    /// releases its inbox and service.
     #[must_use]
     pub fn transport(&self, id: NodeId) -> Arc<MemoryTransport> {
         lock(&self.shared.state).known.insert(id);
@@ -197,9 +195,9 @@ impl fmt::Debug for MemoryNetwork {
 }
 
 impl Shared {
-    /// Calls `arrive` after a delay. `order` is the pair of nodes (from, to) for which the message
-    /// must keep its order: it arrives no earlier than the previous ordered message of that pair.
-    /// Returns false if the message is lost, because too many are in transit.
+    /// Calls `arrive` after a delay. If `order` is a pair of nodes (from, to), the message keeps its order: it
+    /// arrives no earlier than the previous ordered message between that pair. Returns false if the message is
+    /// lost, because too many are in transit.
     fn carry(
         self: &Arc<Self>,
         after: Duration,

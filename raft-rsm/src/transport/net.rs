@@ -1,4 +1,4 @@
-//! The implementation of the transports and connectors over TCP and over the streams of an application.
+//! Implements the transports and connectors, both over TCP and over the application's streams.
 //!
 //! Packets to a peer go out on a connection that this node dials. Packets from the peer arrive on a
 //! connection that the peer dials. When a node dials a peer, it can ask the peer to dial it back,
@@ -26,7 +26,7 @@
 //! | [`groups`] | lets many groups share a connection |
 //! | [`frame`], [`batch`], [`handshake`] | the bytes on the wire |
 //! | [`connection`], [`security`] | add TLS to a socket |
-//! | [`socket`] | the time limits of a stream, and the sources of streams |
+//! | [`socket`] | adds timeouts to a byte stream, and creates the streams |
 
 mod accepted;
 mod address_book;

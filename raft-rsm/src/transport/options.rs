@@ -16,9 +16,9 @@ pub struct TcpOptions {
     /// The address on which the node listens for peers and clients, `HOST:PORT`. Port 0 selects a
     /// free port.
     ///
-    /// On some systems, `/etc/hosts` maps the name of the machine to a loopback address, where other
-    /// machines cannot reach the node. If the host name has only such addresses, and `peers` names
-    /// other machines, the node listens on all addresses.
+    /// On some systems, `/etc/hosts` maps the machine's own name to a loopback address, where other machines
+    /// cannot reach the node. If the host name resolves only to such addresses, and `peers` includes other
+    /// machines, the node listens on all interfaces.
     pub listen: String,
     /// The address at which peers can dial this node back, `HOST:PORT`. The node reports it to each
     /// peer that it dials. With `None`, the node reports its listen address. If that is a wildcard
@@ -79,14 +79,14 @@ pub struct TcpLimits {
     /// The maximum total size of the packets that wait for the connection to one peer, in bytes.
     /// Further packets are dropped.
     pub queue_bytes_max: usize,
-    /// The maximum number of accepted connections from clients. A further client replaces the one
-    /// that has been idle longest. If all clients wait for answers, the further one is refused.
+    /// The maximum number of accepted connections from clients. At the limit, a new client replaces the one
+    /// that has been idle longest. If every client is waiting for an answer, the new one is refused.
     ///
     /// The same limit applies separately to accepted connections from peers that are not in the peer
     /// list. Peers in the list are always accepted.
     pub connections_max: usize,
-    /// The maximum number of accepted connections with a handshake in progress. A further connection
-    /// replaces an old one, from the IP address that has the most.
+    /// The maximum number of accepted connections with a handshake in progress. At the limit, a new connection
+    /// replaces an old one from the IP address with the most pending handshakes.
     pub handshakes_max: usize,
     /// The maximum number of unanswered requests on one connection. At the limit, the server stops
     /// reading from the connection, and a connector fails further calls without sending them. A
@@ -105,11 +105,11 @@ pub struct TcpLimits {
     pub connect_timeout: Duration,
     /// How long a handshake may take.
     pub handshake_timeout: Duration,
-    /// How long a write may make no progress before the connection is closed. Keep-alive frames
-    /// of the receiving peer count as progress.
+    /// How long a write may make no progress before the connection is closed. Keep-alive frames from the
+    /// receiving peer count as progress.
     pub write_timeout: Duration,
-    /// The interval at which each side of a connection sends a keep-alive frame. Between a client and
-    /// a node, other frames count as well.
+    /// The interval at which each side of a connection sends a keep-alive frame. Between a client and a node, a
+    /// keep-alive frame is sent only if no other frame was sent during the interval.
     pub keep_alive: Duration,
     /// The read timeout: a connection on which no data arrives for this time is closed, since the
     /// other side or the network has failed. Use several times `keep_alive`.
@@ -118,7 +118,7 @@ pub struct TcpLimits {
     /// The idle timeout: a client closes a connection that it has not used for this time.
     #[doc(alias = "idle_timeout")]
     pub idle_max: Duration,
-    /// The wait before the first new attempt to dial a peer. It doubles with each attempt, up to
+    /// The wait before the first attempt to reconnect to a peer. It doubles with each attempt, up to
     /// `reconnect_max`.
     pub reconnect_min: Duration,
     /// The maximum wait between two attempts to dial a peer.
@@ -128,9 +128,9 @@ pub struct TcpLimits {
     /// remembers at most `connections_max` such peers.
     pub forget_after: Duration,
     /// The grace period for a duplicate node id. Two processes can have the same node id but different
-    /// incarnations, for example after a disk was replaced. The connected process keeps the other one
-    /// out for this time. If the peer list names the valid incarnation, the list decides instead. The
-    /// time should suffice for the node to hear from a leader, which gives it such a list.
+    /// incarnations, for example after a disk was replaced. Once one of them has connected, the other is
+    /// refused for this long. If the peer list specifies the valid incarnation, the list decides instead. The
+    /// period should be long enough for the node to hear from a leader, and so to learn the valid incarnation.
     #[doc(alias = "duplicate_node_grace_period")]
     pub place_held: Duration,
     /// How long a shutdown waits for running tasks.

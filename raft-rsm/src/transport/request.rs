@@ -11,8 +11,8 @@ use crate::codec::refusal::NO_DATA;
 use crate::status::Status;
 use crate::{ClusterId, Identity};
 
-/// Sends `request` by `call`. A node that knows no versions of state machines cannot read a request
-/// that names versions, and refuses it. This function then sends the request again without them.
+/// Sends `request` through `call`. An older node that does not support state machine versions refuses a request
+/// with version fields as unreadable. This function then sends the request again without these fields.
 pub(crate) async fn call_any_release<F: Future<Output = Result<Bytes, CallError>>>(
     request: &Bytes,
     call: impl Fn(Bytes) -> F,
@@ -22,8 +22,8 @@ pub(crate) async fn call_any_release<F: Future<Output = Result<Bytes, CallError>
         && let Some(plain) = protocol::without_versions(request)
     {
         let again = call(plain).await?;
-        // If the node cannot read the request without versions either, return the first refusal instead of
-        // the second. Only the first one can name the version that the node runs.
+        // If the node cannot read the request without versions either, return the first refusal instead of the
+        // second. Only the first one can say which version the node runs.
         if !protocol::is_unreadable(&again) {
             return Ok(again);
         }

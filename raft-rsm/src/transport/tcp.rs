@@ -84,7 +84,7 @@ macro_rules! transport_and_connector {
             /// was requested.
             #[must_use]
             pub fn local_address(&self) -> SocketAddr {
-                // Only a transport on streams has no address, and no public function returns one.
+                // Only a transport on `Streams` has no address, and users cannot get hold of such a transport.
                 self.0.local_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into())
             }
 

@@ -3,14 +3,14 @@
 //! | file | contents |
 //! |---|---|
 //! | `files` | reads the certificate's folder |
-//! | `credentials` | builds the configurations of rustls, and verifies certificates against the authorities |
+//! | `credentials` | builds the rustls configurations, and verifies certificates against the certificate authorities |
 //! | `revocations` | checks the revocation lists |
-//! | `trial` | tries out the files by a handshake in memory |
+//! | `trial` | tests the files with an in-memory handshake |
 //! | `reload` | decides which changed files take effect |
-//! | `certificate` | checks which node or client a certificate names |
+//! | `certificate` | checks which node or client a certificate identifies |
 //! | `connection` | encrypts one connection, and notices when its certificates become invalid |
-//! | `errors` | explains the errors of rustls |
-//! | `unsupported` | names the keys, signatures and extensions that rustls cannot use |
+//! | `errors` | explains rustls errors |
+//! | `unsupported` | describes the keys, signatures and extensions that rustls cannot use |
 //! | `x509` | reads the fields that `revocations` and `unsupported` need |
 
 mod certificate;
@@ -47,23 +47,24 @@ use super::net::security::{Cause, Cipher, Denial, MaybeTls, Security};
 use crate::sync::lock;
 use crate::{Principal, TlsStatus};
 
-/// The interval at which the files are read. A change counts when two reads in a row agree, so that a
-/// half-written file is not used.
+/// The interval at which the files are read. A change takes effect only when two consecutive reads agree, so
+/// that a half-written file is never used.
 const READ_EACH: Duration = Duration::from_millis(250);
 
-/// Files that a reload has refused are tried again even if they do not change, because a certificate can
-/// become valid with time. The pause before the next attempt is this many times as long as the last attempt
-/// took. This limits the share of processor time that a long revocation list can use.
+/// If a reload has refused the files, they are tried again even if they do not change, because a certificate
+/// may simply not be valid yet. The pause before the next attempt is the duration of the last attempt times
+/// this factor. This limits the share of CPU time that checking a long revocation list can use.
 const RETRY_PAUSE_FACTOR: u32 = 50;
 
-/// The same refusal is logged only once within this time. At most [`WARNINGS_MAX`] refusals with the
-/// same cause are logged within it.
+/// Within this interval, each distinct refusal is logged only once, and at most [`WARNINGS_MAX`] refusals are
+/// logged for each cause.
 const WARN_AGAIN: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
 
-/// The certificate of a node or client, and the authorities that it trusts. Clones share them.
+/// A node's or a client's certificate, and the certificate authorities that it trusts. Clones share the same
+/// state.
 ///
-/// They come from a folder with files in PEM form:
+/// Both are read from a folder of PEM files:
 ///
 /// | file | contents |
 /// |---|---|
@@ -74,15 +75,15 @@ const WARNINGS_MAX: usize = 8;
 ///
 /// Keys are ECDSA on P-256 or P-384, Ed25519 or RSA. Signatures use SHA-256 or SHA-384, or SHA-512 with RSA.
 ///
-/// A certificate names its owner in a URI among its subject alternative names: `raft://CLUSTER/node/ID`
-/// for a node, and `raft://CLUSTER/ROLE/NAME` for a client. `CLUSTER` is a name of your choice, and
-/// `ROLE` is `read`, `write` or `operator`. A node's certificate also names the host of its address.
+/// A certificate identifies its owner by a URI among its subject alternative names: `raft://CLUSTER/node/ID`
+/// for a node, and `raft://CLUSTER/ROLE/NAME` for a client. `CLUSTER` is a name of your choice, and `ROLE` is
+/// `read`, `write` or `operator`. A node's certificate must also be valid for the host in the node's address.
 ///
-/// Changed files take effect within a second, and open connections move to a new certificate without
-/// a lost request. A changed file stays without effect if a handshake with it fails: see
-/// [`Tls::reload`]. A connection ends within five seconds after the certificate of the other side has
-/// expired or was revoked, or after its authority was removed. The exception is the authority of this
-/// side's own certificate: it stays trusted until `tls.crt` is replaced.
+/// Changed files take effect within a second, and open connections move to a new certificate without losing a
+/// request. A changed file is ignored if a test handshake with it fails: see [`Tls::reload`]. A connection ends
+/// within five seconds after the other side's certificate has expired or was revoked, or after its authority
+/// was removed. The exception is the authority that has issued this side's own certificate: it stays trusted
+/// until `tls.crt` is replaced.
 ///
 /// ```no_run
 /// # use raft_rsm::{Begin, Cluster, NodeId, ServeOptions, StateMachine, connect_with_tls};
@@ -115,7 +116,7 @@ struct Shared {
     files: Mutex<Files>,
     current: Mutex<Arc<Credentials>>,
     status: Mutex<TlsStatus>,
-    /// For each cause of refusals: its recent texts, and when they were logged.
+    /// For each cause of refusal: the recently logged messages, and when they were logged.
     warned: Mutex<BTreeMap<&'static str, BTreeMap<String, Instant>>>,
 }
 
@@ -123,9 +124,9 @@ impl Tls {
     /// Reads the files in `dir`. A thread watches them until the last clone is dropped.
     ///
     /// # Errors
-    /// A file is missing or invalid, or no handshake can ever succeed with the files, for example because
-    /// of an unsupported key or hash. An expired certificate is no error. Before it fails, the function
-    /// waits 250 ms and reads the files again, because a renewal may be replacing them.
+    /// A file is missing or invalid, or no handshake can ever succeed with the files, for example because of an
+    /// unsupported key or hash. An expired certificate is not an error. Before it fails, the function waits 250
+    /// ms and reads the files again, because a renewal may be replacing them.
     pub fn open(dir: impl Into<PathBuf>) -> Result<Tls, TlsError> {
         let dir = dir.into();
         let load = || {
@@ -177,15 +178,16 @@ impl Tls {
     /// Reads the files at once, for example after a signal.
     ///
     /// # Errors
-    /// As for [`Tls::open`], or a handshake of this side with itself fails because of a changed file. The
+    /// As for [`Tls::open`], or a changed file fails a test handshake that this side performs with itself. The
     /// earlier version of that file stays in use, and the other changed files take effect.
     pub fn reload(&self) -> Result<(), TlsError> {
         let mut used = lock(&self.shared.files);
         self.shared.adopt(&mut used, &Files::read(&self.shared.dir))
     }
 
-    /// Returns the current configuration for another server of this node, such as HTTPS. Call this
-    /// method for each connection. The configuration **also accepts clients without a certificate**.
+    /// Returns the current rustls configuration, for use in another server on this node, such as an HTTPS
+    /// server. Call this method for each connection. The configuration **also accepts clients without a
+    /// certificate**.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current().open_server)
@@ -235,7 +237,7 @@ fn watch(shared: &Weak<Shared>) {
 }
 
 impl Shared {
-    /// Starts to use each changed file that passes its trial, which is a handshake in memory: see `trial.rs`.
+    /// Starts to use each changed file that passes its *trial*, an in-memory test handshake: see `trial.rs`.
     fn adopt(&self, used: &mut Files, read: &Files) -> Result<(), TlsError> {
         let old = Arc::clone(&lock(&self.current));
         let owner = self.owner.get();
@@ -260,7 +262,8 @@ impl Shared {
         result
     }
 
-    /// Logs the surprising effects of files that have passed their trial.
+    /// Warns about files that have passed their trial, but will still cause connections to be refused or
+    /// revocations to be ignored.
     fn warn_of_effects(&self, new: &Credentials, old: &Credentials) {
         if let Some(Err(denial)) = self.owner.get().map(|owner| new.check_own(owner.node)) {
             tracing::error!(

@@ -1,4 +1,4 @@
-//! The connector of a network in memory.
+//! The connector for the in-memory network.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use crate::transport::{CallError, Connector, Reply};
 /// A client's connector to the nodes of a [`MemoryNetwork`](super::MemoryNetwork).
 pub struct MemoryConnector {
     shared: Arc<Shared>,
-    /// The node that owns this connector. Partitions apply to its calls, but not to those of clients.
+    /// The node that owns this connector, or `None` for a client. Partitions apply only to a node's calls.
     from: Option<NodeId>,
     /// The only nodes that the requests can reach. `None` means all nodes.
     reach: Mutex<Option<Vec<NodeId>>>,

@@ -1,4 +1,4 @@
-//! The random faults of a network in memory.
+//! Random fault injection for the in-memory network.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -43,8 +43,8 @@ pub(super) struct Arrival {
 impl super::State {
     /// Draws the faults of one message. Returns `None` if the message is lost.
     ///
-    /// Each message takes the same number of random values. So a changed probability for one kind of
-    /// fault does not change the random values of later messages.
+    /// Every message consumes the same number of random values. So changing the probability of one kind of
+    /// fault does not change the random values for later messages.
     pub(super) fn draw(&mut self) -> Option<Arrival> {
         // A number from 0 to 1, excluding 1. An `f64` holds 53 bits exactly.
         let unit = |_| (self.random.next() >> 11) as f64 / (1u64 << 53) as f64;

@@ -1,4 +1,4 @@
-//! The transport of a network in memory.
+//! The transport for the in-memory network.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::sync::lock;
 use crate::transport::net::frame::HEADER_BYTES;
 use crate::transport::{Connector, Inbox, Packet, Service, Transport};
 
-/// How long a shutdown waits for the open calls to its node.
+/// How long a shutdown waits for pending calls to its node to finish.
 const FINISH_WITHIN: Duration = Duration::from_secs(1);
 const FINISH_POLL: Duration = Duration::from_millis(1);
 
@@ -30,7 +30,7 @@ pub struct MemoryTransport {
 
 /// The inbox and service of a node, from one start to the next shutdown.
 pub(super) struct RunningNode {
-    /// The number of this start. Messages that were sent before a restart of the node do not arrive.
+    /// Identifies this start of the node. A message that was sent to an earlier start is not delivered.
     pub(super) start: u64,
     inbox: Arc<dyn Inbox>,
     pub(super) service: Arc<dyn Service>,
@@ -59,7 +59,7 @@ impl RunningNode {
 }
 
 impl MemoryTransport {
-    /// Refuses new calls to this node, and waits a moment for the open ones.
+    /// Refuses new calls to this node, and waits briefly for the pending ones to finish.
     async fn finish_calls(&self) {
         let Some(node) = lock(&self.running).clone() else { return };
         node.is_leaving.store(true, Ordering::Relaxed);

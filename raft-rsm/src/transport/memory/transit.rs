@@ -23,7 +23,7 @@ pub(super) struct Transit {
 
 #[derive(Default)]
 struct State {
-    /// The key is the time of arrival and a sequence number, which keeps messages of the same time in order.
+    /// Keyed by arrival time and a sequence number, which keeps messages with equal times in order.
     messages: BTreeMap<(Duration, u64), Message>,
     last_sequence: u64,
     waker: Option<Waker>,

@@ -1,9 +1,9 @@
 //! The table of accepted connections, and its limits. [`admit`] decides which connections may stay.
 //!
-//! Clients and unfinished handshakes must never lock out a peer. Suppose that the node refused each
-//! connection beyond its limit. A crowd of idle clients could then keep the leader from connecting. The node
-//! learns only from the handshake whether a connection comes from a peer. So it begins the handshake of every
-//! new connection, and makes room by closing a stalled handshake or an idle client.
+//! Clients and unfinished handshakes must never lock out a peer. Suppose that the node refused every connection
+//! beyond its limit. Enough idle clients could then keep the leader from connecting. Only the handshake tells
+//! the node whether a connection comes from a peer. So the node begins the handshake on every new connection,
+//! and makes room by closing a stalled handshake or an idle client.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,12 +25,11 @@ use crate::sync::lock;
 use crate::transport::budget::{CONNECTIONS_MIN, ConnectionBudget, Counted};
 use crate::{Incarnation, Principal};
 
-/// How many of the oldest handshakes the node compares when it must close one.
+/// When the node must close a pending handshake, it considers only this many of the oldest ones.
 const HANDSHAKES_COMPARED: usize = 64;
 
-/// If the budget of open files is exceeded, the node may close an idle client to make room for a new
-/// handshake. The node does so only while the number of handshakes is below the budget divided by this
-/// number.
+/// If the descriptor budget is exceeded, the node may close an idle client to make room for a new handshake,
+/// but only while handshakes take up less than 1/`HANDSHAKES_PART` of the budget.
 const HANDSHAKES_PART: usize = 8;
 
 /// How long a [`PacedListener`] waits before each accept while descriptors are scarce.
@@ -65,8 +64,8 @@ struct PeerConnection {
     /// When the connection was admitted, on the runtime's clock.
     since: Duration,
     connection: Arc<Connection>,
-    /// The older connection, which this one replaces after a change of certificates. The older one
-    /// stays open for the packets in transit, until the peer closes it.
+    /// The older connection that this one replaces after a certificate change. The older one stays open until
+    /// the peer closes it, so that packets in transit still arrive.
     predecessor: Weak<Connection>,
 }
 
@@ -118,7 +117,7 @@ impl Accepted {
         self.peers.get(&peer.node).is_some_and(|open| open.peer == peer)
     }
 
-    /// Adds a new connection, and returns its serial number. At a limit, closes another connection.
+    /// Adds a new connection, and returns its serial number. If a limit is reached, closes another connection.
     /// The new one always stays, because it may come from a peer.
     pub(crate) fn add_handshake(&mut self, connection: Arc<Connection>, context: &Context) -> u64 {
         let counted = self.budget.count();
@@ -137,8 +136,8 @@ impl Accepted {
         self.last_serial
     }
 
-    /// Groups the handshakes by IP address and progress, and closes the oldest of the largest group.
-    /// So a flood of stalled handshakes displaces its own connections, and not those of others.
+    /// Groups the pending handshakes by IP address and by how far they have got, and closes the oldest one in
+    /// the largest group. So a source that floods the node with stalled handshakes evicts only its own.
     fn close_stalled_handshake(&mut self, spared: &Arc<Connection>, context: &Context) {
         let mut groups = BTreeMap::new();
         let others = self.handshakes.iter().filter(|(_, (other, _))| !Arc::ptr_eq(other, spared));
@@ -165,8 +164,8 @@ impl Accepted {
         true
     }
 
-    /// Makes room for `client`, which is completing its handshake. At a limit, closes a stalled handshake or
-    /// an idle client. Fails if all connections are in use.
+    /// Makes room for `client`, which is completing its handshake. If a limit is reached, closes a stalled
+    /// handshake or an idle client. Fails if all connections are in use.
     fn make_room_for_client(
         &mut self,
         client: &Arc<Connection>,
@@ -192,9 +191,9 @@ impl Accepted {
     /// Checks whether `peer` may connect. This node keeps only one connection for each node id, so
     /// the new connection would replace that of another process with the same id.
     ///
-    /// If the peer list names an incarnation, only this incarnation may connect. Otherwise this node
-    /// cannot know which incarnation is valid, so the processes take turns: a connection cannot be
-    /// replaced until it is `TcpLimits::place_held` old.
+    /// If the peer list specifies an incarnation, only that incarnation may connect. Otherwise this node cannot
+    /// know which incarnation is valid, so the processes take turns: a connection cannot be replaced until it
+    /// has been open for `TcpLimits::place_held`.
     fn check_peer(&self, peer: PeerId, endpoint: &Endpoint) -> Result<(), Refused> {
         let PeerId { node, incarnation } = peer;
         let Context { runtime, limits, .. } = &*endpoint.context;
@@ -309,9 +308,9 @@ fn out_of_files(open: usize) -> Refused {
     ))
 }
 
-/// A listener that accepts slowly while the process is short of descriptors. A connection that [`Accepted`]
-/// has closed keeps its descriptor until its task has run. Without the pause, new connections could take
-/// descriptors faster than the closed ones release them.
+/// A listener that accepts slowly while the process is short of descriptors. When [`Accepted`] closes a
+/// connection, the descriptor is freed only once the connection's task runs again. Without the pause, new
+/// connections could take descriptors faster than closed ones release them.
 pub(crate) struct PacedListener {
     listener: Box<dyn Listener>,
     stopped: Closed,

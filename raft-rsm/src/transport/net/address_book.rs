@@ -11,8 +11,8 @@ use raft_core::NodeId;
 use super::moved::shares_no_address;
 use crate::{Addresses, Cluster, ClusterId, Identity};
 
-/// The maximum number of learned nodes. It is far above the size of any configuration. It limits
-/// the memory that a faulty answer of a node can use.
+/// The maximum number of learned nodes. It is far above the size of any real configuration, and only limits the
+/// memory that a faulty answer can consume.
 const LEARNED_MAX: usize = 1024;
 
 #[derive(Clone, Debug)]
@@ -24,8 +24,8 @@ pub(crate) struct AddressBook {
     learned: BTreeMap<NodeId, String>,
     /// The addresses that were given without ids.
     plain: Vec<String>,
-    /// For each node that has answered at a plain address: that address. Several nodes can share the address
-    /// of a load balancer.
+    /// The plain address at which each node has answered. Behind a load balancer, several nodes share one
+    /// address.
     found: BTreeMap<(ClusterId, NodeId), String>,
     /// Whether the client can reach members directly, and so needs no load balancer. This is set when a node
     /// has answered at its learned address, or when a learned address is also a plain one.
@@ -63,8 +63,8 @@ impl AddressBook {
         }
     }
 
-    /// Rebuilds `given` from the nodes of the cluster `ours` that have answered at plain addresses. `None`
-    /// means any cluster. Does nothing if no plain address was given.
+    /// Rebuilds `given` from the entries in `found` that belong to the cluster `ours`. `None` means any
+    /// cluster. Does nothing if no plain address was given.
     pub(crate) fn select(&mut self, ours: Option<ClusterId>) {
         if !self.plain.is_empty() {
             let found = self.found.iter().filter(|((of, _), _)| ours.is_none_or(|it| it == *of));
@@ -72,12 +72,12 @@ impl AddressBook {
         }
     }
 
-    /// Returns the plain addresses to try after the [addresses](Self::addresses) of the node `id` have
-    /// failed. These are the ones at which no node has answered yet, and the ones that may belong to a load
-    /// balancer.
+    /// Returns the plain addresses to try if node `id` cannot be reached at its own
+    /// [addresses](Self::addresses): those at which no node has answered yet, and those that may belong to a
+    /// load balancer.
     pub(crate) fn detours(&self, id: NodeId) -> Vec<String> {
         let nodes = self.nodes();
-        // With fewer plain addresses than nodes, one address may stand for several nodes.
+        // If there are fewer plain addresses than nodes, one address may lead to several nodes.
         let may_balance =
             !self.reaches_members && self.plain.len() < nodes.len() && nodes.contains(&id);
         let may_lead = |address: &&String| {
@@ -123,7 +123,7 @@ impl AddressBook {
         all.map(|(id, address)| (id, address.to_owned())).collect()
     }
 
-    /// Returns a node for which this address is tried first.
+    /// Returns a node whose first-choice address is `address`, if there is one.
     pub(crate) fn first_at(&self, address: &str) -> Option<NodeId> {
         self.nodes().into_iter().find(|id| self.addresses(*id).first() == Some(&address))
     }

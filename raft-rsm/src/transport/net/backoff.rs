@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Exponential backoff with jitter. The first wait is short, so that a restarted peer is found
-/// quickly. The wait has a maximum, so that a peer is found soon even after a long absence.
+/// Exponential backoff with jitter. The first wait is short, so that a restarted peer is found quickly. The
+/// wait is capped, so that a peer is found soon even after a long outage.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     min: Duration,

@@ -1,4 +1,4 @@
-//! Batches of frames for one write to a socket.
+//! Collects frames into batches, so that one socket write can send many of them.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -11,20 +11,20 @@ use crate::codec::packet_codec::encode_packet_with;
 use crate::identity::GroupId;
 use crate::transport::Packet;
 
-/// The minimum length of a payload that is written without a copy, in bytes. For a shorter payload,
-/// a copy into the batch costs less than a separate slice.
+/// A payload of at least this many bytes is written without copying it. For a shorter payload, copying it into
+/// the batch is cheaper than an extra slice in the vectored write.
 const SHARED_BYTES_MIN: usize = 4 << 10;
 
 /// The maximum capacity of the buffer that is kept for the next batch, in bytes.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum number of slices that one call to the operating system writes.
+/// The maximum number of slices in one vectored write.
 pub(crate) const SLICES_MAX: usize = 64;
 
 /// Frames that are written together. The next batch reuses the memory.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBatch {
-    /// The bytes before `tail`, in order.
+    /// The first part of the batch, as a list of finished byte slices. `tail` follows them.
     segments: VecDeque<Bytes>,
     segments_bytes: usize,
     /// The buffer into which new frames are encoded.
@@ -45,7 +45,7 @@ pub(crate) struct TooLong {
 struct Gaps<'p>(SmallVec<[(usize, &'p Bytes); 1]>);
 
 impl<'p> Gaps<'p> {
-    /// Appends a short payload to `out`, and leaves a long one out.
+    /// Appends a short payload to `out`. For a long one, only records where it belongs.
     fn put(&mut self, payload: &'p Bytes, out: &mut BytesMut) {
         match payload.len() < SHARED_BYTES_MIN {
             true => out.extend_from_slice(payload),
@@ -94,8 +94,8 @@ impl WriteBatch {
         })
     }
 
-    /// Adds a frame whose body `encode` writes. The long payloads that `encode` puts into the gaps become
-    /// segments of their own, between the encoded bytes before and after them.
+    /// Adds a frame whose body is written by `encode`. Each long payload that `encode` records in [`Gaps`]
+    /// becomes a segment of its own, between the encoded bytes before and after it.
     fn frame_with_gaps<'p>(
         &mut self,
         kind: FrameKind,

@@ -22,9 +22,9 @@ use crate::sync::lock;
 use crate::transport::CallError;
 use crate::{Addresses, Cluster, ClusterId, Identity};
 
-/// Limits the search for one node behind a load balancer: the client dials the balancer at most this many
-/// times for each node that it knows. If this many dials all reach the same wrong node, the address is no
-/// load balancer, and the search ends early.
+/// Limits the search for a node behind a load balancer: the client dials the balancer at most this many times
+/// per known node. If the first `DIALS_PER_NODE` dials all reach the same wrong node, the client concludes that
+/// the address is not a load balancer, and stops early.
 const DIALS_PER_NODE: usize = 4;
 
 const NO_ADDRESS: &str = "the node has no address";
@@ -42,16 +42,17 @@ struct State {
     book: AddressBook,
     /// The cluster of each node to which this client has connected.
     found: BTreeMap<NodeId, ClusterId>,
-    /// A connection that is removed here still serves its pending calls, and closes when it is idle.
+    /// The connection to each node. A connection that is removed from this map still serves its pending calls,
+    /// and closes when it is idle.
     connections: BTreeMap<NodeId, Arc<Calls>>,
     pauses: BTreeMap<NodeId, Pause>,
 }
 
-/// A time in which the client does not dial a node. It begins when the node refuses a connection, because the
-/// node has too many connections or because of TLS.
+/// A period during which the client does not dial a node. It begins when the node refuses a connection, either
+/// because it has too many connections or because of a TLS error.
 struct Pause {
     reason: String,
-    /// Calls fail without a new connection until this time, on the runtime's clock.
+    /// Until this time on the runtime's clock, calls to the node fail at once, without dialling.
     until: Duration,
     backoff: Backoff,
 }
@@ -131,8 +132,8 @@ impl Caller {
         connections.values().for_each(|calls| calls.close("the connector was dropped"));
     }
 
-    /// Asks the node at an address for its identity. If the address was given without a node id, and a
-    /// cluster was given at creation, a node of another cluster is an error.
+    /// Asks the node at `address` for its identity. If this is a plain address (one given without a node id),
+    /// and a cluster was given at creation, the call fails for a node of any other cluster.
     pub(crate) async fn identify(
         self: &Arc<Self>,
         address: &str,
@@ -311,13 +312,13 @@ impl Caller {
         Ok(dialled)
     }
 
-    /// Fails if the network's runtime cannot be created. The task that dials would then never start.
+    /// Fails if the network's runtime cannot be created, because the dialling task would then never start.
     fn check_network(&self) -> Result<(), String> {
         let runtime = self.context.network.runtime();
         runtime.map(drop).map_err(|error| format!("this process cannot open a socket: {error}"))
     }
 
-    /// Fails during the pause that follows a connection which `node` has refused.
+    /// Fails if `node` has refused a connection recently, and its [`Pause`] has not ended yet.
     fn check_pause(&self, state: &State, node: NodeId) -> Result<(), String> {
         let pause =
             state.pauses.get(&node).filter(|pause| self.context.runtime.now() < pause.until);

@@ -32,17 +32,18 @@ use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::TcpLimits;
 
-/// A timer for each call would cost much processor time, and most calls end quickly. So the calls on a
-/// connection share one timer of this duration, the *alarm*. A call starts its own timer only if it is still
-/// open when the alarm goes off, or if its timeout is shorter than this duration.
+/// A timer for each call would cost a lot of CPU time, and most calls end quickly. So the calls on a connection
+/// share one timer of this duration, the *alarm*. A call starts its own timer only if it is still pending when
+/// the alarm goes off, or if its timeout is shorter than this duration.
 const ALARM_AFTER: Duration = Duration::from_millis(200);
 
-/// The calls on one connection. The dial of the connection may still be in progress.
+/// The calls on one connection, which may still be connecting.
 pub(crate) struct Calls {
     /// Requests that the writer has not taken yet.
     queue: BatchQueue<(u64, Bytes)>,
     table: Arc<Table>,
-    /// The timer of the latest alarm: see [`ALARM_AFTER`]. Its waker is `table`, so it needs no task.
+    /// The timer behind the latest alarm: see [`ALARM_AFTER`]. `table` acts as its waker, so no task has to
+    /// poll it.
     alarm: Mutex<Option<BoxFuture<'static, ()>>>,
     waiting: Waiting,
     requests_max: usize,
@@ -61,8 +62,8 @@ struct State {
     last_id: u64,
     /// The number of calls that were answered since the writer last took requests.
     answered: usize,
-    /// The number of answers since the connection was opened. A call that times out uses it to tell a node
-    /// that hangs from one that still answers other calls.
+    /// The number of answers since the connection was opened. When a call times out, this counter shows whether
+    /// the node hangs or is still answering other calls.
     answers: u64,
     /// Whether a call began since the last [`Calls::close_if_unused`].
     used: bool,
@@ -86,7 +87,7 @@ struct Entry {
 pub(crate) struct Call {
     calls: Arc<Calls>,
     id: u64,
-    /// Whether this call must set the alarm, on which later calls rely.
+    /// Whether this call must start the shared alarm, because none was running when the call began.
     sets_alarm: bool,
     /// The value of [`State::answers`] when the call began.
     answers_before: u64,
@@ -153,9 +154,9 @@ impl Calls {
         let mut writer = FrameWriter::new(connection, &self.queue, KeepAlive::WhenIdle, context);
         while writer.wait().await {
             let taken = writer.encode(|request, batch| self.encode(request, batch));
-            // Callers that have just got an answer often send again at once. If more calls were answered than
-            // requests were taken, some of these callers have not run yet. So the writer lets them run, and
-            // adds their requests to this batch.
+            // Callers that have just got an answer often send their next request at once. If the writer has
+            // taken fewer requests than there were answers, some of these callers have probably not run yet. So
+            // the writer yields to them, and adds their requests to this batch.
             let answered = if taken > 0 { std::mem::take(&mut self.state().answered) } else { 0 };
             if answered > taken {
                 writer.take_more().await;
@@ -210,7 +211,7 @@ impl Calls {
         }
     }
 
-    /// Returns a value that ends all calls when it is dropped. Each task of the connection holds one.
+    /// Returns a guard that ends all calls when it is dropped. Each of the connection's tasks holds one.
     pub(crate) fn close_on_drop(self: &Arc<Self>) -> impl Send + use<> {
         let calls = Arc::clone(self);
         OnDrop(move || calls.close("the connection was closed"))
@@ -243,7 +244,7 @@ impl Calls {
         Ok(Call { calls: Arc::clone(self), id, sets_alarm, answers_before, has_ended: false })
     }
 
-    /// Does the work of [`crate::transport::Connector::await_room`].
+    /// Implements [`crate::transport::Connector::await_room`].
     pub(crate) fn await_room(self: Arc<Self>) -> Option<BoxFuture<'static, bool>> {
         let state = self.state();
         if state.closed || state.open < self.requests_max {
@@ -261,8 +262,8 @@ impl Calls {
         }))
     }
 
-    /// Wakes the oldest waiting caller if the limit allows its request, in addition to `reserved` requests of
-    /// callers that are already awake.
+    /// Wakes the oldest waiting caller if there is room for its request. `reserved` is the number of slots to
+    /// leave free for callers that are already awake.
     fn offer_room(&self, reserved: usize) {
         if self.waiting.may_have_callers() {
             let open = self.state().open;
@@ -357,8 +358,8 @@ impl State {
         Some(entry)
     }
 
-    /// Ends an open call, and returns the waker of its caller. The argument of `outcome` tells whether the
-    /// request was sent.
+    /// Ends a pending call, and returns its caller's waker. The closure `outcome` is passed whether the request
+    /// was sent.
     fn end(&mut self, id: u64, outcome: impl FnOnce(bool) -> Outcome) -> Option<Waker> {
         let entry = self.open_entry(id)?;
         entry.outcome = Some(outcome(entry.sent));
@@ -372,7 +373,8 @@ impl State {
 }
 
 impl Wake for Table {
-    /// Handles the alarm. An early alarm does no harm: the open calls only start their own timers.
+    /// Runs when the alarm goes off. A spurious wake-up is harmless: the pending calls merely start their own
+    /// timers early.
     fn wake(self: Arc<Self>) {
         let mut state = lock(&self.0);
         state.is_alarm_set = false;
@@ -403,7 +405,7 @@ impl Call {
         outcome.unwrap_or_else(|| self.expire())
     }
 
-    /// Takes the outcome, or registers the waker. Is ready with `None` if the call is still open after an
+    /// Takes the outcome, or registers the waker. Returns `Ready(None)` if the call is still pending after an
     /// alarm, and so needs its own timer.
     fn poll(&mut self, cx: &task::Context<'_>) -> Poll<Option<Outcome>> {
         let mut state = self.calls.state();
@@ -415,7 +417,7 @@ impl Call {
         Poll::Ready(state.remove(self.id).and_then(|entry| entry.outcome))
     }
 
-    /// Ends the call after its deadline. A request that was not sent until now is never sent.
+    /// Ends the call after its deadline. If the request has not been sent by now, it never will be.
     fn expire(&mut self) -> Outcome {
         self.has_ended = true;
         let mut state = self.calls.state();

@@ -1,7 +1,7 @@
 //! A connection with or without TLS.
 //!
-//! The TLS handshake has no loop of its own. It advances while the two sides write and read their
-//! first frames, so the limits of that exchange apply to it too.
+//! There is no separate loop for the TLS handshake. It advances while the two sides write and read their first
+//! frames, so the timeout for that exchange covers the TLS handshake too.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,9 +32,9 @@ pub(crate) struct Connection {
     /// shows which of the two the dialling side uses.
     cipher: OnceLock<Option<Mutex<Box<dyn Cipher>>>>,
     has_answered: AtomicBool,
-    /// Set once the other side is authenticated. Until then, a single task reads and writes, so `read` itself
-    /// sends the answers of the TLS handshake. Afterwards `read` must not write, because another task may be
-    /// in the middle of a write.
+    /// Set once the other side is authenticated. Until then, a single task both reads and writes, so `read`
+    /// itself sends this side's TLS handshake messages. Afterwards `read` must not write, because another task
+    /// may be in the middle of a write.
     is_authenticated: AtomicBool,
     is_outdated: AtomicBool,
     /// Whether [`Connection::note_progress`] was called during the current write.
@@ -70,7 +70,8 @@ impl Connection {
         self.cipher().is_some()
     }
 
-    /// Returns whether this side has answered a complete TLS message of the other side.
+    /// Returns whether this side has replied to a TLS handshake message, which shows that the other side speaks
+    /// TLS.
     pub(crate) fn has_answered(&self) -> bool {
         self.has_answered.load(Ordering::Relaxed)
     }
@@ -80,9 +81,9 @@ impl Connection {
         self.is_outdated.load(Ordering::Relaxed)
     }
 
-    /// Checks that the other side is `node`, according to its certificate and to the principal with which the
-    /// application has accepted the stream. Call this only after the first frame has arrived, because only
-    /// then is the TLS handshake complete.
+    /// Checks that the other side is `node`. Both its certificate and the principal passed to
+    /// `Streams::accept_as` must say so, as far as they exist. Call this only after the first frame has
+    /// arrived, because only then is the TLS handshake complete.
     pub(crate) fn authenticate_node(&self, node: NodeId) -> Result<(), Denial> {
         if let Some(named) = self.socket.stream.principal().filter(|it| it.node != Some(node)) {
             let name = Quoted(&named.name);
@@ -92,8 +93,8 @@ impl Connection {
         self.authenticate(|cipher| cipher.authenticate_node(node)).map(drop)
     }
 
-    /// Returns the client on the other side, or `None` if neither a certificate nor the application names it.
-    /// Call this only after the first frame has arrived.
+    /// Returns the client on the other side, or `None` if neither a certificate nor the application identifies
+    /// it. Call this only after the first frame has arrived.
     pub(crate) fn authenticate_client(&self) -> Result<Option<Principal>, Denial> {
         let certified = self.authenticate(|cipher| cipher.authenticate_client())?;
         Ok(match (self.socket.stream.principal().cloned(), certified) {
@@ -115,7 +116,7 @@ impl Connection {
         Ok(checked)
     }
 
-    /// Uses the cipher, unless the certificate of the other side has become invalid.
+    /// Calls `work` with the cipher, unless the other side's certificate has become invalid.
     fn if_valid<T>(
         &self,
         cipher: &Mutex<Box<dyn Cipher>>,
@@ -141,8 +142,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads as [`Socket::read`] does, and returns the number of bytes on the wire. The decoder gets
-    /// the data of a TLS record only when the record is complete.
+    /// Reads like [`Socket::read`], and returns the number of bytes received before decryption. The decoder
+    /// gets a TLS record's data only when the record is complete.
     pub(crate) async fn read(
         &self,
         decoder: &mut FrameDecoder,
@@ -187,9 +188,9 @@ impl Connection {
         }
     }
 
-    /// Records that the other side still reads, so that the current write does not time out. The writer
+    /// Records that the other side is still reading, so that the current write does not time out. The writer
     /// cannot see such progress by itself: the operating system wakes it only when much of the send buffer is
-    /// free, which takes long on a slow link.
+    /// free, which takes a long time on a slow link.
     pub(crate) fn note_progress(&self) {
         self.has_progress.store(true, Ordering::Relaxed);
     }

@@ -37,24 +37,25 @@ pub(crate) struct Context {
     pub(crate) counters: Counters,
     pub(crate) resolver: Resolver,
     pub(crate) run: RunId,
-    /// Completes after [`Context::stop`], when the last task has ended.
+    /// Completes once [`Context::stop`] has been called and the last task has ended.
     pub(crate) tasks_ended: Shared<oneshot::Receiver<()>>,
-    /// Completes at [`Context::stop`].
+    /// Completes when [`Context::stop`] is called.
     stopped: Shared<oneshot::Receiver<()>>,
     /// For each kind of warning, the time at which it was last logged.
     warned: Mutex<BTreeMap<String, Duration>>,
-    /// The span of all tasks.
+    /// The tracing span in which all tasks run.
     span: Span,
     /// `None` after [`Context::stop`].
     running: Mutex<Option<Running>>,
-    /// The readers check this flag for each frame, because it needs no lock.
+    /// Set by [`Context::stop`]. `running` shows the same, but needs a lock, which is too slow for the check
+    /// that the reading tasks make on each frame.
     is_stopped: AtomicBool,
 }
 
 struct Running {
     /// Each task holds a clone. Dropping the last clone completes [`Context::tasks_ended`].
     task_token: Arc<oneshot::Sender<()>>,
-    /// Dropping it completes [`Context::stopped`].
+    /// Dropping this sender completes [`Context::stopped`].
     _stop: oneshot::Sender<()>,
     connections: Vec<Weak<Connection>>,
 }
@@ -87,8 +88,8 @@ impl Context {
         })
     }
 
-    /// Runs a task on the runtime of the network. Drops the task after [`Context::stop`], and if that
-    /// runtime cannot be created.
+    /// Runs a task on the network's runtime. The task is dropped instead if [`Context::stop`] has been called,
+    /// or if the runtime cannot be created.
     pub(crate) fn spawn(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
         let token = lock(&self.running).as_ref().map(|running| Arc::clone(&running.task_token));
         if let Some(token) = token
@@ -116,7 +117,8 @@ impl Context {
         Ok(Socket::new(stream, runtime))
     }
 
-    /// Makes [`Context::stop`] close this connection. Returns `None` if the stop has happened.
+    /// Registers a connection, so that [`Context::stop`] will close it. Returns `None` if `stop` has already
+    /// been called.
     pub(crate) fn track(&self, connection: Connection) -> Option<Arc<Connection>> {
         let mut running = lock(&self.running);
         let connections = &mut running.as_mut()?.connections;
@@ -137,7 +139,7 @@ impl Context {
         running.connections.iter().filter_map(Weak::upgrade).for_each(|open| open.close());
     }
 
-    /// Logs that a connection or a request is not allowed, unless that was logged a moment ago.
+    /// Logs that a connection or a request was denied, unless the same was logged recently.
     pub(crate) fn report(&self, denial: &Denial, from: Option<SocketAddr>) {
         match &self.tls {
             Some(tls) => tls.report(denial, from),

@@ -6,7 +6,7 @@ use super::handshake::Refusal;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// The counters of a TCP transport since it was bound.
+        /// A TCP transport's counters, which start at zero when the transport is created.
         #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
         #[non_exhaustive]
         pub struct TransportCounters {
@@ -56,8 +56,7 @@ counters! {
     refused_same_node,
     /// Connections refused because another process with the same node id is connected.
     refused_duplicate_node,
-    /// Connections refused because the configuration names another incarnation of the dialling
-    /// node.
+    /// Connections refused because the configuration has a different incarnation for the dialling node.
     refused_incarnation,
     /// Connections refused because there were too many connections or handshakes.
     refused_busy,
@@ -75,7 +74,7 @@ counters! {
     dropped_too_long,
     /// Requests received from clients.
     requests,
-    /// Answers dropped because too many bytes waited for their client to read them.
+    /// Answers dropped because too much data was already waiting for the client to read it.
     dropped_answers,
 }
 

@@ -20,8 +20,8 @@ use crate::codec::refusal::{NO_TLS, REFUSED};
 use crate::runtime::within;
 use crate::{Identity, with_causes};
 
-/// How long a connection attempt runs alone. After this time, the next address of the same host name
-/// is tried too. RFC 8305 recommends this value.
+/// If a host name has several addresses, each connection attempt gets this head start before the next address
+/// is tried in parallel. RFC 8305 recommends this value.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 /// A connection that this side has dialled, after a successful handshake.
@@ -29,7 +29,7 @@ pub(crate) struct Dialled {
     pub(crate) reader: FrameReader,
     /// The identity of the node that accepted the connection.
     pub(crate) identity: Identity,
-    /// The run id of that node's process. `None` if this side is a client, or the node sends none.
+    /// The [`RunId`] of that node's process. `None` if this side is a client, or the node sends no run id.
     pub(crate) run: Option<RunId>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) enum Failure {
     Unreachable,
     /// The node closed the connection at the start of TLS.
     NoTls,
-    /// The TLS of one side refused a certificate.
+    /// One side refused the other's certificate during the TLS handshake.
     Denied(Cause),
     /// One side refused the other after the hello.
     Refused(Refusal),
@@ -61,7 +61,7 @@ impl DialError {
         }
     }
 
-    /// The connection was meant for the node `to`, but has reached `found`.
+    /// Creates the error for a connection that was meant for `to`, but has reached `found`.
     pub(crate) fn misdirected(address: &str, found: Identity, to: &str) -> DialError {
         let Identity { cluster, node, .. } = found;
         let text = format!(
@@ -120,8 +120,8 @@ async fn dial_with(
     greet(socket, tls, context, address, hello).await
 }
 
-/// If the host name has several addresses, dials each of them until one is that of the node. If an
-/// address does not answer at once, the attempt for the next address runs beside it (RFC 8305).
+/// Resolves the host name, and dials its IP addresses until the right node answers. If an address does not
+/// answer quickly, the next one is tried in parallel (RFC 8305).
 async fn dial_host(
     tls: &MaybeTls,
     context: &Arc<Context>,
@@ -141,7 +141,8 @@ async fn dial_host(
             let task_context = Arc::clone(context);
             context.spawn("net-connect", async move {
                 let socket = task_context.connect(timeout, task_context.network.connect(to)).await;
-                // If another address was faster, the receiver is gone, and the socket is closed.
+                // If another address was faster, the receiver has been dropped. The send then fails, which
+                // closes the socket.
                 let _ = sender.unbounded_send(socket);
             });
         }
@@ -177,9 +178,9 @@ async fn greet(
         let is_closed =
             matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::TimedOut);
         if is_closed && connection.is_tls() && !connection.has_answered() {
-            // The other side has closed the connection without answering the TLS handshake. On TCP, this
-            // means that the node has no TLS. With `Streams`, there is a second possible cause, because the
-            // application accepts and closes streams even while its node does not run.
+            // The other side has closed the connection without answering the TLS handshake. On TCP, this means
+            // that the node has no TLS. With `Streams`, the node may also be down, because the application then
+            // still accepts streams, and closes them at once.
             let why = match context.network.streams() {
                 Some(_) => "closed the stream; no node runs there yet, or the node has no TLS",
                 None => NO_TLS,

@@ -30,22 +30,22 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 pub(crate) struct Endpoint {
     pub(crate) identity: Identity,
     pub(crate) context: Arc<Context>,
-    /// Code that needs both locks takes this one before that of `links`.
+    /// To avoid deadlocks, code that needs both locks must lock `accepted` before `links`.
     pub(crate) accepted: Mutex<Accepted>,
     pub(crate) runs: Runs,
     /// `None` if the application accepts the connections.
     pub(crate) local_address: Option<SocketAddr>,
     /// The address that this node reports to the peers that it dials.
     pub(crate) advertised: Option<String>,
-    /// The addresses of the peers from the options of the transport. The node dials a peer also at
-    /// this address, as long as the peer does not answer at another one.
+    /// The peers' addresses from `TcpOptions::peers`. The node falls back on such an address if the peer does
+    /// not answer at any other.
     given: Cluster,
-    /// The cluster and id of the latest foreign node that has dialled this node, and asked for its node id.
+    /// The cluster id and node id of the most recent peer that was refused for belonging to another cluster,
+    /// although it was trying to reach this node's id.
     pub(crate) foreign_peer: Mutex<Option<(ClusterId, NodeId)>>,
     /// `None` after the shutdown has begun.
     pub(super) listener: Mutex<Option<Arc<PacedListener>>>,
-    /// The options with which the port is opened again, if the node listens on a host name: see
-    /// `own_name.rs`.
+    /// The options for reopening the port: see `own_name.rs`. `None` unless the node listens on a host name.
     named_port: Option<TcpOptions>,
     links: RwLock<Links>,
     /// `None` before the start and after `stop`. The inbox may own this transport, so the two can form a
@@ -56,11 +56,11 @@ pub(crate) struct Endpoint {
 #[derive(Default)]
 struct Links {
     by_peer: BTreeMap<NodeId, Arc<Link>>,
-    /// The peer list of the latest call of [`Endpoint::set_peers`].
+    /// The peer list from the latest call to [`Endpoint::set_peers`].
     listed: Vec<Member>,
-    /// The former addresses of the peers, which this node must not dial: see `moved.rs`. The map is empty
-    /// unless the whole cluster has moved. `None` until `set_peers` gets a list that contains this node
-    /// itself, after the start.
+    /// The peers' former addresses, which this node must not dial: see `moved.rs`. The map is empty unless the
+    /// whole cluster has moved. It is computed once, from the first peer list after `start` that contains this
+    /// node itself, and is `None` until then.
     left: Option<BTreeMap<NodeId, String>>,
     are_started: bool,
 }
@@ -165,7 +165,8 @@ impl Endpoint {
     /// Closes all connections and the listener, without waiting for their tasks.
     pub(crate) fn stop(&self) {
         self.context.stop();
-        // The inbox is dropped outside of the lock, because it may drop this transport.
+        // Drop the inbox only after releasing the lock, because dropping it may drop this transport, which
+        // calls `stop` again.
         let delivery = lock(&self.delivery).take();
         drop(delivery);
         self.close_links_and_listener();
@@ -218,8 +219,8 @@ impl Endpoint {
         Some(left)
     }
 
-    /// Returns `None` if the peer list does not contain this peer, and otherwise the incarnation that
-    /// the list names for it, if any.
+    /// Returns `None` if the peer list does not contain this peer. Otherwise returns the peer's incarnation in
+    /// the list, which is itself optional.
     pub(crate) fn listed(&self, peer: NodeId) -> Option<Option<Incarnation>> {
         Some(self.read_links().listed.iter().find(|listed| listed.id == peer)?.incarnation)
     }
@@ -316,8 +317,8 @@ impl Endpoint {
 }
 
 impl Links {
-    /// Returns whether there is room for one more link to an unlisted peer, which is a peer that the peer
-    /// list does not contain. At the limit, removes the link of an unlisted peer that no longer asks to be
+    /// Returns whether there is room for one more link to an *unlisted* peer, that is, one that is not in the
+    /// peer list. If the limit is reached, removes the link to an unlisted peer that no longer asks to be
     /// dialled back.
     ///
     /// The function returns false only if all unlisted peers still ask to be dialled back. Each of them then

@@ -1,12 +1,12 @@
 //! Frames, which divide a stream of bytes into messages.
 //!
-//! A frame consists of magic bytes (2 bytes), kind (1), a check of the length (1), body length (4), CRC-32 of all
-//! other bytes (4), group (8) and body. Integers are little-endian. The group is 0 in all
-//! frames but [`FrameKind::GroupPacket`].
+//! A frame consists of these fields, with their sizes in bytes: magic (2), kind (1), check byte for the length
+//! (1), body length (4), CRC-32 of all other bytes (4), group id (8), and the body. Integers are little-endian.
+//! The group id is 0 in all frames except [`FrameKind::GroupPacket`].
 //!
-//! The receiver can check the CRC only when the whole body has arrived. Suppose that a damaged length
-//! announces megabytes. The receiver would then take the following frames for a part of this body, and
-//! deliver none of them for a long time. So the length has its own check.
+//! The receiver can check the CRC only when the whole body has arrived. Suppose that a damaged length field
+//! announces megabytes. The receiver would then mistake the following frames for part of this body, and deliver
+//! none of them for a long time. So the length has its own check byte.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -48,7 +48,7 @@ pub(crate) enum FrameKind {
     Response = 5,
     /// Shows that the sender is alive. The body is empty, [`GOODBYE`], or a run id.
     KeepAlive = 6,
-    /// A packet between hosts. The decoder leaves the group in front of the body.
+    /// A packet between hosts. The decoded body begins with the header's group id (8 bytes).
     GroupPacket = 7,
 }
 
@@ -123,8 +123,8 @@ pub(crate) fn released_header(kind: FrameKind, group: u64, body: &[u8]) -> [u8; 
     header
 }
 
-/// Returns the check byte of a body length. Any single flipped bit in the length changes the result. The
-/// result is never 0, because 0 means "no check": releases up to 0.1.2 send it in this field.
+/// Returns the check byte for a body length. Any single flipped bit in the length changes the result. The
+/// result is never 0, because releases up to 0.1.2 always send 0 in this field, which means "no check".
 fn length_check(body_bytes: u32) -> u8 {
     const PRIME: u32 = 251;
     u8::try_from(body_bytes % PRIME + 1).unwrap_or(u8::MAX)
@@ -146,9 +146,9 @@ fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
 #[derive(Debug)]
 pub(crate) struct FrameDecoder {
     buffer: BytesMut,
-    /// The decoder refuses a longer body before it allocates memory for it.
+    /// The maximum body length. The decoder refuses a longer body before allocating memory for it.
     pub(crate) body_bytes_max: usize,
-    /// The number of bytes to read at once. It follows the traffic: see [`FrameDecoder::filled`].
+    /// The number of bytes to read at once. It adapts to the traffic: see [`FrameDecoder::filled`].
     read_bytes: usize,
 }
 
@@ -173,8 +173,7 @@ impl FrameDecoder {
         &mut self.buffer
     }
 
-    /// Adapts the size of the next read. The latest read could return up to `wanted` bytes, and
-    /// returned `got`.
+    /// Adapts the size of the next read, after a read that asked for `wanted` bytes has returned `got`.
     pub(crate) fn filled(&mut self, wanted: usize, got: usize) {
         if got >= wanted {
             self.read_bytes = (self.read_bytes * 2).min(READ_BYTES_MAX);

@@ -1,7 +1,8 @@
-//! Lets many groups share one connection between hosts. A single node sends no frame of a group, so you can
-//! skip this folder unless you use hosts.
+//! Lets many groups share one connection between hosts. A single node never sends group frames, so you can skip
+//! this folder unless you use hosts.
 //!
-//! [`turns`] orders the packets of the groups fairly, and [`shares`] divides the limit of requests among them.
+//! [`turns`] interleaves the groups' packets fairly, and [`shares`] divides the connection's request limit
+//! among the groups.
 
 pub(super) mod shares;
 pub(super) mod turns;

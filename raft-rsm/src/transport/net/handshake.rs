@@ -1,7 +1,7 @@
-//! The handshake: the first frame of each side says which node or client it is.
+//! The handshake: each side's first frame says which node or client it is.
 //!
-//! Both frames start with the protocol version. A reader of another version ignores the rest of the
-//! frame. So nodes of any two versions can report the mismatch.
+//! Both frames start with the protocol version. A receiver that does not know a hello's version ignores the
+//! rest of that frame. So nodes of any two versions can report the mismatch.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::NodeId;
@@ -14,8 +14,8 @@ use crate::{ClusterId, Identity, Incarnation};
 /// The version of the protocol, which covers all frames and messages.
 pub(crate) const PROTOCOL_VERSION: u16 = 4;
 
-/// The version in a hello from one host to another, whose packets all have a group. The clients of a host
-/// use [`PROTOCOL_VERSION`].
+/// The protocol version between two hosts, where every packet carries a group id. A host's clients use
+/// [`PROTOCOL_VERSION`].
 pub(crate) const HOST_PROTOCOL_VERSION: u16 = 1001;
 
 /// The maximum length of a frame's body before the handshake is complete, in bytes.
@@ -86,11 +86,11 @@ pub(crate) enum Refusal {
     DuplicateNode = 5,
     /// There are too many connections.
     Busy = 6,
-    /// The configuration names another incarnation of the dialling node.
+    /// The configuration has a different incarnation for the dialling node.
     OtherIncarnation = 7,
     /// The dialling side uses no TLS, or its certificate does not allow the connection.
     Denied = 8,
-    /// The node is shutting down, or a newer version has sent an unknown kind.
+    /// The node is shutting down, or a newer release has sent a refusal code that this one does not know.
     Other = 255,
 }
 
@@ -160,9 +160,9 @@ impl Hello {
         Ok(Hello { version, cluster, to, dialler })
     }
 
-    /// Checks the hello against the identity of the accepting node, `me`. A peer must use `peer_version`, and
-    /// must name the cluster and the node that it wants. A client may leave both open. Limits and other
-    /// connections are checked later.
+    /// Checks the hello against `me`, the accepting node's identity. A peer must use `peer_version`, and must
+    /// specify both the cluster and the node that it wants. A client may omit both. Connection limits and
+    /// conflicts with other connections are checked later.
     pub(crate) fn judge(&self, me: &Identity, peer_version: u16) -> Result<(), Refused> {
         let is_peer = self.dialler != Dialler::Client;
         let expected_version = if is_peer { peer_version } else { PROTOCOL_VERSION };

@@ -1,4 +1,4 @@
-//! Accepted connections: their handshake, and their end.
+//! Accepts incoming connections, answers their handshake, and cleans up when they end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,9 +79,9 @@ async fn serve(endpoint: Arc<Endpoint>, mut reader: FrameReader, handshake_slot:
     // only after `peer_left`.
     endpoint.peer_left(node, admission.serial);
     drop(admission);
-    // Tell the node that packets of this peer may be lost, except in two cases. If the peer list names
-    // another incarnation, this connection has carried no packets of the valid one. And if the peer has only
-    // moved to a connection with new certificates, no packet is lost.
+    // Tell the node that packets from this peer may be lost, except in two cases. If the peer list specifies a
+    // different incarnation, this connection has carried no packets from the valid one. And if the peer has
+    // merely moved to a connection with new certificates, no packet is lost.
     let is_renewed = reader.connection.is_tls() && lock(&endpoint.accepted).has_peer(peer);
     if endpoint.allows(peer) && !is_renewed {
         endpoint.disconnected(node);
@@ -132,8 +132,8 @@ async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hel
     None
 }
 
-/// Accepts or refuses a hello. Returns the admission and the guard that counts the peer's process
-/// as connected, or `None` if the connection was refused or has failed.
+/// Accepts or refuses a hello. Returns the [`Admission`], and a guard that records the peer's process as
+/// connected. Returns `None` if the connection was refused or has failed.
 async fn answer_hello(
     endpoint: &Arc<Endpoint>,
     reader: &mut FrameReader,
@@ -178,8 +178,8 @@ async fn answer_hello(
     admitted.ok()
 }
 
-/// Authenticates the dialling side, and checks whether it may learn the identity of this node. Returns
-/// the client that the certificate or the application names, if any.
+/// Authenticates the dialling side, and checks whether it may learn this node's identity. Returns the client,
+/// if its certificate or the application identifies one.
 fn authorize(
     endpoint: &Endpoint,
     connection: &Connection,
@@ -203,7 +203,7 @@ fn authorize(
     Ok(client)
 }
 
-/// Reads the run id that follows the hello of a peer, and refuses a clone. Returns `None` for a
+/// Reads the [`RunId`] that follows a peer's hello, and refuses the peer if it is a clone. Returns `None` for a
 /// connection without a run id.
 async fn admit_run(
     endpoint: &Endpoint,

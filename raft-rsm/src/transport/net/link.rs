@@ -33,8 +33,7 @@ use crate::sync::lock;
 use crate::transport::Packet;
 use crate::{Identity, Incarnation};
 
-/// After a connection that lasted at least this long, the waits between dials start with the
-/// shortest one again.
+/// If a connection has lasted at least this long, the reconnect backoff is reset to its minimum.
 const RESET_BACKOFF_AFTER: Duration = Duration::from_secs(1);
 
 /// The outgoing connection to one peer, with its queue of packets.
@@ -64,8 +63,8 @@ impl State {
 }
 
 impl Link {
-    /// Creates a link. `given` is the address of the peer in the options of the transport. If it is
-    /// `None`, the caller must set another address before [`Link::run`] starts.
+    /// Creates a link. `given` is the peer's address in `TcpOptions::peers`. If it is `None`, the caller must
+    /// set another address before [`Link::run`] starts.
     pub(crate) fn new(peer: NodeId, given: Option<&str>, context: Arc<Context>) -> Arc<Link> {
         let limits = &context.limits;
         let queue = BatchQueue::new(limits.queue_packets_max, limits.queue_bytes_max);
@@ -200,8 +199,8 @@ impl Link {
         state.target.dial()
     }
 
-    /// Dials the peer. Fails if the peer list names another incarnation of the peer, or if the
-    /// connection leads to a clone.
+    /// Dials the peer. Fails if the connection leads to a clone, or to a different incarnation than the one in
+    /// the peer list.
     async fn dial(
         &self,
         endpoint: &Endpoint,
@@ -282,8 +281,8 @@ impl Link {
             Some(_) => counters.refused_dials.add(1),
             None => counters.failed_dials.add(1),
         }
-        // The dial may be repeated every second, for days. So the link remembers its latest errors,
-        // as many as the peer can have addresses, and does not log them again.
+        // The dial may be repeated every second, for days. So the link remembers its latest errors, and does
+        // not log them again. It keeps `ADDRESSES_MAX` of them, because each address can fail differently.
         let error = error.to_string();
         if !last.contains(&error) {
             let me = endpoint.identity.node;

@@ -1,4 +1,4 @@
-//! The addresses that a cluster has left when all its nodes moved at once.
+//! Detects that all nodes of a cluster have moved at once, and finds the old addresses that they must not dial.
 //!
 //! Such a cluster may be a copy of another cluster that is down at the moment. If the copy dialled
 //! the addresses in its log, it would mix with the original when the original starts again.
@@ -9,8 +9,8 @@ use raft_core::NodeId;
 
 use crate::Cluster;
 
-/// Returns whether some nodes are both in `listed` and in `recorded`, and each of them has a different
-/// address in the two.
+/// Returns whether `listed` and `recorded` have at least one node in common, and disagree about the address of
+/// every such node.
 pub(super) fn shares_no_address<'r>(
     listed: &Cluster,
     recorded: impl Iterator<Item = (NodeId, &'r str)>,
@@ -19,8 +19,8 @@ pub(super) fn shares_no_address<'r>(
     both.next() == Some(false) && both.all(|is_same| !is_same)
 }
 
-/// Returns the recorded addresses that the node `own` must not dial. `advertised` is the address that
-/// it reports to its peers.
+/// Returns the old addresses that the node `own` must not dial. `listed` is the user's list of nodes, and
+/// `recorded` has the addresses from the log. `advertised` is the address that the node reports to its peers.
 pub(super) fn left_addresses(
     (own, advertised): (NodeId, Option<&str>),
     listed: &Cluster,

@@ -1,7 +1,8 @@
-//! Opens the port again when the host name of a node gets another address.
+//! Reopens the port when the node's host name starts to resolve to a different IP address.
 //!
-//! A port is bound to an IP address, and not to a name. The peers look the name up at each dial. So after a
-//! change of the address they would no longer reach the node, although it runs and passes its health checks.
+//! A port is bound to an IP address, not to a name, whereas the peers resolve the name on each dial. So after
+//! the address has changed, they could no longer reach the node, although it is up and passes its health
+//! checks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::transport::listen::is_public;
 
 const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
 
-/// Runs until the transport stops. `bound` is the address of its port.
+/// Runs until the transport stops. `bound` is the address that the port is currently bound to.
 pub(super) async fn follow_own_name(
     endpoint: Arc<Endpoint>,
     mut options: TcpOptions,
@@ -27,7 +28,7 @@ pub(super) async fn follow_own_name(
     let name = std::mem::take(&mut options.listen);
     while context.unless_stopped(context.runtime.sleep(LOOK_UP_AGAIN)).await.is_some() {
         let look_up = context.resolver.resolve(&name, LOOK_UP_AGAIN, &*context.runtime);
-        // A failed look-up says nothing about the address.
+        // A failed lookup does not mean that the address has changed, so keep the port as it is.
         let Some(Ok(mut found)) = context.unless_stopped(look_up).await else { continue };
         // Follow the name only from a loopback address to another loopback address, or from a public address
         // to another public one. After a move to a loopback address, other machines could no longer reach the

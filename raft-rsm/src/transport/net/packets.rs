@@ -1,5 +1,5 @@
-//! Receives the packets of one peer. While long packets arrive over a slow link, it keeps both nodes from
-//! timing out.
+//! Receives the packets from one peer, and keeps both nodes from timing out while long packets arrive over a
+//! slow link.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -26,10 +26,10 @@ const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
 /// Delivers the packets of a peer and answers its keep-alive frames, until the connection ends.
 ///
-/// On a slow link, the peer's heartbeats and keep-alive frames wait behind its bulk data. So while such data
-/// arrives, this function does two things. It sends keep-alive frames without waiting for those of the peer.
-/// And it delivers the last heartbeat to this node again, which answers it again, so that neither follower
-/// nor leader times out. This is safe because Raft tolerates duplicated messages.
+/// On a slow link, the peer's heartbeats and keep-alive frames are stuck behind its bulk data. So while such
+/// data arrives, this function does two things. It sends keep-alive frames without waiting for the peer's. And
+/// it delivers the peer's last heartbeat again. That resets this node's election timer, and the node's response
+/// keeps the leader from timing out. This is safe because Raft tolerates duplicated messages.
 pub(super) async fn receive_packets(
     endpoint: &Endpoint,
     reader: &mut FrameReader,
@@ -51,7 +51,7 @@ pub(super) async fn receive_packets(
     let mut answered_at = runtime.now();
     // The last heartbeat, and the time of its latest delivery.
     let mut heartbeat: Option<(Option<GroupId>, Packet, Duration)> = None;
-    // The last beat of a host, and the time of its latest delivery.
+    // The same for the last beat, if the peer is a host.
     let mut beat = None;
     // The number of bytes that were read after the last complete frame.
     let mut incomplete_bytes = 0;

@@ -1,4 +1,4 @@
-//! The queue in front of a task that writes to a connection, or that receives a snapshot.
+//! The input queue of a task that writes to a connection, or that receives a snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -8,7 +8,7 @@ use super::groups::turns::Turns;
 use crate::identity::GroupId;
 use crate::sync::lock;
 
-/// After a burst, the consumer's list shrinks to this number of items, to free memory.
+/// After a burst, the consumer's buffer is shrunk to this capacity, to free memory.
 const KEPT_ITEMS: usize = 256;
 
 /// A bounded queue with one consumer. The consumer takes many items at once, so it wakes up only
@@ -22,8 +22,9 @@ pub(crate) struct BatchQueue<T> {
 struct State<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
-    /// The items of the groups that send much data. They move to `items` a few at a time. The limits apply to
-    /// `turns` and `items` separately, so that long items cannot crowd out the short ones of other groups.
+    /// On a host: long items, and any later items from the same groups. They move to `items` a few at a time.
+    /// The limits apply to `turns` and `items` separately, so that long items cannot crowd out other groups'
+    /// short ones.
     turns: Turns<T>,
     /// The consumer's waker, while the consumer waits.
     consumer: Option<Waker>,

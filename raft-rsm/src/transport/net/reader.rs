@@ -95,7 +95,7 @@ impl FrameReader {
         Ok(frame.inspect(|_| self.context.counters.frames_in.add(1)))
     }
 
-    /// Waits for more data, and returns its length on the wire.
+    /// Waits for more data, and returns the number of bytes received, including any TLS overhead.
     pub(crate) async fn read(&mut self, timeout: Duration) -> Result<usize, ReadError> {
         let got = self.connection.read(&mut self.decoder, timeout).await?;
         self.context.counters.bytes_in.add_len(got);

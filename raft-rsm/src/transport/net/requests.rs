@@ -26,8 +26,7 @@ use crate::identity::GroupId;
 use crate::sync::{OnDrop, lock};
 use crate::transport::{Recipient, Reply, Service};
 
-/// The number of bytes that the queue's size limit counts for each answer, in addition to the
-/// answer's payload.
+/// The fixed overhead that each answer adds towards the queue's size limit, on top of its own length.
 const ANSWER_OVERHEAD_BYTES: usize = 64;
 
 /// The requests and answers on the connection of one client.
@@ -42,12 +41,12 @@ pub(crate) struct Requests {
     inflight: Mutex<Inflight>,
 }
 
-/// The sender of one request.
+/// The [`Recipient`] of the answer to one request.
 struct Caller {
     requests: Arc<Requests>,
     id: u64,
     request_bytes: usize,
-    /// The group against whose share of the connection this request counts: see `groups/shares.rs`.
+    /// The group whose share this request is charged to: see `groups/shares.rs`.
     group: Option<GroupId>,
 }
 
@@ -88,7 +87,7 @@ struct Inflight {
     /// which the connection was opened.
     active_at: Duration,
     closed: bool,
-    /// The reader's waker, while the reader waits at the limit.
+    /// The reading task's waker, while that task waits for in-flight requests to drop below the limit.
     reader: Option<Waker>,
 }
 
@@ -98,8 +97,8 @@ impl Requests {
         client: Option<Principal>,
         context: &Arc<Context>,
     ) -> Arc<Requests> {
-        // The queue needs room for one answer to each request, and for the goodbye frames that a change of
-        // certificates and a shutdown can add.
+        // The queue needs room for one answer to each request, and for the `GOODBYE` frames that a certificate
+        // change and a shutdown can add.
         let items_max = context.limits.requests_inflight_max.saturating_add(3);
         let inflight = Inflight { active_at: context.runtime.now(), ..Inflight::default() };
         Arc::new(Requests {
@@ -209,9 +208,9 @@ impl Requests {
         let mut read_at = Some(read_at);
         poll_fn(|cx| {
             let mut inflight = lock(&self.inflight);
-            // Update `active_at`, by which the node chooses an idle client to close. The first poll uses the
-            // time at which the request was read. Later polls read the clock, so that the wait at the limit
-            // does not count as idle time.
+            // Update `active_at`, which the node uses to choose an idle client to close. The first poll uses
+            // the time at which the request was read. Later polls read the clock, so that time spent waiting
+            // here does not count as idle time.
             let now = read_at.take().unwrap_or_else(|| runtime.now());
             inflight.active_at = inflight.active_at.max(now);
             if inflight.closed {
@@ -304,7 +303,7 @@ impl Requests {
     }
 }
 
-/// Returns the length of the longest answer that fits into a frame beside the id of its call and one flag.
+/// Returns the maximum length of an answer. The frame must also hold the request id and a one-byte flag.
 fn answer_bytes_max(frame_bytes_max: usize) -> usize {
     frame_bytes_max.saturating_sub(size_of::<u64>() + size_of::<u8>())
 }

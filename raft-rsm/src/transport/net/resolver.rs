@@ -1,8 +1,8 @@
-//! Looks up the addresses of host names.
+//! Resolves host names to IP addresses.
 //!
-//! A look-up takes many seconds if a name server does not answer, and the operating system offers no
-//! way to end it early. So each look-up runs on its own thread. A connection attempt waits for it
-//! only for a short time, and later attempts use its result.
+//! A lookup takes many seconds if a name server does not answer, and the operating system offers no way to
+//! cancel it. So each lookup runs on its own thread. A connection attempt waits only briefly for the result. If
+//! the result arrives too late, the next attempt uses it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +17,7 @@ use futures::future::{Shared, select};
 use crate::Runtime;
 use crate::sync::{OnDrop, lock};
 
-/// The maximum number of look-ups at the same time. Each one blocks a thread.
+/// The maximum number of concurrent lookups. Each one blocks a thread.
 const LOOK_UPS_MAX: usize = 16;
 
 /// The maximum number of names that a resolver remembers.
@@ -54,9 +54,9 @@ impl Resolver {
         Resolver { look_up: Arc::new(look_up), names: Arc::default() }
     }
 
-    /// Returns the IP addresses of `address`, `HOST:PORT`. If the look-up fails or takes too long,
-    /// returns the last known ones. The wait is `timeout` for a name without known addresses, and a
-    /// quarter of that for other names.
+    /// Returns the IP addresses for `address`, which has the form `HOST:PORT`. If the lookup fails or takes too
+    /// long, returns the last known ones. Waits for up to `timeout` if no addresses are known yet, and
+    /// otherwise for a quarter of that.
     pub(crate) async fn resolve(
         &self,
         address: &str,

@@ -1,8 +1,8 @@
 //! Detects a clone of a peer: a second process that runs on a copy of the peer's data directory.
 //!
-//! Both processes have the same identity, and would vote and acknowledge under one name. So each
-//! process, or *run*, draws a [`RunId`], and sends it in its handshakes. While a node has a
-//! connection to or from one run of a peer, it refuses all other runs with that identity.
+//! Both processes have the same identity, so their votes and acknowledgements would count as one node's. To
+//! tell them apart, each process, or *run*, picks a random [`RunId`], and sends it in its handshakes. While a
+//! node has a connection to or from one run of a peer, it refuses all other runs with that identity.
 //!
 //! A refused clone falls behind. When the original restarts, the clone could connect first, and would then
 //! count as the peer although it lacks acknowledged entries. So a node remembers each refused run that has
@@ -23,19 +23,19 @@ use crate::sync::lock;
 use crate::transport::TcpLimits;
 use crate::{Identity, Incarnation, Runtime};
 
-/// How long a peer's new process waits for the connections of its earlier process to end. A killed
-/// process loses them at once, but may restart before this node has noticed.
+/// How long this node waits for a peer's previous process to disconnect, before it refuses the new process as a
+/// clone. A killed process's connections close at once, but the peer may restart before this node has noticed.
 const END_WAIT: Duration = Duration::from_millis(500);
 
-/// The interval at which this wait checks whether the earlier process has disconnected.
+/// How often the node checks during [`END_WAIT`] whether the earlier process has disconnected.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
 /// A process counts as a known clone only after this many refusals, which must also span more than
-/// `overlap_max`. The time alone would prove nothing. If this node was paused between two refusals, it may
+/// `overlap_max`. Elapsed time alone would prove nothing. If this node was paused between two refusals, it may
 /// not have noticed yet that the connected process is dead, and that the refused one is its successor.
 const REFUSALS_MIN: u32 = 6;
 
-/// The maximum number of known clones, and of refused runs that are remembered for one peer.
+/// The maximum length of the list of known clones, and of each peer's list of refused runs.
 const RUNS_MAX: usize = 64;
 
 /// The first byte of a keep-alive frame that carries a run id.
@@ -44,7 +44,7 @@ const FRAME_TAG: u8 = 2;
 /// The prefix of the run id in the text of a `HelloAnswer`.
 const TEXT_TAG: &str = "run ";
 
-/// The random id of one transport, from its start to its end.
+/// A random id that identifies one run of a node. Each new transport gets a new one.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RunId(pub(crate) u64);
 
@@ -61,8 +61,8 @@ impl RunId {
         body.try_get_u64_le().ok().filter(|_| frame.kind == FrameKind::KeepAlive).map(RunId)
     }
 
-    /// Appends this run id as text to a `HelloAnswer` that accepts a peer. The text takes the place in which
-    /// a refusal has its reason. Older releases ignore that place if the answer is no refusal.
+    /// Appends this run id as text to a `HelloAnswer` that accepts a peer. The text goes into the field that
+    /// would otherwise hold the reason for a refusal. Older releases ignore that field in an accepting answer.
     pub(crate) fn add_text(self, answer: &mut BytesMut) {
         answer.put_slice(format!("{TEXT_TAG}{:016x}", self.0).as_bytes());
     }
@@ -86,8 +86,8 @@ pub(crate) struct Process {
 
 type Key = (NodeId, Incarnation);
 
-/// The connected process of each peer, and the known clones. The simulator uses this type, which is
-/// not part of the public interface.
+/// Tracks which process of each peer is connected, and which runs are known clones. This type is exported for
+/// the simulator, and is not part of the public API.
 #[derive(Clone, Debug)]
 pub struct Runs {
     state: Arc<Mutex<State>>,
@@ -112,22 +112,22 @@ struct Holder {
     refused: BTreeMap<RunId, (Duration, u32)>,
 }
 
-/// Counts one connection in [`Runs`] until this value is dropped.
+/// Keeps one connection registered in [`Runs`] until this value is dropped.
 pub(crate) struct Connected {
     state: Arc<Mutex<State>>,
     key: Key,
 }
 
 impl Runs {
-    /// Creates the table of a node with these limits.
+    /// Creates an empty table for a node with these limits.
     #[must_use]
     pub fn new(limits: &TcpLimits) -> Runs {
         let overlap_max = limits.silence_max.saturating_add(limits.write_timeout);
         Runs { state: Arc::default(), overlap_max }
     }
 
-    /// Counts a connection of `process`. If another process with the same identity is connected,
-    /// waits a moment for it to disconnect. The error says why the process is refused as a clone.
+    /// Registers a connection to or from `process`. If another process with the same identity is connected,
+    /// waits briefly for that one to disconnect. The error says why `process` is refused as a clone.
     pub(crate) async fn connect(
         &self,
         process: Process,
@@ -142,7 +142,7 @@ impl Runs {
         self.connect_at(process, runtime.now())
     }
 
-    /// Counts a connection of a simulated process until the result is dropped. Returns `None` if the
+    /// Registers a simulated process's connection until the returned guard is dropped. Returns `None` if the
     /// process is refused.
     #[must_use]
     pub fn simulate(&self, of: Identity, run: u64, now: Duration) -> Option<Box<dyn Send>> {

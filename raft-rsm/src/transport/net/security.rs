@@ -1,4 +1,4 @@
-//! The traits that separate the connections from rustls. Only the feature `tls` implements them.
+//! The traits that hide rustls from the connection code. They are implemented only with the `tls` feature.
 
 #![cfg_attr(not(feature = "tls"), allow(dead_code))]
 
@@ -18,18 +18,19 @@ const REASON_CHARS_MAX: usize = 512;
 /// `None` means plain TCP.
 pub(crate) type MaybeTls = Option<Arc<dyn Security>>;
 
-/// The TLS of one node or client.
+/// The TLS configuration of one node or client.
 pub(crate) trait Security: Send + Sync {
     /// Returns whether the node also accepts connections without TLS.
     fn accepts_plain(&self) -> bool;
 
-    /// Creates the cipher of a new connection. `dialled` is its address, or `None` if it was accepted.
+    /// Creates the cipher for a new connection. `dialled` is the dialled address, or `None` for an accepted
+    /// connection.
     fn cipher(&self, dialled: Option<&str>) -> io::Result<Box<dyn Cipher>>;
 
-    /// Fails if a node with this certificate cannot connect to peers, whichever authorities they trust.
+    /// Fails if peers would refuse this certificate, no matter which authorities they trust.
     fn check_for_peers(&self) -> Result<(), String>;
 
-    /// Fails if no certificate can name the host in this address.
+    /// Fails if the host in `address` is not a name or an IP address that a certificate could contain.
     fn check_address(&self, address: &str) -> Result<(), Denial>;
 
     /// Records that `node` uses this certificate at `address`. Fails if its peers will refuse it.
@@ -44,12 +45,13 @@ pub(crate) trait Security: Send + Sync {
     fn status(&self) -> TlsStatus;
 }
 
-/// The TLS of one connection.
+/// The TLS state of one connection.
 pub(crate) trait Cipher: Send {
     /// Takes received bytes, and appends the data of all complete records to `plain`.
     fn decrypt(&mut self, wire: &[u8], plain: &mut BytesMut) -> io::Result<()>;
 
-    /// Takes a part of `plain`. Returns the bytes to send, which include handshake messages and alerts.
+    /// Encrypts and consumes a part of `plain`. Returns the bytes to send, which include any handshake messages
+    /// and alerts.
     fn encrypt(&mut self, plain: &mut WriteBatch) -> io::Result<WriteBatch>;
 
     /// Checks that the other side has the certificate of `node`.

@@ -1,5 +1,5 @@
-//! All connections are byte streams. A [`Socket`] adds the time limits to a stream, and lets any task
-//! close it. So the rest of the transport does not know where its streams come from.
+//! All connections are byte streams. A [`Socket`] adds timeouts to a stream, and lets any task close it. The
+//! rest of the transport uses only `Socket`, and so does not need to know where the streams come from.
 //!
 //! | file | source of the streams |
 //! |---|---|
@@ -55,7 +55,7 @@ pub(crate) trait ByteStream: Send + Sync {
         Poll::Ready(Ok(()))
     }
 
-    /// Lets the next poll ask the operating system, even if no event has been reported.
+    /// Makes the next poll try the system call, even if no readiness event has been reported.
     fn assume_ready(&self, _side: Side) {}
 
     fn peer_address(&self) -> Option<SocketAddr> {
@@ -68,12 +68,12 @@ pub(crate) trait ByteStream: Send + Sync {
     }
 }
 
-/// Delivers the connections that others have dialled. Dropping it frees the address.
+/// Accepts incoming connections. Dropping the listener frees its address.
 pub(crate) trait Listener: Send + Sync {
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Box<dyn ByteStream>>>;
 }
 
-/// A stream with time limits. One task reads, one writes, and any task may close it.
+/// A stream with timeouts. One task reads, one writes, and any task may close it.
 pub(crate) struct Socket {
     pub(crate) stream: Box<dyn ByteStream>,
     /// The runtime of the tasks that use the stream.
@@ -90,7 +90,7 @@ struct Waiter {
     timer: Mutex<Option<(Duration, BoxFuture<'static, ()>)>>,
 }
 
-/// A flag that ends the wait of one task.
+/// A flag that marks a socket or a listener as closed. Setting it wakes the one task that is waiting there.
 #[derive(Default)]
 pub(crate) struct Closed {
     is_set: AtomicBool,
@@ -181,7 +181,7 @@ impl Socket {
 }
 
 impl Waiter {
-    /// Is ready once the clock has reached `deadline`.
+    /// Returns `Ready` once the clock has reached `deadline`.
     fn poll_timer(
         &self,
         cx: &mut Context<'_>,
@@ -214,7 +214,7 @@ impl Closed {
         if is_set { Err(io::ErrorKind::NotConnected.into()) } else { Ok(()) }
     }
 
-    /// Fails if the flag is set. Otherwise [`Closed::set`] wakes the task.
+    /// Fails if the flag is set. Otherwise registers the task, so that [`Closed::set`] will wake it.
     pub(crate) fn watch(&self, cx: &Context<'_>) -> io::Result<()> {
         self.waker.register(cx.waker());
         self.check()

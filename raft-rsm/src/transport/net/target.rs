@@ -1,24 +1,24 @@
-//! The addresses of a peer, and whether this node needs a connection to the peer. This part
-//! performs no I/O.
+//! Tracks a peer's addresses, and whether this node needs a connection to the peer. This module performs no
+//! I/O.
 
 use std::time::Duration;
 
 use crate::Incarnation;
 
-/// The known addresses of one peer. The options of the transport can contain one, and the peer list
-/// another one. The peer itself reports a third one when it dials this node. The node dials them in
-/// turn until the peer answers, the most recent one first.
+/// The known addresses of one peer. There are up to three: one from `TcpOptions::peers`, one from the peer
+/// list, and one that the peer itself reports when it dials this node. The node tries them in turn until the
+/// peer answers, starting with the most recent one.
 #[derive(Debug, Default)]
 pub(crate) struct Target {
-    /// The address in the options of the transport. It is dialled last, as a fallback. Suppose that all nodes
-    /// have moved while they were stopped. The peer list comes from the node's log, so all its addresses are
+    /// The address from `TcpOptions::peers`. It is dialled last, as a fallback. Suppose that all nodes have
+    /// moved while they were stopped. The peer list comes from the node's log, so all its addresses are
     /// outdated, and the nodes can find each other only at the addresses in their options.
     given: Option<String>,
     /// Whether the peer list contains the peer.
     pub(crate) is_listed: bool,
     /// The address in the peer list.
     listed: Option<String>,
-    /// The only valid incarnation, if the peer list names one.
+    /// The only valid incarnation, if the peer list specifies one.
     pub(crate) incarnation: Option<Incarnation>,
     /// The address that the peer itself has reported.
     pub(crate) reported: Option<String>,
@@ -34,10 +34,10 @@ pub(crate) struct Target {
     return_request: Option<u64>,
     /// The serial number of the latest connection that this node has accepted from the peer.
     last_serial: u64,
-    /// The latest time at which the peer stopped asking to be dialled back: its connection ended,
-    /// or it opened a new one without asking again.
+    /// The latest time at which the peer stopped asking to be dialled back, either because its connection
+    /// ended, or because it opened a new one without asking again.
     left_at: Option<Duration>,
-    /// Grows with each change after which the peer must be dialled again.
+    /// Incremented by each change that requires dialling the peer again.
     version: u64,
 }
 
@@ -52,11 +52,11 @@ pub(crate) struct Dial {
     pub(crate) version: u64,
 }
 
-/// The greatest number of addresses that a node knows of one peer.
+/// The maximum number of addresses that a node knows for one peer.
 pub(crate) const ADDRESSES_MAX: usize = 3;
 
 impl Target {
-    /// `given` is the address of the peer in the options of the transport.
+    /// `given` is the peer's address in `TcpOptions::peers`.
     pub(crate) fn new(given: Option<&str>) -> Target {
         Target { given: given.map(str::to_owned), ..Target::default() }
     }
@@ -138,8 +138,7 @@ impl Target {
         self.incarnation.is_none_or(|listed| listed == incarnation)
     }
 
-    /// Returns whether the peer is connected to this node, and has asked it on this connection to
-    /// dial back.
+    /// Returns whether the peer has an open connection to this node on which it has asked to be dialled back.
     pub(crate) fn wants_return(&self) -> bool {
         self.return_request.is_some()
     }
@@ -170,7 +169,7 @@ impl Target {
         self.version == version
     }
 
-    /// Returns the known addresses without repetitions, the most recent one first.
+    /// Returns the known addresses without duplicates, the most recent one first.
     fn addresses(&self) -> Vec<&str> {
         let listed = self.listed.as_deref();
         let reported = self.reported.as_deref();

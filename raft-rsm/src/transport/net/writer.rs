@@ -22,8 +22,9 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// When a writer sends keep-alive frames.
 #[derive(PartialEq)]
 pub(crate) enum KeepAlive {
-    /// Even if the connection is busy. On a link to a peer, the peer sends nothing but answers to keep-alive
-    /// frames. Without these frames, this side would receive nothing, and its read would time out.
+    /// At every interval, even if the connection is busy. On a link to a peer, the peer sends nothing but
+    /// replies to keep-alive frames. Without these frames, this side would receive nothing, and its read would
+    /// time out.
     Always,
     /// Only if the writer has sent nothing else for the interval `TcpLimits::keep_alive`.
     WhenIdle,
@@ -35,7 +36,7 @@ pub(crate) struct FrameWriter<'a, T> {
     connection: Arc<Connection>,
     queue: &'a BatchQueue<T>,
     context: &'a Context,
-    /// The items that are taken from the queue and not encoded yet, with their sizes.
+    /// The items that have been taken from the queue but not encoded yet, with their sizes.
     taken: VecDeque<(T, usize)>,
     batch: WriteBatch,
     /// The number of items and keep-alive frames that were encoded for `batch`.
@@ -83,7 +84,8 @@ impl<'a, T> FrameWriter<'a, T> {
         .await
     }
 
-    /// Lets the other tasks run, and takes the items that they have queued, unless the batch is full.
+    /// Unless the batch is already full, yields to the other tasks, and then takes any items that they have
+    /// queued.
     pub(crate) async fn take_more(&mut self) {
         if self.batch.remaining() < BATCH_BYTES_MAX {
             yield_now().await;
@@ -100,8 +102,8 @@ impl<'a, T> FrameWriter<'a, T> {
         count
     }
 
-    /// Writes the batch, with a keep-alive frame if one is due. Before such a frame, it asks
-    /// `is_wanted` whether the connection is still needed. Returns false if not, or after an error.
+    /// Writes the batch, and adds a keep-alive frame if one is due. Before adding that frame, calls `is_wanted`
+    /// to check that the connection is still needed. Returns false if it is not, or if the write fails.
     pub(crate) async fn flush(&mut self, is_wanted: impl FnOnce() -> bool) -> bool {
         let Context { runtime, limits, counters, .. } = self.context;
         let now = runtime.now();

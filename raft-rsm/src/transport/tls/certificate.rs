@@ -1,5 +1,5 @@
-//! Checks which node or client a certificate names. This file does not verify the chain of
-//! signatures or the dates: `Credentials::verify` in `credentials.rs` does.
+//! Checks which node or client a certificate identifies. This file does not verify the signature chain or the
+//! validity dates: `Credentials::verify` in `credentials.rs` does.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub struct Certificate<'a> {
     pub uris: Vec<&'a str>,
     /// The DNS names among the subject alternative names.
     pub dns_names: Vec<&'a str>,
-    /// The client that a URI `raft://CLUSTER/ROLE/NAME` names for this cluster.
+    /// The client's name and role, if the certificate has a `raft://CLUSTER/ROLE/NAME` URI for this cluster.
     pub principal: Option<Principal>,
 }
 
@@ -87,7 +87,7 @@ pub(super) fn is_of_node(chain: &[CertificateDer<'_>]) -> bool {
         .is_ok_and(|first| first.claims().any(|claim| claim.node().is_some()))
 }
 
-/// Checks that the certificate is that of `node` in one of these clusters.
+/// Checks that the certificate belongs to `node` in one of these clusters.
 pub(super) fn check_node(
     chain: &[CertificateDer<'_>],
     clusters: &[String],
@@ -128,7 +128,7 @@ pub(super) fn client(
     })
 }
 
-/// Names a certificate in a message.
+/// Describes a certificate for use in an error message, for example "the certificate of node 3".
 pub(super) fn describe(chain: &[CertificateDer<'_>]) -> String {
     let claim = Certificate::first_of(chain).ok().and_then(|first| first.claims().next());
     match claim.map(|claim| (claim.node(), claim.name)) {
@@ -138,10 +138,10 @@ pub(super) fn describe(chain: &[CertificateDer<'_>]) -> String {
     }
 }
 
-/// Returns the last second since 1970 in which a certificate is valid.
+/// Returns the certificate's expiry time (`notAfter`), in seconds since 1970.
 pub(super) fn expires_at_seconds(der: &CertificateDer<'_>) -> Option<u64> {
-    // webpki has no getter for the expiry. But it names the expiry in its error if it is asked to
-    // verify the certificate at a later time.
+    // webpki has no getter for the expiry time. But when verification fails because a certificate has expired,
+    // the error includes that time. So verify the certificate at a date in the far future.
     let never = UnixTime::since_unix_epoch(Duration::MAX);
     let parsed = EndEntityCert::try_from(der).ok()?;
     let verified =

@@ -19,12 +19,12 @@ use crate::sync::lock;
 use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
 use crate::transport::net::security::{Cause, Cipher, Denial, Security};
 
-/// How long a connection carries data after the certificate of the other side has become invalid. If
-/// that side has a new certificate, its requests move to a new connection in this time.
+/// How long a connection may still carry data after the other side's certificate has become invalid. If that
+/// side has a new certificate, this gives it time to move its requests to a new connection.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// The length of the first TLS record of a write, in bytes. The receiver can decrypt a record only when it is
-/// complete, and a record of full length takes half a second at 250 kbit/s. A write may begin with a new
+/// The maximum length of the first TLS record in each write, in bytes. The receiver can decrypt a record only
+/// when it is complete, and a full-size record takes half a second at 250 kbit/s. A write may begin with a new
 /// leader's first heartbeat, which must not wait that long.
 const FIRST_RECORD_BYTES: usize = 4096;
 
@@ -33,7 +33,7 @@ pub(super) struct TlsConnection {
     rustls: Connection,
     /// The host that this side has dialled. `None` on the accepting side.
     dialled: Option<ServerName<'static>>,
-    /// The files against which the certificate of the other side was last verified.
+    /// The credentials against which the other side's certificate was last verified.
     credentials: Arc<Credentials>,
     /// When the other side's certificate expires, in seconds since 1970.
     expires_at_seconds: u64,
@@ -152,9 +152,9 @@ impl Cipher for TlsConnection {
         self.end_handshake()?;
         let chain = self.chain();
         let own = &self.credentials.clusters;
-        // This side's own certificate may name no cluster, if it is that of a client that gets its role from
-        // `Tls::roles`. There is then no cluster to compare with, so accept the clusters that the node's
-        // certificate names.
+        // If this side is a client that gets its role from `Tls::roles`, its own certificate may contain no
+        // cluster name. There is then nothing to compare with, so accept whichever clusters appear in the
+        // node's certificate.
         if own.is_empty() && self.dialled.is_some() {
             return certificate::check_node(chain, &certificate::clusters(chain)?, node);
         }

@@ -1,5 +1,5 @@
-//! Builds the configurations of rustls from one version of the files. [`Credentials::verify`]
-//! verifies a certificate chain against the authorities in these files.
+//! Builds the rustls configurations from one version of the TLS files. [`Credentials::verify`] verifies a
+//! certificate chain against the authorities in these files.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -30,7 +30,7 @@ pub(super) struct Credentials {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) authorities: Vec<CertificateDer<'static>>,
     pub(super) list_issuers: Issuers,
-    /// The clusters that the certificate names.
+    /// The cluster names in the certificate's `raft://` URIs.
     pub(super) clusters: Vec<String>,
     pub(super) expires_at_seconds: u64,
     pub(super) client: Arc<ClientConfig>,
@@ -108,8 +108,8 @@ impl Credentials {
         })
     }
 
-    /// Verifies a certificate as a full handshake would do now. `dialled` is the host if the
-    /// certificate is that of a server.
+    /// Verifies a certificate in the same way as a full handshake would at this moment. For a server's
+    /// certificate, `dialled` is the host name that it must match. For a client's, it is `None`.
     pub(super) fn verify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -147,8 +147,8 @@ fn roots(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, Strin
     Ok(roots)
 }
 
-/// Loads the key, and moves its certificate to the start of the chain. Some tools write the
-/// authorities first.
+/// Loads the private key, and moves the matching certificate to the start of the chain, because some tools
+/// write the authorities' certificates first.
 fn certified_key(dir: &Path, chain: &[u8], key: &[u8]) -> Result<CertifiedKey, TlsError> {
     let mut chain: Vec<CertificateDer<'static>> = parse(dir, CERTIFICATE, chain)?;
     let key = any_supported_type(&parse(dir, KEY, key)?.remove(0)).ok();

@@ -1,4 +1,4 @@
-//! Explains the errors of rustls to an operator.
+//! Explains rustls errors to an operator.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -29,7 +29,7 @@ impl From<&Error> for TlsError {
     }
 }
 
-/// Names the certificate of the other side during a handshake, when its owner is not known yet.
+/// How messages refer to the other side's certificate during a handshake, when its owner is not known yet.
 pub(super) const THEIRS: &str = "the certificate of the other side";
 
 const UNTRUSTED: &str = "is not signed by a trusted authority; compare ca.crt on both sides, and append any intermediate certificates to tls.crt";
@@ -37,8 +37,8 @@ const REVOKED: &str = "is revoked; issue a new one";
 const PURPOSE: &str = "is not for this purpose; the extendedKeyUsage of a node needs serverAuth and clientAuth, that of a client clientAuth";
 const MALFORMED: &str = "is not valid X.509; issue it again";
 
-/// Returns whether a certificate with this error can never work. That is not so if the error can end with
-/// time, or depends on the other side's files or on the dialled host.
+/// Returns whether a certificate with this error can never work. The result is `false` if the error may go away
+/// over time, or depends on the other side's files or on the dialled host name.
 pub(super) fn is_final(error: &Error) -> bool {
     !matches!(
         error,
@@ -55,8 +55,8 @@ pub(super) fn is_final(error: &Error) -> bool {
     )
 }
 
-/// Turns an error of rustls into a cause and a text with a remedy. `theirs` is the phrase by which the text
-/// refers to the certificate of the other side.
+/// Turns a rustls error into a cause and a message with a remedy. `theirs` is the phrase that the message uses
+/// for the other side's certificate.
 #[expect(clippy::wildcard_enum_match_arm, reason = "rustls has over a hundred other errors")]
 pub(super) fn explain(error: &Error, theirs: &str) -> Denial {
     let (cause, reason) = match error {

@@ -1,4 +1,4 @@
-//! Reads the folder with a certificate, and decodes its files from PEM form.
+//! Reads the folder with the TLS files, and decodes them from PEM.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -17,7 +17,8 @@ pub(super) const REVOCATIONS: &str = "ca.crl";
 /// The maximum size of each file. It suffices for about 50,000 revoked certificates.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The contents of the folder. Each part is useful even if the others cannot be read.
+/// The contents of the folder. Each part has its own `Result`, so that a reload can use one part even if
+/// another cannot be read.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Files {
     /// The certificate and its key.
@@ -64,7 +65,7 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns all items of one kind in the file `name`, and at least one.
+/// Parses all PEM items of type `T` from the contents of the file `name`. Fails if there is none.
 pub(super) fn parse<T: PemObject>(
     dir: &Path,
     name: &str,

@@ -1,9 +1,9 @@
 //! Decides which of the changed files take effect.
 //!
 //! The folder has three parts: the revocation lists, the authorities, and the certificate with its
-//! key. A bad part must not stop the cluster, and must not hold back a good part. Parts can also
-//! depend on each other, such as a new authority and its certificate. So the reload tries all changed
-//! parts together, and then ever fewer of them.
+//! key. A bad part must not stop the cluster, and must not hold back a good part. Parts can also depend on each
+//! other, such as a new authority and a certificate that it has issued. So the reload first tries all changed
+//! parts together, and then falls back to subsets of them.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::errors::TlsError;
 use super::files::{AUTHORITIES, CERTIFICATE, Files, REVOCATIONS};
 use super::trial::Owner;
 
-/// The three parts, as the bits of a set. The subsets are tried in descending order. So if two changed parts
+/// The three parts, as bit flags. The subsets are tried in descending numeric order. So if two changed parts
 /// each work alone but not together, the one with the higher bit takes effect.
 const OWN: u8 = 1;
 const TRUSTED: u8 = 2;
@@ -27,8 +27,8 @@ pub(super) struct Reload<'a> {
 }
 
 impl Reload<'_> {
-    /// Returns the files to use from now on if they differ from the used ones, and an error if any
-    /// changed file is not among them.
+    /// Returns two things: the files to use from now on, or `None` if nothing changes; and an error if any
+    /// changed file was refused.
     pub(super) fn decide(&self) -> (Option<(Files, Credentials)>, Result<(), TlsError>) {
         let (used, _) = self.used;
         let read = self.read;

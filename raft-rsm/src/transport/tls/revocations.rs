@@ -10,21 +10,22 @@ use webpki::{CertRevocationList, Error, OwnedCertRevocationList};
 use super::unsupported;
 use super::x509::{Fields, Signed, quoted_name};
 
-/// The names of the authorities that have a list in `ca.crl`, in DER form.
+/// The DER-encoded names of the authorities that have a revocation list in `ca.crl`.
 #[derive(Default)]
 pub(super) struct Issuers {
     /// The authorities in `ca.crt` or `tls.crt`.
     pub(super) known: BTreeSet<Vec<u8>>,
     /// Other authorities. They may be the intermediate authorities of other nodes or of clients.
     pub(super) unknown: BTreeSet<Vec<u8>>,
-    /// Names that several known authorities share, although only some have signed the list.
+    /// Names that are shared by several known authorities, of which only some have signed the list.
     pub(super) ambiguous: BTreeSet<Vec<u8>>,
-    /// The authorities that are unknown or unusable, and whose lists cannot be verified, with the reason.
+    /// The unknown or unusable authorities whose lists cannot be verified because of an unsupported key or
+    /// signature algorithm, each with the reason.
     pub(super) unverifiable: BTreeMap<Vec<u8>, String>,
 }
 
 impl Issuers {
-    /// Checks the form of each list, and its signature if its issuer is among `authorities`.
+    /// Checks that each list is well-formed, and verifies its signature if its issuer is among `authorities`.
     pub(super) fn check(
         lists: &[CertificateRevocationListDer<'_>],
         authorities: &[Fields<'_>],
@@ -75,7 +76,7 @@ impl Issuers {
         }
     }
 
-    /// Checks that each authority with one of the `earlier` lists still has a list.
+    /// Checks that every authority that has a list in `earlier` still has one.
     pub(super) fn check_keeps_all_of(&self, earlier: &Issuers) -> Result<(), String> {
         let is_dropped =
             |name: &&Vec<u8>| !self.known.contains(*name) && !self.unknown.contains(*name);
@@ -85,8 +86,9 @@ impl Issuers {
         }
     }
 
-    /// Checks that these lists can replace the `earlier` ones. It finds mistakes that affect only the
-    /// certificates of others, which the trial handshake with this side's own certificate cannot show.
+    /// Checks that these lists can replace the `earlier` ones. This catches mistakes that affect only other
+    /// nodes' or clients' certificates. The trial handshake misses those, because it uses only this side's own
+    /// certificate.
     pub(super) fn check_successor_of(&self, earlier: &Issuers) -> Result<(), String> {
         if let Some(name) = self.ambiguous.difference(&earlier.ambiguous).next() {
             return Err(format!(

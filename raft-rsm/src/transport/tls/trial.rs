@@ -1,5 +1,5 @@
-//! Tries out one version of the files: this side performs a handshake with itself, in memory. The
-//! result shows how other sides with the same `ca.crt` and `ca.crl` will treat the certificate.
+//! Tests one version of the TLS files in a *trial*: this side performs a handshake with itself, in memory. The
+//! result shows how any peer or client with the same `ca.crt` and `ca.crl` will treat the certificate.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -33,13 +33,14 @@ pub(super) struct Owner {
 #[derive(Copy, Clone)]
 enum Side<'a> {
     Dialling,
-    /// Contains the host that the certificate must name, if any.
+    /// Contains the host name that the certificate must match, if any.
     Accepting(Option<&'a ServerName<'static>>),
 }
 
 struct Failure {
     denial: Denial,
-    /// Whether the certificate fails at any time, and whichever authorities the other side trusts.
+    /// Whether the failure is permanent: it depends neither on the time nor on the authorities that the other
+    /// side trusts.
     is_final: bool,
 }
 
@@ -56,8 +57,8 @@ impl Credentials {
         }
     }
 
-    /// Fails if no peer can ever accept the certificate. An unknown authority is no reason, because the
-    /// peers may have another `ca.crt`. A node without peers does not need this check.
+    /// Fails if no peer can ever accept the certificate. An unknown authority is not an error here, because the
+    /// peers may have a different `ca.crt`. A node without peers does not need this check.
     pub(super) fn check_for_peers(&self) -> Result<(), Denial> {
         match self.trial(Side::Dialling) {
             Err(Failure { denial, is_final: true }) => Err(denial),
@@ -80,8 +81,8 @@ impl Credentials {
     ) -> Result<(), Denial> {
         self.compare(old, Side::Dialling)?;
         let Some(Owner { node, host }) = owner else { return Ok(()) };
-        // The new certificate must name the node's host only if the old one does, because others may dial the
-        // node under another name than the one in its own list of nodes.
+        // The new certificate must match the node's host name only if the old one does. Others may dial the
+        // node by a different name than the one in its own list of nodes.
         self.compare(old, Side::Accepting(host.as_ref().filter(|host| old.names(host))))?;
         if certificate::check_node(&old.chain, &old.clusters, *node).is_err() {
             return Ok(());
@@ -95,8 +96,8 @@ impl Credentials {
         let Err(Failure { denial, .. }) = self.trial(side) else { return Ok(()) };
         let is_renewed = self.chain != old.chain;
         let is_no_worse = match (old.trial(side).err().map(|old| old.denial.cause), denial.cause) {
-            // A list that revokes this side's own certificate must take effect, because it may revoke other
-            // certificates too.
+            // A revocation list must take effect even if it revokes this side's own certificate, because it may
+            // revoke other certificates too.
             (_, Cause::Revoked) if !is_renewed => true,
             // The old certificate has expired, and its replacement has an authority that is not in `ca.crt`.
             // Accept the replacement, because a client's `ca.crt` need not contain the client's own
@@ -172,8 +173,9 @@ fn deliver(from: &mut Connection, to: &mut Connection) -> Result<(), Error> {
     Ok(())
 }
 
-/// Accepts the certificate of any server. A trial of the dialling side needs this, because the
-/// certificate of a client is not valid for a server. It must never be used on a socket.
+/// A verifier that accepts any server certificate. A trial of the dialling side needs it, because the trial's
+/// server presents this side's own certificate, and a client certificate is not valid for a server. It must
+/// never be used on a real connection.
 #[derive(Debug)]
 struct AnyServer(Arc<WebPkiServerVerifier>);
 

@@ -1,5 +1,5 @@
-//! Names the keys, signatures and extensions that ring and webpki do not support, each with a remedy.
-//! Their own errors contain only bytes, or report a bad signature.
+//! Describes the keys, signatures and extensions that ring and webpki do not support, each with a remedy. The
+//! errors from these crates do not help an operator: they show only raw bytes, or just report a bad signature.
 
 use std::ops::RangeInclusive;
 
@@ -11,17 +11,17 @@ use super::x509::{Fields, SEQUENCE, first, quoted_name, values};
 pub(super) const KEYS: &str =
     "use ECDSA on P-256 or P-384, Ed25519, or RSA with 2048, 3072 or 4096 bits";
 
-/// The lengths of RSA keys with which ring verifies, and with which it signs.
+/// The RSA key sizes that ring supports for verifying, and those that it supports for signing.
 const RSA_BITS_TO_VERIFY: RangeInclusive<usize> = 2048..=8192;
 const RSA_BITS_TO_SIGN: [usize; 3] = [2048, 3072, 4096];
 
-/// The first byte of a point on a curve that is not compressed.
+/// The first byte of an uncompressed elliptic-curve point.
 const UNCOMPRESSED: u8 = 4;
 
 const EC_KEY: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
 const RSA_PSS: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
 
-/// The names of object identifiers, or of their beginnings.
+/// Readable names for object identifiers (OIDs), or for OID prefixes.
 const NAMES: &[(&[u8], &str)] = &[
     (b"\x2b\x81\x04\x00\x21", "P-224"),
     (b"\x2b\x81\x04\x00\x23", "P-521"),
@@ -36,7 +36,7 @@ const NAMES: &[(&[u8], &str)] = &[
     (b"\x55\x1d\x36", "inhibitAnyPolicy"),
 ];
 
-/// The signature algorithms of which only the hash is unsupported.
+/// Signature algorithms that are unsupported only because of their hash function.
 const HASHES: &[(&[u8], &str)] = &[
     (b"\x2a\x86\x48\xce\x3d\x04\x01", "ECDSA and SHA-1"),
     (b"\x2a\x86\x48\xce\x3d\x04\x03\x01", "ECDSA and SHA-224"),
@@ -52,12 +52,13 @@ pub(super) fn algorithms() -> impl Iterator<Item = &'static dyn SignatureVerific
     provider().signature_verification_algorithms.all.iter().copied()
 }
 
-/// Returns the name of an object identifier, or else its numbers.
+/// Returns the readable name of an OID, or else its dotted-decimal form.
 fn name_of(id: &[u8]) -> String {
     if let Some((_, name)) = NAMES.iter().find(|(known, _)| id.starts_with(known)) {
         return (*name).to_owned();
     }
-    // Each number has digits of seven bits. The first number combines two parts of the identifier.
+    // Each number is encoded in base 128, and its last byte has the high bit clear. The first number combines
+    // the OID's first two components.
     let mut numbers = id.split_inclusive(|byte| *byte < 0x80).take(12).map(|digits| {
         digits.iter().fold(0_u64, |number, digit| (number << 7) | u64::from(digit & 0x7f))
     });
@@ -129,15 +130,15 @@ pub(super) fn extension(certificate: &Fields<'_>) -> Option<String> {
     ))
 }
 
-/// Follows a chain from its first certificate to an authority, and describes the first unsupported
-/// part. `name` names the first certificate.
+/// Follows a chain from its first certificate to an authority, and describes the first unsupported part. `name`
+/// is how the description refers to the first certificate.
 pub(super) fn in_chain(
     chain: &[Fields<'_>],
     authorities: &[Fields<'_>],
     mut name: String,
 ) -> Option<String> {
     let mut certificate = chain.first()?;
-    // The limit ends the walk if the certificates name each other as issuers.
+    // Take at most as many steps as the chain has certificates, in case their issuers form a cycle.
     for _ in chain {
         let is_issuer = |other: &&Fields<'_>| other.subject == certificate.issuer;
         let issuers = || authorities.iter().chain(chain).filter(is_issuer);

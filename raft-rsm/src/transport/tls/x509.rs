@@ -1,5 +1,5 @@
-//! Reads those fields of certificates and revocation lists that webpki does not expose. They serve
-//! to check this side's own files and to explain errors. They never decide about a connection.
+//! Reads the fields of certificates and revocation lists that webpki does not expose. These fields are used
+//! only to check this side's own files and to explain errors, never to decide whether to accept a connection.
 
 use std::iter;
 
@@ -118,7 +118,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Returns the common name of a subject or issuer in quotes, or else its last attribute.
+/// Returns a subject's or an issuer's common name in quotes. Falls back on the last attribute if there is no
+/// common name.
 pub(super) fn quoted_name(name: &[u8]) -> String {
     let attributes = values(name).flat_map(|set| values(set.content)).filter_map(|attribute| {
         let mut parts = values(attribute.content);

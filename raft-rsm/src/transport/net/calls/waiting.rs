@@ -1,8 +1,8 @@
 //! The callers that wait until a connection has fewer requests in flight.
 //!
-//! The connection wakes these callers one at a time, so that they need not try again and again. Suppose that
-//! operations start faster than the cluster answers, so that 100,000 of them wait. If each one tried again
-//! ten times a second, the client would have no time left for the answers.
+//! The connection wakes these callers one at a time, so that they do not have to poll. Suppose that operations
+//! start faster than the cluster answers, so that 100,000 of them are waiting. If each one retried ten times a
+//! second, the client would have no CPU time left to process answers.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -18,8 +18,8 @@ pub(super) struct Waiting {
     /// One entry for each waiting caller, the oldest first. The entry of a caller that has given up stays
     /// until it reaches the front.
     callers: Mutex<VecDeque<oneshot::Sender<()>>>,
-    /// False only if `callers` is empty. Each call checks this flag when it ends, which is cheaper than the
-    /// lock.
+    /// False only if `callers` is empty. Every call checks for waiting callers when it ends, and reading this
+    /// flag is cheaper than locking `callers`.
     may_have_callers: AtomicBool,
 }
 

@@ -1,15 +1,15 @@
-//! Divides the requests that one connection may have in progress among the groups of a host.
+//! Divides a connection's limit on in-flight requests among a host's groups.
 //!
-//! One group must not use up the limit of a connection. At that limit, the host reads no further request from
-//! the connection. So a group that answers nothing would stop the requests for all other groups. Therefore a
-//! group may use only half of what the other groups have left. With a limit of 64, three such groups get 32,
-//! 16 and 8 requests.
+//! One group must not use up the whole limit, because the host stops reading requests from a connection that
+//! has reached it. A single unresponsive group would then block the requests for all other groups. Therefore a
+//! group may use only half of what the other groups have left free. With a limit of 64, three unresponsive
+//! groups get 32, 16 and 8 requests.
 
 use std::collections::hash_map::Entry;
 
 use crate::identity::{GroupId, GroupMap};
 
-/// A number of requests, and their size.
+/// A number of requests, and their total size.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::transport::net) struct Load {
     pub(in crate::transport::net) count: usize,

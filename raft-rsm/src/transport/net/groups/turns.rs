@@ -1,5 +1,5 @@
-//! Serves the groups that send much data in rotation, so that none of them fills a connection between two
-//! hosts.
+//! Sends the large packets of different groups in round-robin order, so that no group monopolizes a connection
+//! between two hosts.
 //!
 //! The packets of one group must stay in order. A heartbeat asks the follower to confirm the entries that
 //! were sent before it. If it overtook these entries, the leader would conclude that they are lost.
@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::identity::GroupId;
 
-/// An item of at least this many bytes joins the rotation. A shorter item joins it only if earlier items of
-/// its group wait there.
+/// An item of at least this many bytes goes through the round-robin queue. A shorter item bypasses that queue,
+/// unless earlier items from its group are still waiting there.
 const LONG_BYTES: usize = 16 * 1024;
 
 pub(in crate::transport::net) struct Turns<T> {
     /// The items of each group, with their sizes. No list is empty.
     waiting: BTreeMap<GroupId, VecDeque<(T, usize)>>,
-    /// The groups in `waiting`. The first one sends the next item.
+    /// The groups in `waiting`, in round-robin order. The first one sends the next item.
     order: VecDeque<GroupId>,
     count: usize,
     bytes: usize,
@@ -32,7 +32,7 @@ impl<T> Turns<T> {
         bytes >= LONG_BYTES || self.waiting.contains_key(&group)
     }
 
-    /// Returns the number of items, and their size.
+    /// Returns the number of items, and their total size.
     pub(in crate::transport::net) fn load(&self) -> (usize, usize) {
         (self.count, self.bytes)
     }

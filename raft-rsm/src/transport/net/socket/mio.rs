@@ -12,10 +12,10 @@ use mio::net::{TcpListener, TcpStream};
 use super::{ByteStream, Listener, refuse_self};
 use crate::runtime::event_loop::{EventLoop, Registered, Side};
 
-/// The tasks of a connection let the other tasks run after they have moved this many bytes.
+/// A connection's task yields to the other tasks after this many bytes have been read or written.
 const TURN_BYTES: usize = 256 << 10;
 
-/// Each read or write counts as at least this many bytes, because of its system call.
+/// Each read or write counts as at least this many bytes, to account for the cost of the system call.
 const CALL_BYTES: usize = 8 << 10;
 
 /// With epoll, a short read shows that no data is left. Other systems may report further data only
@@ -68,7 +68,7 @@ impl Listener for MioListener {
 
 struct MioStream {
     stream: Registered<TcpStream>,
-    /// The bytes that the connection has moved since it last let other tasks run: see [`TURN_BYTES`].
+    /// The bytes read or written since the connection last yielded: see [`TURN_BYTES`].
     turn_bytes: AtomicUsize,
 }
 
@@ -105,7 +105,7 @@ impl ByteStream for MioStream {
     ) -> Poll<io::Result<usize>> {
         let read = |mut socket: &TcpStream| {
             let start = buffer.len();
-            // A read without unsafe code needs initialized memory.
+            // Reading without `unsafe` requires an initialized buffer.
             buffer.resize(start + wanted, 0);
             let read = socket.read(&mut buffer[start..]);
             buffer.truncate(start + read.as_ref().copied().unwrap_or(0));

@@ -1,4 +1,4 @@
-//! The source of a transport's or a connector's streams, and the runtime of their tasks.
+//! Chooses where a transport or a connector gets its streams, and on which runtime their tasks run.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -32,7 +32,7 @@ pub(crate) struct LazyLoop {
     created: Mutex<Option<EventLoop>>,
 }
 
-/// The place at which a node accepts connections.
+/// A node's open port, or its equivalent on the application's streams.
 pub(crate) struct Port {
     pub(crate) listener: Box<dyn Listener>,
     /// `None` if the application accepts the connections.
@@ -51,12 +51,13 @@ impl LazyLoop {
 }
 
 impl Network {
-    /// Returns TCP on a new event loop, which gets its thread from `spawn_blocking` of `threads`.
+    /// Returns a TCP network on a new event loop, which gets its threads by calling `spawn_blocking` on
+    /// `threads`.
     pub(crate) fn on_threads(threads: Arc<dyn Runtime>) -> Network {
         Network::Mio(Arc::new(LazyLoop { threads, created: Mutex::default() }))
     }
 
-    /// Returns TCP on an existing event loop.
+    /// Returns a TCP network on an existing event loop.
     pub(crate) fn on_loop(event_loop: EventLoop) -> Network {
         let created = Mutex::new(Some(event_loop.clone()));
         Network::Mio(Arc::new(LazyLoop { threads: Arc::new(event_loop), created }))
@@ -98,7 +99,7 @@ impl Network {
         }
     }
 
-    /// Opens a stream to one IP address. The caller limits the time.
+    /// Opens a stream to one IP address. The caller must apply a timeout.
     pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<Box<dyn ByteStream>> {
         match self {
             Network::Mio(lazy) => mio::connect(lazy.event_loop()?, address).await,

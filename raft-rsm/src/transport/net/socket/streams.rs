@@ -1,7 +1,7 @@
 //! Streams that the application dials and accepts.
 //!
-//! The application's code runs in the tasks of the transport. A panic in it would end the task of a
-//! link, and the node would never dial that peer again. So each panic becomes an error of one stream.
+//! The application's code runs in the transport's tasks. A panic in that code would end a link's task, and the
+//! node would never dial that peer again. So each panic is caught, and turned into an error on that one stream.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -19,7 +19,7 @@ use super::{ByteStream, Listener};
 use crate::Principal;
 use crate::sync::lock;
 
-/// The most accepted streams that wait for the node. Further ones are closed.
+/// The maximum number of accepted streams that may wait for the node to take them. Further ones are closed.
 const BACKLOG_MAX: usize = 4096;
 
 const DIAL_PANICKED: &str = "the function that dials has panicked; if it uses tokio, pass the runtime \
@@ -35,8 +35,8 @@ const DIAL_PANICKED: &str = "the function that dials has panicked; if it uses to
 /// [`ConnectOptions::streams`](crate::ConnectOptions::streams). One value serves one node or host at a
 /// time, and any number of clients.
 ///
-/// A stream implements [`AsyncRead`] and [`AsyncWrite`] of the crate `futures`. For a stream of tokio,
-/// call `compat` of the crate `tokio-util`. The suite [`crate::testing::streams`] checks these rules:
+/// A stream implements [`AsyncRead`] and [`AsyncWrite`] from the `futures` crate. To adapt a tokio stream, use
+/// `compat` from `tokio-util`. The suite [`crate::testing::streams`] checks these rules:
 ///
 /// - A dialled stream reaches `accept` at the dialled address, at the latest with its first bytes.
 /// - Bytes arrive unchanged and in order, in both directions, once the writer has flushed them.
@@ -45,8 +45,8 @@ const DIAL_PANICKED: &str = "the function that dials has panicked; if it uses to
 /// - The library closes a stream by dropping it. The other side then reads the end or an error. If
 ///   the accepting side has dropped it, the other side first reads the bytes that were flushed.
 ///
-/// The limits of [`TcpLimits`](crate::transport::TcpLimits) apply. So the library closes a stream that
-/// stalls or carries other bytes, and dials again.
+/// The limits in [`TcpLimits`](crate::transport::TcpLimits) apply. So if a stream stalls, or carries bytes that
+/// do not belong to the library's protocol, the library closes it and dials again.
 #[derive(Clone)]
 pub struct Streams(Arc<Shared>);
 
@@ -54,18 +54,19 @@ type Dial = dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>
 
 struct Shared {
     dial: Box<Dial>,
-    /// The queue to the node that has listened last. It is closed once that node has stopped.
+    /// Passes accepted streams to the node that most recently started on this value. The channel closes when
+    /// that node stops.
     backlog: Mutex<Option<mpsc::Sender<Box<dyn ByteStream>>>>,
 }
 
 impl Streams {
-    /// Creates streams that `dial` opens. It gets an address of the [`Cluster`](crate::Cluster), which
-    /// may be any text that it understands.
+    /// Creates a `Streams` that opens its outgoing connections by calling `dial`. The argument is an address
+    /// from the [`Cluster`](crate::Cluster), which may be any string that `dial` understands.
     ///
-    /// The library calls `dial` in a task of its runtime, for several addresses at once. It drops the
+    /// The library calls `dial` in a task on its runtime, for several addresses concurrently. It drops the
     /// future after the sum of [`connect_timeout`](crate::transport::TcpLimits::connect_timeout) and
-    /// [`handshake_timeout`](crate::transport::TcpLimits::handshake_timeout). After an error it logs the
-    /// text, and tries again later. If `dial` uses tokio, call the method `tokio` of the options too.
+    /// [`handshake_timeout`](crate::transport::TcpLimits::handshake_timeout). If `dial` fails, the library logs
+    /// the error, and tries again later. If `dial` uses tokio, also call the `tokio` method on the options.
     pub fn new<F, S>(dial: impl Fn(String) -> F + Send + Sync + 'static) -> Streams
     where
         F: Future<Output = io::Result<S>> + Send + 'static,
@@ -86,11 +87,10 @@ impl Streams {
 
     /// Like [`Streams::accept`], for a connection whose other side your application has authenticated.
     ///
-    /// The node serves only the requests that the role allows, and passes `principal` to
-    /// [`StateMachine::authorization`](crate::StateMachine::authorization). Only
-    /// [`Principal::of_node`] may take part in Raft and forward commands. If the node also has TLS, the
-    /// connection gets only the rights that both `principal` and its certificate give, and has the name in
-    /// its certificate.
+    /// The node serves only the requests that the principal's role allows, and passes `principal` to
+    /// [`StateMachine::authorization`](crate::StateMachine::authorization). Only a [`Principal::of_node`] may
+    /// take part in Raft and forward commands. If the node also uses TLS, the connection gets only the rights
+    /// that both `principal` and the certificate grant, and the client's name is taken from the certificate.
     pub fn accept_as(
         &self,
         principal: Principal,
@@ -105,15 +105,14 @@ impl Streams {
             Some(backlog) => backlog.try_send(stream).err().map(mpsc::TrySendError::into_inner),
             None => Some(stream),
         };
-        // Releases the lock before `refused` is dropped, because dropping a stream runs code of the
-        // application.
+        // Release the lock before `refused` is dropped, because dropping a stream runs the application's code.
         drop(backlog);
         if refused.is_some() {
             tracing::debug!("closed an accepted stream, because no node takes it");
         }
     }
 
-    /// Returns the streams that are accepted from now on.
+    /// Returns a listener that yields the streams accepted from now on.
     pub(crate) fn listen(&self) -> io::Result<Box<dyn Listener>> {
         let mut backlog = lock(&self.0.backlog);
         if backlog.as_ref().is_some_and(|backlog| !backlog.is_closed()) {
@@ -125,7 +124,7 @@ impl Streams {
         Ok(Box::new(Backlog(Mutex::new(receiver))))
     }
 
-    /// Opens a stream. The caller limits the time.
+    /// Opens a stream. The caller must apply a timeout.
     pub(crate) async fn dial(&self, address: &str) -> io::Result<Box<dyn ByteStream>> {
         let dialled = AssertUnwindSafe(async { (self.0.dial)(address.to_owned()).await });
         dialled.catch_unwind().await.unwrap_or_else(|_| Err(io::Error::other(DIAL_PANICKED)))
@@ -151,8 +150,8 @@ trait Duplex: AsyncRead + AsyncWrite + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Send> Duplex for S {}
 
-/// A stream of the application, whose panics become errors. The reading and the writing task share it through
-/// the mutex.
+/// Wraps one of the application's streams, and turns its panics into errors. The reading task and the writing
+/// task share it through the mutex.
 struct Guarded {
     stream: Mutex<Pin<Box<dyn Duplex>>>,
     principal: Option<Principal>,
@@ -173,7 +172,7 @@ impl Guarded {
     }
 }
 
-/// Fails if a stream claims to have moved more bytes than it was given room for.
+/// Fails if a stream claims to have read or written more bytes than the buffer holds.
 fn at_most(bytes_max: usize, bytes: usize) -> io::Result<usize> {
     if bytes > bytes_max {
         let problem = format!("the stream reports {bytes} bytes for a buffer of {bytes_max}");

@@ -1,4 +1,4 @@
-//! TCP sockets of tokio (feature `tokio`).
+//! TCP sockets on tokio (feature `tokio`).
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -79,9 +79,9 @@ fn try_read(stream: &TcpStream, buffer: &mut BytesMut, wanted: usize) -> io::Res
     let mut read = would_block();
     let _ = stream.try_io(Interest::READABLE, || {
         read = stream.try_read_buf(&mut buffer.limit(wanted));
-        // With epoll, a short read shows that no data is left. Returning `WouldBlock` to `try_io` tells this
-        // to tokio, which would otherwise need another system call to find it out. The decoder has reserved
-        // room for `wanted` bytes, so no read is short for lack of room.
+        // With epoll, a short read shows that no data is left. Returning `WouldBlock` to `try_io` tells tokio
+        // so, and saves the system call that tokio would need to find out. The decoder has reserved room for
+        // `wanted` bytes, so a read is never short merely because the buffer is full.
         let is_short = read.as_ref().is_ok_and(|got| (1..wanted).contains(got));
         if is_short && cfg!(target_os = "linux") { would_block() } else { Ok(0) }
     });
