@@ -87,38 +87,38 @@ impl Host {
     /// destroyed.
     ///
     /// # Errors
-    /// This host has no replica of the group, the replica has not started, or it runs another machine.
+    /// This host has no replica of the group, the replica has not started, or its state machine is not `M`.
     pub fn group<M: StateMachine>(&self, id: GroupId) -> Result<Raft<M>, GroupError> {
         self.0.replica(id)?.raft()
     }
 
-    /// Returns the state of all replicas on this host, in the order of their groups.
+    /// Returns the state of all replicas on this host, sorted by group id.
     #[must_use]
     pub fn groups(&self) -> Vec<GroupStatus> {
         self.0.list(GroupId(0), usize::MAX)
     }
 
-    /// Returns the item of [`Host::groups`] for this group, if the host has a replica of it.
+    /// Returns the element of [`Host::groups`] for this group, if the host has a replica of it.
     #[doc(hidden)]
     #[must_use]
     pub fn status_of(&self, id: GroupId) -> Option<GroupStatus> {
         self.0.replica(id).ok().map(|replica| replica.status())
     }
 
-    /// Returns the totals of this host. It wakes no replica. It may have to count the replicas, so
-    /// async code should call it on a thread that may block.
+    /// Returns summary statistics for this host, without waking any replica. The call may have to iterate
+    /// over all replicas, so async code should make it on a thread that may block.
     #[must_use]
     pub fn status(&self) -> HostStatus {
         HostStatus::of(&self.0)
     }
 
-    /// Completes when the host has stopped. If its log has failed, the result is the reason, and the
-    /// caller should call [`Host::shutdown`].
+    /// Completes when the host has stopped. If the cause is a failure of the shared log, returns the error
+    /// message, and the caller should call [`Host::shutdown`].
     pub async fn stopped(&self) -> Option<String> {
         self.0.parts.log.failure().await
     }
 
-    /// Returns a client with the connections and the certificate of this host.
+    /// Returns a client that uses this host's connections and certificate.
     #[doc(hidden)]
     #[must_use]
     pub fn client(&self) -> HostClient {
@@ -139,8 +139,8 @@ impl Host {
     /// Use a new id, and call this method once, on one host.
     ///
     /// # Errors
-    /// A host that answers already knows the id, this host lacks the machine or disk space, or the backup is
-    /// incomplete or names another machine.
+    /// The id is already in use on a reachable host, this host lacks the state machine or the disk space, or
+    /// the backup is incomplete or belongs to a different state machine.
     pub async fn restore<M: StateMachine>(
         &self,
         id: GroupId,
@@ -151,7 +151,8 @@ impl Host {
         let backup = backup.to_owned();
         let lane = self.0.parts.lane(id);
         self.client().refuse_used_id(id, &[]).await?;
-        // The caller may drop this future, but a change must not end halfway. So it runs in a task of its own.
+        // The caller may drop this future, but the restore must not be cancelled halfway, so it runs in its
+        // own task.
         let (sender, result) = futures::channel::oneshot::channel();
         lane.spawn(
             "change",
@@ -162,8 +163,8 @@ impl Host {
         Ok(())
     }
 
-    /// Stops all replicas, closes the port, and releases the directory. Each leader first tries to
-    /// transfer its leadership. The threads end when all handles of the host are dropped.
+    /// Stops all replicas, closes the port, and unlocks the directory. Each leader first tries to transfer
+    /// its leadership. The threads end when all handles of the host are dropped.
     pub async fn shutdown(&self) {
         self.0.shutdown().await;
     }
@@ -181,28 +182,30 @@ impl fmt::Debug for Host {
 pub struct GroupStatus {
     /// The group.
     pub id: GroupId,
-    /// The [`StateMachine::service_name`] of its machine.
+    /// The [`StateMachine::service_name`] of the group's state machine.
     pub machine: String,
-    /// The leader, if the replica runs and knows one.
+    /// The leader, if the replica is running and knows of one.
     pub leader: Option<NodeId>,
     /// The latest term that the replica knows. Each election raises it.
     pub term: Term,
-    /// The members that the replica knows. A new replica knows none.
+    /// The replica's view of the group's membership. It is empty for a new replica.
     pub configuration: Configuration,
-    /// Whether the replica sleeps: it sends no heartbeats, and expects none. Asking does not wake it.
+    /// Whether the replica is asleep, and so neither sends nor expects heartbeats. Reading the status does
+    /// not wake it.
     pub asleep: bool,
-    /// Why the replica does not run, or what it waits for.
+    /// Why the replica is not running, or what it is waiting for.
     pub problem: Option<String>,
     /// Why a running replica needs attention, for example because it knows no leader.
     pub warning: Option<String>,
-    /// Whether `configuration` names this replica as a voter. It is `false` if the voter on this host is an
-    /// earlier replica, which the host has lost.
+    /// Whether this replica is a voter in `configuration`. It is `false` if the voter listed for this host is
+    /// an earlier incarnation, whose data the host has lost.
     pub is_voter: bool,
-    /// The last entry of its log.
+    /// The last entry in the replica's log.
     pub last: EntryId,
-    /// The index of the last entry that it knows to be committed.
+    /// The index of the last entry that the replica knows to be committed.
     pub commit: LogIndex,
-    /// A number that is the same on all replicas of a group. It tells two groups with the same id apart.
+    /// A number that is chosen when the group is created, and shared by all its replicas. It distinguishes
+    /// two groups that were given the same id by mistake.
     origin: u64,
     /// The first configuration of the group, if this replica is one of its founders.
     first: Option<Configuration>,
@@ -211,7 +214,7 @@ pub struct GroupStatus {
 }
 
 impl GroupStatus {
-    /// Returns whether [`HostClient::create`] has started this replica, and not a move or a restore.
+    /// Returns whether this replica was created by [`HostClient::create`], as opposed to a move or a restore.
     #[doc(hidden)]
     #[must_use]
     pub fn is_founder(&self) -> bool {
@@ -219,8 +222,8 @@ impl GroupStatus {
     }
 }
 
-/// Why an operation on a group has failed. An operation of a [`HostClient`] may be partly done after
-/// any error, and a second call with the same arguments continues it.
+/// Why an operation on a group failed. After any error, a [`HostClient`] operation may be partly complete.
+/// Calling it again with the same arguments resumes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {
@@ -230,7 +233,7 @@ pub enum GroupError {
     /// The group was destroyed.
     #[error("group {0} was destroyed, and its id cannot be used again")]
     Destroyed(GroupId),
-    /// The operation will fail again unless its arguments or the options of a host change.
+    /// The operation will fail again unless its arguments or a host's options change.
     #[error("{0}")]
     Refused(String),
     /// A host or the leader is not available, or another operation has interfered. Try again.
@@ -254,8 +257,8 @@ impl GroupError {
     }
 }
 
-/// Fails if the backup label names a state machine other than `machine`. A backup of a single node has no
-/// label.
+/// Fails if the backup label is for a state machine other than `machine`. A single node's backup has no
+/// label, and always passes.
 fn check_machine(label: Option<&GroupLabel>, machine: &str) -> Result<(), GroupError> {
     let Some(label) = label.filter(|label| label.machine != machine) else { return Ok(()) };
     Err(GroupError::Refused(format!(

@@ -1,6 +1,6 @@
 //! The operations on groups: create, place and destroy. The client carries out each operation as a series of
-//! requests to single hosts, and each host checks that its step is safe (`groups.rs`). So an operation can be
-//! repeated after any failure.
+//! requests to individual hosts, and each host checks that its step is safe (`groups.rs`). So an operation
+//! can be repeated after any failure.
 //!
 //! Invariant: **a group never gets two first configurations**, even if attempts to create it overlap and
 //! disks are lost. Otherwise two sets of voters could each elect a leader, and commit different entries.
@@ -12,14 +12,14 @@
 //! 2. The client starts these replicas, which are the group's *founders*. A host accepts this step only with the
 //!    token of its latest reservation.
 //!
-//! Both phases go through the hosts in ascending order, and end at the first error. So each attempt starts
+//! Both phases visit the hosts in ascending order of id, and stop at the first error. So each attempt starts
 //! its first founder on the same host. That host stores the configuration, and later attempts adopt it. Two
 //! attempts can thus start founders with different configurations only if the first host loses its disk
 //! between them.
 //!
-//! Even then, only the later attempt gets any further. It has reserved on all hosts after the earlier attempt
-//! did, and has found no founder on any of them. Its reservations have made all tokens of the earlier attempt
-//! invalid, so the earlier attempt can start no further founder.
+//! Even then, only the later attempt gets any further. It has made its reservations on all hosts after the
+//! earlier attempt did, and has found no founder on any of them. Its reservations have invalidated all of the
+//! earlier attempt's tokens, so the earlier attempt can start no further founder.
 
 mod drain;
 mod restore;
@@ -41,12 +41,12 @@ use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};
 use crate::transport::Connector;
 use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
 
-/// Creates, moves and destroys groups, and gives out their clients. All of these share its connections.
-/// [`ConnectOptions::connect_hosts`] returns it.
+/// Creates, moves and destroys groups, and provides a [`Client`] for each group. These clients all share the
+/// `HostClient`'s connections. Create one with [`ConnectOptions::connect_hosts`].
 ///
-/// An operation on a group tries again until [`ClientOptions::deadline`] has passed, and then completes
-/// its current attempt. Each operation except `restore` can be repeated, also after an error or a crash of
-/// the caller. With TLS, it needs the role operator.
+/// An operation on a group is retried until [`ClientOptions::deadline`] has passed. An attempt that is in
+/// progress at the deadline still runs to completion. Every operation except `restore` is safe to repeat,
+/// even after an error or a crash of the caller. With TLS, the operations require the operator role.
 #[derive(Clone)]
 pub struct HostClient {
     hosts: Arc<Hosts>,
@@ -56,7 +56,7 @@ pub struct HostClient {
 }
 
 impl ConnectOptions {
-    /// Returns a client of [hosts](crate::host). The addresses must list all hosts with their ids. Set
+    /// Returns a client for [hosts](crate::host). The address list must include every host, with its id. Set
     /// [`ConnectOptions::cluster_id`] too, or the client accepts the hosts of any cluster.
     #[must_use]
     pub fn connect_hosts(&self) -> HostClient {
@@ -65,11 +65,11 @@ impl ConnectOptions {
     }
 }
 
-/// The status of a group's replica on each host that has answered and has one.
+/// The statuses of a group's replicas, by host. Hosts that did not answer or have no replica are omitted.
 type Replicas = BTreeMap<NodeId, GroupStatus>;
 
 impl HostClient {
-    /// Like [`ConnectOptions::connect_hosts`], on the parts of a simulator.
+    /// Like [`ConnectOptions::connect_hosts`], but with a simulator's connector and runtime.
     #[doc(hidden)]
     #[must_use]
     pub fn new(
@@ -88,19 +88,20 @@ impl HostClient {
         HostClient { hosts, silence: Arc::default(), runtime, options }
     }
 
-    /// Returns a client of a group. Keep it, because it remembers the leader. It follows the group to
-    /// other hosts. Its requests fail with [`crate::ClientError::NotAdmitted`] if the group is destroyed,
-    /// or if no host has it. [`HostClient::locate`] tells these cases from a command that the machine refuses.
+    /// Returns a client for a group. Reuse the client, because it caches the leader. It keeps working when
+    /// the group moves to other hosts. Its requests fail with [`crate::ClientError::NotAdmitted`] if the
+    /// group is destroyed, or if no host has it. A command that the state machine rejects fails with the same
+    /// error; use [`HostClient::locate`] to tell the cases apart.
     #[must_use]
     pub fn group<M: StateMachine>(&self, id: GroupId) -> Client<M> {
         Client::new(self.hosts.of_group(id), Arc::clone(&self.runtime), self.options.clone())
     }
 
-    /// Returns the hosts that answer and have a replica of a group. It does not wake the group.
+    /// Returns the reachable hosts that have a replica of the group, without waking the group.
     ///
     /// # Errors
-    /// [`GroupError::Destroyed`], or [`GroupError::Unknown`] if all hosts answer that they have no replica. If
-    /// some hosts are silent and the others have no replica, the error is [`GroupError::Unavailable`].
+    /// [`GroupError::Destroyed`], or [`GroupError::Unknown`] if all hosts answer that they have no replica.
+    /// If some hosts do not answer and the others have no replica, the error is [`GroupError::Unavailable`].
     pub async fn locate(&self, id: GroupId) -> Result<Vec<NodeId>, GroupError> {
         let (replicas, mut silent) = self.replicas(id).await?;
         if !replicas.is_empty() {
@@ -120,15 +121,17 @@ impl HostClient {
         self.visit_groups(host, false, |it| all.push(it)).await.map(|()| all)
     }
 
-    /// Returns the listed hosts, and those that the client has learned from groups.
+    /// Returns the hosts in the user's list, and any others that the client has found in the groups'
+    /// configurations.
     #[doc(hidden)]
     #[must_use]
     pub fn hosts(&self) -> Vec<NodeId> {
         self.hosts.connector.nodes()
     }
 
-    /// Like [`HostClient::groups`], but passes each status to `visit`, and so need not keep them all in memory.
-    /// `repeats` says whether the first request is repeated until the deadline. Later requests always are.
+    /// Like [`HostClient::groups`], but passes each status to `visit`, and so need not keep them all in
+    /// memory. The list is fetched in pages. If `repeats` is set, the request for the first page is retried
+    /// until the deadline. Requests for later pages are always retried.
     #[doc(hidden)]
     pub async fn visit_groups(
         &self,
@@ -139,8 +142,8 @@ impl HostClient {
         let mut next = Some(0);
         while let Some(from) = next {
             let ask = || self.statuses(host, Request::List(GroupId(from)));
-            // Always retry the request for a later page, even without `repeats`. The host has sent the first
-            // page, so it runs, and a single timeout should not end the listing.
+            // After the first page, retry even if `repeats` is false. A host that has returned one page is
+            // known to be up, so a single timeout should not abort the listing.
             let page = if repeats || from > 0 { self.repeat(ask).await? } else { ask().await? };
             next = page
                 .get(LISTED_MAX - 1)
@@ -162,12 +165,12 @@ impl HostClient {
         Ok(status.with_additions(&rest))
     }
 
-    /// Creates a group of the machine `M`, with a voter on each of these hosts. All of them must run. The
-    /// caller chooses the id, and must never use it for another group.
+    /// Creates a group with the state machine `M`, and with a voter on each of `hosts`. All of these hosts
+    /// must be up. The caller chooses the id, and must never use it for another group.
     ///
     /// # Errors
-    /// A host is not available, lacks the machine, or is at its limit. Or the id belongs to a group that
-    /// was created in another way, or was destroyed.
+    /// A host is not available, lacks the state machine, or has reached its limit of groups. Or the id
+    /// belongs to a group that was created in another way, or was destroyed.
     pub async fn create<M: StateMachine>(
         &self,
         id: GroupId,
@@ -176,7 +179,7 @@ impl HostClient {
         self.create_named(id, name_of::<M>()?, hosts).await
     }
 
-    /// Like [`HostClient::create`], for a program that knows only the name of the machine.
+    /// Like [`HostClient::create`], for a program that knows only the state machine's name.
     #[doc(hidden)]
     pub async fn create_named(
         &self,
@@ -201,8 +204,8 @@ impl HostClient {
             let reserve = Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
             match self.change(*host, id, reserve).await? {
                 Answer::Reserved(reservation) => reserved.push(reservation),
-                // The group exists. Go on anyway, because an interrupted creation may have left a founder on
-                // another host unstarted.
+                // The group already exists. Continue anyway, because an interrupted creation may not have
+                // started the founder on one of the other hosts.
                 Answer::Moved => has_moved = true,
                 Answer::Done | Answer::Statuses(_) | Answer::Joined(_) | Answer::Host(_) => {
                     return Err(no_host(*host));
@@ -263,7 +266,7 @@ impl HostClient {
         Ok(())
     }
 
-    /// Fails if a host that answers has a replica of this group, or knows that the group has moved or was
+    /// Fails if any reachable host has a replica of this group, or knows that the group has moved or was
     /// destroyed.
     ///
     /// `reserved` lists the hosts on which the caller has just made reservations, and which had no replica
@@ -293,20 +296,20 @@ impl HostClient {
         result
     }
 
-    /// Makes exactly these hosts the voters of a group, while the group serves. The other hosts delete
-    /// their replicas, also learners. A host that does not answer, or whose disk hangs, deletes its replica
-    /// by itself when it works again.
+    /// Moves a group so that its voters are on exactly these hosts. The group keeps serving requests
+    /// meanwhile. All other hosts delete their replicas, including learners. A host that is unreachable, or
+    /// whose disk hangs, deletes its replica on its own once it has recovered.
     ///
     /// # Errors
-    /// The group does not exist or has no leader, a new replica cannot start or catch up in time, the disk of
-    /// a new host is full, or one of these hosts does not answer.
+    /// The group does not exist or has no leader, a new replica cannot start or catch up in time, a new
+    /// host's disk is full, or one of `hosts` does not answer.
     pub async fn place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
         let hosts = self.sorted(hosts)?;
         self.repeat(|| self.try_place(id, &hosts)).await
     }
 
-    /// One attempt at a move. It starts a replica on each new host, changes the members, and then deletes the
-    /// replicas on all other hosts.
+    /// One attempt at a move. It starts a replica on each new host, changes the membership, and then deletes
+    /// the replicas on all other hosts.
     async fn try_place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
         let (leader, mut replicas, silent) = self.leader(id).await?;
         let known = replicas[&leader].clone();
@@ -361,8 +364,8 @@ impl HostClient {
                 self.change(host, id, Change::Delete { run, at }).await?;
             }
         }
-        // The voters are right, but report an error if one of `hosts` has not answered. That host may have
-        // lost its disk, and with it the voter.
+        // The configuration now has the requested voters. Still report an error if one of `hosts` has not
+        // answered, because that host may have lost its disk, and with it the voter.
         hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
             Err(GroupError::Unavailable(format!("group {id} has the wanted voters, but {problem}")))
         })
@@ -402,9 +405,9 @@ impl HostClient {
         self.await_commit(leader, before).await
     }
 
-    /// Waits until the leader has committed the entry that was its last one in the status `before`, and
-    /// returns this entry. Fails if the term has changed meanwhile, because another leader may have replaced
-    /// the entry.
+    /// Waits until the leader has committed `before.last`, the last entry in its earlier status, and returns
+    /// that entry. Fails if the term has changed meanwhile, because another leader may have replaced the
+    /// entry.
     pub(super) async fn await_commit(
         &self,
         leader: NodeId,
@@ -427,26 +430,26 @@ impl HostClient {
         }
     }
 
-    /// Deletes a group with all its data. Each host remembers the id for ever, and refuses it.
+    /// Deletes a group with all its data. Each host remembers the id forever, and refuses to reuse it.
     ///
     /// # Errors
-    /// A listed host does not answer. The others have deleted their replicas, so repeat the call when this
-    /// host is back.
+    /// A host in the client's list does not answer. The other hosts have deleted their replicas; repeat the
+    /// call when that host is back.
     pub async fn destroy(&self, id: GroupId) -> Result<(), GroupError> {
         let hosts = self.sorted(&self.hosts.listed)?.into_iter();
         let destroy = |host| self.repeat(move || self.change(host, id, Change::Destroy));
         join_all(hosts.map(destroy)).await.into_iter().try_for_each(|outcome| outcome.map(drop))
     }
 
-    /// Returns the host of the leader, and the result of [`HostClient::replicas`].
+    /// Returns the leader's host, together with the result of [`HostClient::replicas`].
     async fn leader(&self, id: GroupId) -> Result<(NodeId, Replicas, Silent), GroupError> {
         let (replicas, silent) = self.replicas(id).await?;
         let mut leaders = replicas.iter().filter(|(host, status)| status.leader == Some(**host));
         if let Some((leader, newest)) = leaders.clone().max_by_key(|(_, status)| status.term) {
-            // Usually the leader with the latest term is the true one. But if two leaders have no voter in
+            // Usually the leader with the highest term is the real one. But if two leaders have no voter in
             // common, one of them may run on an old copy of its directory, and their terms are unrelated.
-            // Fail in that case instead of choosing: with the wrong leader, the caller would delete the true
-            // replicas.
+            // Fail in that case instead of choosing: with the wrong leader, the caller would delete the
+            // up-to-date replicas.
             let is_apart = |it: &GroupStatus| {
                 ids(&it.configuration).iter().all(|host| !newest.configuration.contains(*host))
             };
@@ -490,7 +493,7 @@ impl HostClient {
         if origins.len() > 1 { Err(GroupError::same_id(id)) } else { Ok((replicas, silent)) }
     }
 
-    /// Checks a list of hosts, and sorts it.
+    /// Validates a list of hosts, and returns it sorted.
     fn sorted(&self, hosts: &[NodeId]) -> Result<Vec<NodeId>, GroupError> {
         let sorted = BTreeSet::from_iter(hosts.iter().copied());
         let listed = &self.hosts.listed;
@@ -525,7 +528,7 @@ impl HostClient {
         }
     }
 
-    /// Returns the state of the replica of a group on `host`. It does not wake the replica.
+    /// Returns the status of the group's replica on `host`, without waking the replica.
     ///
     /// # Errors
     /// The host does not answer, or has no replica of the group.
@@ -533,8 +536,8 @@ impl HostClient {
         self.describe_unless_moved(host, id).await?.ok_or(GroupError::Unknown(id))
     }
 
-    /// Like [`HostClient::describe`], but returns `None` if the host has deleted its replica after a
-    /// committed removal.
+    /// Like [`HostClient::describe`], but returns `None` if the host has deleted its replica after the group
+    /// committed that replica's removal.
     pub(super) async fn describe_unless_moved(
         &self,
         host: NodeId,
@@ -576,12 +579,12 @@ impl HostClient {
 /// The hosts that have not answered, each with the reason.
 type Silent = BTreeMap<NodeId, String>;
 
-/// Returns whether `replica` must be deleted before its host can join the group again. This is so if the
-/// leader's configuration does not name the replica, and the replica either has a problem or still takes
-/// itself for a voter.
+/// Returns whether `replica` must be deleted before its host can join the group again. This is the case if
+/// the replica is not in the leader's configuration, and either has a problem or still considers itself a
+/// voter.
 ///
-/// A replica that takes itself for a voter has missed its removal. It cannot simply be added again, because
-/// it refuses the leader if it knows none of the current voters.
+/// A replica that still considers itself a voter has missed its removal. It cannot simply be added again,
+/// because it refuses the leader if it knows none of the current voters.
 fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) -> bool {
     let (Some(incarnation), members) = (member.incarnation, &leader.configuration) else {
         return false;

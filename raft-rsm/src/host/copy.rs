@@ -1,6 +1,6 @@
-//! Refuses to start a copy of a host's directory while the original runs. The other hosts would take the copy
-//! for the original at a new address, so each of its voters would exist twice. `start/copy.rs` does the same
-//! for a single node.
+//! Refuses to start a copy of a host's directory while the original is running. The other hosts would mistake
+//! the copy for the original at a new address, so each of its voters would exist twice. `start/copy.rs` does
+//! the same for a single node.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use crate::start::copy::ANSWER_WAIT;
 use crate::transport::Connector;
 use crate::{Identity, Runtime, ServeError};
 
-/// Fails if a process with the identity `own` answers at one of the `addresses`, which are those that the
-/// groups record for this host.
+/// Fails if a process with the identity `own` answers at one of `addresses`. These are this host's addresses
+/// according to its groups' configurations.
 ///
-/// An original that is just starting has opened its port, but may not answer for up to `silence`. So until
-/// `silence` has passed, a call of `identify` that times out is repeated.
+/// If the original host is itself still starting, its port is open, but it may not answer for as long as
+/// `silence`. So an `identify` call that times out is retried until `silence` has passed.
 pub(super) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,
@@ -59,7 +59,7 @@ mod tests {
         let runtime = Arc::new(Inline::default());
         let clock = Arc::clone(&runtime);
         let was_asked = AtomicBool::new(false);
-        // The original answers only the second question.
+        // The original answers only the second `identify` call.
         let original = Identifying::new(move |wait| {
             if was_asked.swap(true, Ordering::Relaxed) {
                 return Ok(OWN);

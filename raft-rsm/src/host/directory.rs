@@ -1,4 +1,4 @@
-//! Reads the directory of a host that does not run. All methods block, and none changes the directory.
+//! Reads the directory of a stopped host. All methods block, and none changes the directory.
 
 use std::fmt;
 use std::path::Path;
@@ -12,9 +12,9 @@ use crate::Identity;
 use crate::host::log::StoppedLog;
 use crate::storage::{Inspection, StorageError};
 
-/// The locked directory of a stopped host. It serves the commands `inspect` and `backup`.
+/// The locked directory of a stopped host. The `inspect` and `backup` commands use it.
 pub struct HostDirectory {
-    /// The host.
+    /// The host's identity.
     pub identity: Identity,
     /// The groups with a replica here, in ascending order.
     pub groups: Vec<GroupLabel>,
@@ -25,19 +25,19 @@ pub struct HostDirectory {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StoredReplica {
-    /// Its hard state, its log and its snapshot.
+    /// The replica's hard state, log and snapshot.
     pub state: Restored,
     /// See [`Inspection::lost`].
     pub lost: Option<EntryId>,
-    /// The first damage in its entries or its snapshot.
+    /// The first damage found in the replica's entries or snapshot.
     pub damage: Option<StorageError>,
 }
 
 impl HostDirectory {
-    /// Returns `None` if `dir` is not the directory of a host.
+    /// Opens and locks a host's directory. Returns `None` if `dir` does not belong to a host.
     ///
     /// # Errors
-    /// The host runs, or its log cannot be read.
+    /// The host is running, or its log cannot be read.
     pub fn open(dir: &Path) -> Result<Option<HostDirectory>, StorageError> {
         let Some(stopped) = StoppedLog::open(dir)? else { return Ok(None) };
         let identity = stopped.log.identity;
@@ -51,7 +51,7 @@ impl HostDirectory {
         Ok(Some(HostDirectory { identity, groups, stopped }))
     }
 
-    /// Reads all data of a replica, except its database.
+    /// Reads and verifies all of a replica's data, except its database.
     ///
     /// # Errors
     /// The host has no such replica, or a file cannot be read.

@@ -1,4 +1,4 @@
-//! Tells the program when the host creates, starts or deletes a replica.
+//! Notifies the application when the host creates, starts or deletes a replica.
 
 use std::sync::Arc;
 
@@ -6,17 +6,18 @@ use super::{GroupError, GroupId};
 use crate::Runtime;
 use crate::runtime::Job;
 
-/// A step in the life of a replica on this host: see [`super::HostOptions::on_replica`].
+/// A lifecycle event of a replica on this host: see [`super::HostOptions::on_replica`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaEvent {
-    /// The host is about to store a new replica, and has none of this group. Remove all data that the program
-    /// still keeps for the group. If the listener panics, the host does not create the replica.
+    /// The host has no replica of this group, and is about to create one. Remove any data that your
+    /// application still keeps for the group. If the listener panics, the host does not create the replica.
     Creating,
-    /// The replica runs, after its creation or after a start of the host. [`super::Host::group`] returns it.
+    /// The replica has started, either after its creation or after a restart of the host.
+    /// [`super::Host::group`] returns it.
     Started,
-    /// The replica is deleted, because its group has moved or was destroyed, and its machine is dropped.
-    /// If the process ends just before this event, the event is lost.
+    /// The replica has been deleted, because its group has moved or was destroyed. Its state machine has been
+    /// dropped. If the process ends just before this event, the event is lost.
     Deleted,
 }
 

@@ -1,10 +1,10 @@
-//! The table of a host's groups, and the changes to it: this file adds and removes replicas.
+//! The host's table of groups, and the operations that add replicas to it and remove them.
 //!
-//! The requests for changes come from clients (`client.rs`) and from the host's own healing. Any of them may
-//! arrive late or twice, so the host checks for itself that each change is safe. These invariants hold:
+//! Requests to change the table come from clients (`client.rs`) and from the host's own healing. Any of them
+//! may arrive late or twice, so the host checks for itself that each change is safe. These invariants hold:
 //!
-//! - **Only one change of a group runs at a time**, and it runs to its end. Otherwise a deletion could remove
-//!   the files of a replica that another change has just added.
+//! - **Only one change of a group runs at a time**, and it runs to completion. Otherwise a deletion could
+//!   remove the files of a replica that another change has just added.
 //! - **The group label is durable before the table changes.** So a replica never runs without a record from
 //!   which the host can restart it. After a crash during a deletion, the next start removes the remaining files.
 //! - **A replica that joins a group gets a new incarnation.** Suppose that a host has lost its disk, and that its
@@ -39,17 +39,17 @@ use crate::storage::{Recovery, Restore, StorageError};
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
-/// For this time after a reservation or a `Join`, the host expects the next step of the client's operation. The
-/// healing does not interfere meanwhile: it neither replaces the reserved founder nor deletes the new replica.
+/// How long after a `Reserve` or a `Join` the host expects the client to continue its operation. During this
+/// time, healing neither replaces the reserved founder nor deletes the new replica.
 const CALLER_RETURNS_WITHIN: Duration = Duration::from_secs(10);
 
-/// The longest wait for the start or the stop of replicas.
+/// The maximum time to wait for replicas to start or stop.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The first pause before the host tries again to remove the files of a deleted replica.
+/// The initial delay before the host retries removing a deleted replica's files.
 const REMOVE_AGAIN: Duration = Duration::from_millis(10);
 
-/// The most replicas that hand over their leadership at the same time in a shutdown.
+/// The maximum number of replicas that transfer their leadership concurrently during a shutdown.
 const STOPPING_MAX: usize = 1000;
 
 pub(super) struct Groups {
@@ -89,7 +89,7 @@ impl Groups {
         }
     }
 
-    /// Decodes all group labels of the shared log. `dir` serves only for the error message.
+    /// Decodes all group labels in the shared log. `dir` is only used in the error message.
     pub(super) fn records(
         log: &SharedLog,
         dir: &Path,
@@ -101,7 +101,7 @@ impl Groups {
         log.labels().into_iter().map(decode).collect()
     }
 
-    /// Begins to start the stored replicas, and completes the deletions that a crash has interrupted.
+    /// Completes any deletions that a crash interrupted, and starts the stored replicas in the background.
     pub(super) async fn resume(&self, records: Vec<(GroupId, Record)>, need: Need) {
         let fs = Arc::clone(&self.parts.fs);
         let dir = self.parts.log.groups_dir();
@@ -125,7 +125,7 @@ impl Groups {
         }
     }
 
-    /// Waits until the replica of the group has started, or has failed to start once.
+    /// Waits until the group's replica has started, or its first attempt to start has failed.
     pub(super) async fn tried(&self, group: GroupId) {
         if let Ok(replica) = self.replica(group) {
             within(&**self.parts.lane(group), WAIT_MAX, replica.tried()).await;
@@ -154,8 +154,8 @@ impl Groups {
         within(&**self.parts.lane(GroupId(0)), WAIT_MAX, closed).await;
     }
 
-    /// Stops all replicas, at first only [`STOPPING_MAX`] at a time. If that takes too long, stops the rest
-    /// at once.
+    /// Stops all replicas, at first only [`STOPPING_MAX`] at a time. If that takes too long, stops all
+    /// remaining ones concurrently.
     pub(super) async fn stop_replicas(&self) {
         {
             let _slots = lock(&self.slots);
@@ -215,8 +215,8 @@ impl Groups {
         lock(&self.slots).get(&group).cloned()
     }
 
-    /// Carries out one step of an operation. If the group then has a replica here, also waits for its first
-    /// attempt to start.
+    /// Carries out one step of an operation. If the host then has a replica of the group, also waits until
+    /// that replica's first attempt to start has finished.
     pub(super) async fn change(self: &Arc<Self>, group: GroupId, change: Change) -> Outcome {
         let guard = self.lock_group(group).await?;
         let done = |()| Answer::Done;
@@ -259,7 +259,8 @@ impl Groups {
         if replica.stored.origin == origin { Ok(replica) } else { Err(GroupError::same_id(group)) }
     }
 
-    /// Starts an empty replica of the leader's group, unless this host has one.
+    /// Starts an empty replica of the group, unless this host already has one. The state machine's name and
+    /// the `origin` are taken from the leader's status.
     pub(super) async fn bring_back(
         &self,
         group: GroupId,
@@ -272,8 +273,9 @@ impl Groups {
         Ok(replica)
     }
 
-    /// Deletes a replica that is not a member in the configuration of the committed entry `at`. Refuses if the
-    /// replica has a later entry, or if a client has recently asked for it and may be about to add it again.
+    /// Deletes a replica that is not a member in the configuration of the committed entry `at`. Refuses if
+    /// the replica has a later entry, or if a client has recently sent `Join` for it, and so may be about to
+    /// add it to the group again.
     pub(super) async fn delete_left_over(
         self: &Arc<Self>,
         replica: &Replica,
@@ -290,7 +292,8 @@ impl Groups {
         self.delete(group, replica.run, at).await
     }
 
-    /// Returns whether a creation in progress is about to start the replica that `voters` name on this host.
+    /// Returns whether this host's voter in `voters` is a founder that a client has recently reserved, and so
+    /// is probably about to start.
     pub(super) fn awaits_creation(&self, group: GroupId, voters: &[Member]) -> bool {
         let founder = self.founder(group, &Vec::from_iter(voters.iter().map(|voter| voter.id)));
         let reserved_at = lock(&self.reservations).made_at(group);
@@ -308,8 +311,8 @@ impl Groups {
         self.remove(group, Record::Destroyed).await
     }
 
-    /// Waits until no other change of the group runs. The caller may change the group while it holds the
-    /// result.
+    /// Waits until no other change to the group is in progress. The caller may change the group while it
+    /// holds the returned guard.
     async fn lock_group(&self, group: GroupId) -> Result<impl Sized, GroupError> {
         let change_lock = {
             let mut locks = lock(&self.change_locks);
@@ -326,7 +329,7 @@ impl Groups {
     }
 
     /// Returns the replica of the group if this host has one, and `None` if the host could add one. Fails if
-    /// the replica runs another machine, or if the host cannot add one.
+    /// the replica runs a different state machine, or if the host cannot add one.
     pub(super) fn admit(
         &self,
         group: GroupId,
@@ -364,8 +367,9 @@ impl Groups {
         }
     }
 
-    /// The first phase of a creation. Answers with [`Answer::Moved`] if the group exists and this host must not
-    /// found it: the host has deleted its replica after a move, or has a replica that is no founder.
+    /// The first phase of creating a group. Answers with [`Answer::Moved`] if the group already exists and
+    /// this host must not start a founder. This is the case if the host has deleted its replica after a move,
+    /// or has a replica that is not a founder.
     fn reserve(&self, group: GroupId, machine: &str, hosts: &[NodeId]) -> Outcome {
         if self.has_left(group) {
             return Ok(Answer::Moved);
@@ -398,7 +402,7 @@ impl Groups {
         Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0))))
     }
 
-    /// The second phase of a creation: starts this host's founder, if `token` is that of the latest
+    /// The second phase of creating a group: starts this host's founder, if `token` belongs to the latest
     /// reservation.
     async fn bootstrap(
         &self,
@@ -418,8 +422,8 @@ impl Groups {
             ));
         }
         let incarnation = self.founder(group, &ids(&first));
-        // If `first` names another incarnation, this host has lost its disk since `first` was chosen. The old
-        // founder may have voted, so the host must not start it again.
+        // If `first` has a different incarnation for this host, the host has lost its disk since `first` was
+        // chosen. The old founder may have voted, so the host must not start it again.
         if first.is_voter_as(self.parts.identity.node, incarnation) {
             let origin = hash(first.voters().iter().filter_map(|voter| Some(voter.incarnation?.0)));
             self.add(group, machine, origin, incarnation, Some(first)).await?;
@@ -427,7 +431,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Stores a new replica, and begins to start it. `first` is set for a founder.
+    /// Stores a new replica, and starts it in the background. `first` is set for a founder.
     async fn add(
         &self,
         group: GroupId,
@@ -454,8 +458,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Counts a replica that is being added, until the result is dropped. So concurrent changes of different
-    /// groups cannot exceed `groups_max` together.
+    /// Counts a replica that is being added against `groups_max`, until the returned guard is dropped. This
+    /// keeps concurrent additions to different groups from exceeding the limit together.
     fn take_place(&self) -> Result<impl Sized, GroupError> {
         let before = self.count().fetch_add(1, Ordering::Relaxed);
         let place = OnDrop(|| _ = self.count().fetch_sub(1, Ordering::Relaxed));
@@ -546,7 +550,8 @@ impl Groups {
         let is_older = |it: GroupStatus| it.last <= at && it.commit <= at.index;
         if replica.run == run && is_older(replica.status()) {
             self.stop(group).await?;
-            // The replica may have stored a later entry while it stopped. If so, it starts again.
+            // The replica may have stored a later entry while it stopped. If so, restart it instead of
+            // deleting it.
             if is_older(replica.status()) {
                 return self.remove(group, Record::Moved).await;
             }
@@ -556,7 +561,7 @@ impl Groups {
         Err(self.unavailable("it has restarted, or another operation has added its replica again"))
     }
 
-    /// Replaces the data of a stopped replica by `record`.
+    /// Deletes a stopped replica's data, and stores `record` as the group label.
     async fn remove(self: &Arc<Self>, group: GroupId, record: Record) -> Result<(), GroupError> {
         let had_replica = self.replica(group).is_ok();
         if !matches!(self.slot(group), Some(Slot::Destroyed)) {
@@ -575,10 +580,10 @@ impl Groups {
         removed
     }
 
-    /// Removes the files of a deleted replica, and tells the program.
+    /// Removes a deleted replica's files, and reports `ReplicaEvent::Deleted` to the application.
     async fn end_deletion(&self, group: GroupId) -> Result<(), GroupError> {
         self.without_files(group).await?;
-        // The replica is gone even if the program's listener panics.
+        // Ignore a panic in the application's listener, because the replica has already been deleted.
         let _ = self.parts.tell(group, ReplicaEvent::Deleted).await;
         Ok(())
     }
@@ -586,9 +591,9 @@ impl Groups {
     /// Repeats [`Groups::end_deletion`] until it succeeds, the group has a replica here again, or the host
     /// stops.
     ///
-    /// The first attempt can fail because blocking work of the deleted replica still hangs, and keeps the
-    /// files in use. The host cannot leave the retry to the client: a client that repeats the move no longer
-    /// finds a replica here, and so sends no further `Delete`.
+    /// The first attempt can fail because one of the deleted replica's blocking jobs still hangs, and keeps
+    /// the files in use. The host cannot leave the retry to the client: a client that repeats the move no
+    /// longer finds a replica here, and so sends no further `Delete`.
     async fn remove_files_later(self: Arc<Self>, group: GroupId) {
         let mut pause = REMOVE_AGAIN;
         while within(&**self.parts.lane(group), pause, self.parts.routes.stopped()).await.is_none()
@@ -606,10 +611,10 @@ impl Groups {
         }
     }
 
-    /// Enters a record that has just become durable into the table. If it describes a replica, begins to
-    /// start it.
+    /// Updates the table with a record that has just become durable. If the record describes a replica,
+    /// starts that replica in the background.
     fn follow(&self, group: GroupId, record: Record) {
-        // Only a replica that is no founder gets `Age::New`, which skips `verify_start`. A founder's
+        // Only a replica that is not a founder gets `Age::New`, which skips `verify_start`. A founder's
         // incarnation is not random. So if the host runs on an old copy of its directory, a founder with the
         // same incarnation may have run and voted before.
         let is_new = matches!(&record, Record::Replica(stored) if stored.first.is_none());
@@ -634,7 +639,7 @@ impl Groups {
         }
     }
 
-    /// Removes the folder of a group that has no replica here, and returns the empty storage of this group.
+    /// Removes the folder of a group that has no replica here, and returns the group's empty storage.
     async fn without_files(&self, group: GroupId) -> Result<ReplicaStorage, GroupError> {
         let log = Arc::clone(&self.parts.log);
         let remove = move || log.storage(group).and_then(|it| it.remove_files().map(|()| it));

@@ -5,17 +5,17 @@
 //! leader. Suppose that an empty replica simply took the place of the lost voter. It could vote twice in a
 //! term, or help to elect a leader that lacks a committed entry. So the leader adds the new replica as a
 //! learner, and replaces the old voter when the learner has caught up. The leader does so only while this
-//! host is still a member, so the healing never undoes a concurrent `drain`.
+//! host is still in the configuration, so healing never undoes a concurrent `drain`.
 //!
 //! The host learns in three ways that a group may need healing:
 //!
-//! - It lists the replicas of the other hosts (`healing/survey.rs`). A host with an empty directory has no
-//!   other way to learn of its sleeping groups.
+//! - It fetches the other hosts' lists of replicas (`healing/survey.rs`). A host with an empty directory has
+//!   no other way to learn of its sleeping groups.
 //! - A packet arrives for a replica that the host does not have (`tombstones.rs`).
-//! - One of its replicas does not run, is no voter, or has other trouble (`health.rs`).
+//! - One of its replicas is not running, is not a voter, or is otherwise unhealthy (`health.rs`).
 //!
-//! Such a sign proves nothing. It only makes the group a *suspect*, and causes an *examination*: the host asks
-//! all other hosts about this group, and `healing/verdict.rs` decides from their answers.
+//! None of these signs is proof. A sign only makes the group a *suspect*, and causes an *examination*: the
+//! host asks all other hosts about this group, and `healing/verdict.rs` decides from their answers.
 
 mod survey;
 mod verdict;
@@ -41,32 +41,34 @@ use crate::codec::protocol::{Kind, encode_request};
 use crate::sync::lock;
 use crate::{Runtime, with_causes};
 
-/// The most groups that the host examines or brings back at the same time.
+/// The maximum number of groups that the host examines or heals concurrently.
 const HEALING_MAX: usize = 64;
 
 /// The time between two ticks of the healing task.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Each tick checks the health of this many replicas, and examines at most this many missing replicas again.
+/// The maximum number of replicas whose health one tick checks, and also of groups with a missing replica
+/// that one tick queues for another examination.
 const GROUPS_EACH_TICK: usize = 256;
 
-/// The most groups that wait for an examination. The host ignores further suspects until their signs repeat.
+/// The maximum number of groups waiting for an examination. Further suspects are dropped, and are picked up
+/// when the same sign occurs again.
 const WAITING_MAX: usize = 1_000_000;
 
-/// How long the host waits for the leader to make a returning replica a voter, before it asks again. The leader
-/// continues the change of members meanwhile.
+/// How long the host waits for the leader to make a returning replica a voter, before it asks again. The
+/// leader continues the membership change meanwhile.
 const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 
-/// After this time, the host stops waiting for a replica that still catches up, so that another group can be
-/// among the [`HEALING_MAX`].
+/// How long the host keeps healing one group whose replica is still catching up. After that, it frees one of
+/// the [`HEALING_MAX`] slots for another group.
 const RETURN_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Why this host still lacks a voter that the configuration of a group names.
+/// Why a voter that a group expects on this host is still missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MissingReason {
-    /// The replica waits for its examination, or catches up.
+    /// The group is waiting for its examination, or the new replica is catching up.
     Returning,
-    /// The group has no leader with a live majority, so no host can admit the replica.
+    /// The group has no leader with a live majority, so a new replica cannot be added.
     NoMajority,
     /// The latest attempt has failed with this error.
     Obstacle(String),
@@ -78,11 +80,11 @@ pub(super) struct Healing(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The hosts that have listed their replicas since the start. `None` if this host does not heal.
+    /// The hosts that have been surveyed since startup. `None` if healing is disabled on this host.
     surveyed: Option<BTreeSet<NodeId>>,
-    /// The running hosts that have not listed their replicas yet.
+    /// The hosts that may be up, but have not been surveyed yet.
     unsurveyed: Vec<NodeId>,
-    /// The groups whose configurations name a voter on this host that the host does not have.
+    /// The groups that expect a voter on this host, but whose replica the host does not have.
     missing: BTreeMap<GroupId, MissingReason>,
     /// The groups that the next tick examines.
     suspects: BTreeSet<GroupId>,
@@ -90,22 +92,22 @@ struct State {
     examining: BTreeSet<GroupId>,
 }
 
-/// The unfinished work of the healing. The host is not ready while any of it remains.
+/// The healing work that is still outstanding. The host is not ready while any of it remains.
 #[derive(Clone, Default)]
 pub(super) struct HealingStatus {
-    /// One of the hosts that have yet to list their replicas.
+    /// One of the hosts that have yet to be surveyed.
     pub(super) unsurveyed: Option<NodeId>,
     /// The number of lost voters that are not back yet.
     pub(super) missing: usize,
     /// How many of the `missing` voters belong to groups without a live majority.
     pub(super) without_majority: usize,
-    /// One of the obstacles that keep replicas from returning.
+    /// One of the errors that keep lost replicas from returning.
     pub(super) obstacle: Option<String>,
 }
 
 impl Healing {
-    /// `contacts` are the hosts that are in contact. One that has not listed its replicas counts as
-    /// unsurveyed, even if the healing task has not noticed this host yet.
+    /// Returns the outstanding work. `contacts` are the hosts that are in contact with this one. Any of them
+    /// that has not been surveyed is reported as unsurveyed, even if the healing task has not noticed it yet.
     pub(super) fn status(&self, contacts: &[NodeId]) -> HealingStatus {
         let state = lock(&self.0);
         let mut healing = HealingStatus::default();
@@ -127,7 +129,7 @@ impl Healing {
     }
 
     /// Asks for an examination of the group. It does nothing if the replica is known to be missing, because
-    /// the ticks examine such groups again anyway.
+    /// the healing task re-examines such groups periodically anyway.
     pub(super) fn suspect(&self, group: GroupId) {
         let mut state = lock(&self.0);
         if state.suspects.len() < WAITING_MAX && !state.missing.contains_key(&group) {
@@ -135,7 +137,7 @@ impl Healing {
         }
     }
 
-    /// Records why the group's voter on this host is missing, or with `None` that it is not missing.
+    /// Records why the group's voter on this host is missing. `None` clears the record.
     fn set_missing(&self, group: GroupId, reason: Option<MissingReason>) {
         let missing = &mut lock(&self.0).missing;
         match reason {
@@ -200,8 +202,8 @@ impl Healer {
         join(ticks, examinations).await;
     }
 
-    /// Checks the health of some replicas, from the group `from` on, and makes suspects of those in trouble.
-    /// Returns the group at which the next tick continues.
+    /// Checks the health of the next batch of replicas, starting at group `from`, and marks the groups of the
+    /// unhealthy ones as suspects. Returns the group at which the next tick continues.
     fn suspect_troubled(&self, from: GroupId) -> GroupId {
         let replicas = self.groups.replicas(from, GROUPS_EACH_TICK);
         for replica in replicas.iter().filter(|replica| replica.look(&mut |_, _| ()).is_suspect) {
@@ -210,7 +212,8 @@ impl Healer {
         after(replicas.get(GROUPS_EACH_TICK - 1).map(|last| last.group))
     }
 
-    /// Queues the suspects, and some missing groups from `from` on. Returns where the next tick continues.
+    /// Queues an examination for all suspects, and for the next batch of groups with a missing replica,
+    /// starting at group `from`. Returns the group at which the next tick continues.
     fn queue_suspects(&self, from: GroupId, queue: &mpsc::UnboundedSender<GroupId>) -> GroupId {
         let State { missing, suspects, examining, .. } = &mut *lock(&self.healing().0);
         let again = Vec::from_iter(missing.range(from..).map(|(id, _)| *id).take(GROUPS_EACH_TICK));
@@ -223,7 +226,7 @@ impl Healer {
         after(again.get(GROUPS_EACH_TICK - 1).copied())
     }
 
-    /// Examines a group until no further step is due.
+    /// Examines a group repeatedly, until nothing is left to do, a step fails, or `RETURN_MAX` has passed.
     async fn heal(self, group: GroupId) {
         let ends_at = self.runtime.now().saturating_add(RETURN_MAX);
         while self.runtime.now() < ends_at {
@@ -240,14 +243,14 @@ impl Healer {
         lock(&self.healing().0).examining.remove(&group);
     }
 
-    /// Asks all hosts about the group, records the result, and takes at most one step of the healing.
+    /// Asks all hosts about the group, records the result, and takes at most one healing step.
     async fn examine(&self, group: GroupId) -> Result<Next, GroupError> {
         let host = self.host();
         // Read this host's state first, and ask the other hosts afterwards. A leader adds a member to its
-        // configuration before it sends entries to this member. So if the replica here has entries, the
-        // leader's later answer names the replica, unless the group has removed it. In the opposite order,
-        // the leader could add the replica and send it entries between the two steps. The replica would then
-        // have entries but be absent from the answer, and so would look removed.
+        // configuration before it sends entries to this member. So if the local replica has entries, the
+        // configuration in the leader's later answer includes the replica, unless the group has removed it.
+        // In the opposite order, the leader could add the replica and send it entries between the two steps.
+        // The replica would then have entries but be absent from the answer, and so would look removed.
         let replica = match self.groups.replica(group) {
             Err(GroupError::Destroyed(_)) => {
                 self.healing().set_missing(group, None);
@@ -270,8 +273,8 @@ impl Healer {
             self.update(replica, &findings);
         }
         let reason = match (findings.lacks_voter(), &verdict) {
-            // No host that knows the group has answered, so a missing replica stays missing. Otherwise a short
-            // failure of the network would make a host with an empty disk look ready.
+            // No host that knows the group has answered, so a missing replica stays missing. Otherwise a
+            // brief network failure would make a host with an empty disk look ready.
             (false, Verdict::Undecided) if findings.is_blind() => {
                 was_missing.then_some(MissingReason::NoMajority)
             }
@@ -296,8 +299,8 @@ impl Healer {
                 Ok(Next::Examine)
             }
             // The host has restarted while this replica was still empty. Because of `verify_start`, the
-            // replica now waits for the answers of all members, and would wait for ever if one of them is
-            // lost too. A newly created replica skips `verify_start`, so delete this one and create another.
+            // replica now waits for the answers of all members, and would wait forever if one of them is lost
+            // too. A newly created replica skips `verify_start`, so delete this one and create another.
             (Verdict::Awaited { leader }, Some(replica)) if replica.waits_without_data() => {
                 let at = self.client.await_commit(leader.host, leader.status).await?;
                 self.groups.delete_left_over(&replica, at).await?;
@@ -313,8 +316,8 @@ impl Healer {
     fn update(&self, replica: &Replica, findings: &Findings) {
         replica.set_other_leader(findings.other_leader(replica.other_leader()));
         let contacts = &self.groups.parts.routes.host.contacts;
-        // Mark the replica as unneeded only if all hosts that are in contact have answered. A host that is in
-        // contact but has not answered may have a replica that needs the vote of this one.
+        // Record that the replica's vote is not needed only if all hosts that are in contact have answered. A
+        // host that is in contact but has not answered may have a replica that does need this vote.
         let is_certain = !findings.silent().any(|host| contacts.session(host).is_open);
         if findings.is_needed() || is_certain {
             replica.set_needed(findings.is_needed());
@@ -335,7 +338,7 @@ impl Healer {
         Findings::new(host, own, self.groups.has_left(group), answers)
     }
 
-    /// Starts an empty replica, unless there is one, and asks the leader to put it in the place of the lost one.
+    /// Starts an empty replica if the host has none, and asks the leader to replace the lost member with it.
     async fn come_back(&self, leader: NodeId, status: &GroupStatus) -> Result<Next, GroupError> {
         let group = status.id;
         self.refuse_twin(&status.configuration).await?;
@@ -352,7 +355,8 @@ impl Healer {
         match ask_once::<Configuration>(&*connector, leader, request, ADMISSION_WAIT).await {
             Ok(members) if members.members().contains(&&member) => {}
             // The leader has not added the replica. Either the group has moved away from this host, or the
-            // host has a new address and the leader runs release 0.1.2, which refuses that.
+            // host has a new address and the leader runs release 0.1.2, which does not accept a changed
+            // address.
             Ok(_) => {
                 return Err(GroupError::Unavailable(format!(
                     "the leader of group {group} does not admit this host at its address; run `group repair`"
@@ -362,7 +366,7 @@ impl Healer {
                 self.healing().note_obstacle(group, format!("group {group}: {error}"));
                 // An error in the second half of `ADMISSION_WAIT` is probably a timeout while the replica
                 // catches up, so examine the group again at once. An earlier error means that no catch-up is
-                // in progress. Then give up until a later tick, so that another group can be healed
+                // in progress. In that case, give up until a later tick, so that another group can be healed
                 // meanwhile.
                 if self.runtime.now().saturating_sub(asked_at) < ADMISSION_WAIT / 2 {
                     return Ok(Next::Rest);
@@ -372,9 +376,9 @@ impl Healer {
         Ok(Next::Examine)
     }
 
-    /// Fails if the group knows this host under another address, and another process with the id of this host
-    /// runs there. Otherwise each of the two processes would keep replacing the other's replicas with its
-    /// own.
+    /// Fails if the group's configuration has a different address for this host, and another process with
+    /// this host's id answers at that address. Otherwise each of the two processes would keep replacing the
+    /// other's replicas with its own.
     async fn refuse_twin(&self, members: &Configuration) -> Result<(), GroupError> {
         let parts = &self.groups.parts;
         let known = members.member(self.host()).map(|member| &member.address);
@@ -398,7 +402,8 @@ enum Next {
     Rest,
 }
 
-/// Returns the group id after `last`. Without `last`, returns the lowest id, so that the next pass begins.
+/// Returns the group id after `last`. If `last` is `None`, returns the lowest id, so that the scan starts
+/// over.
 fn after(last: Option<GroupId>) -> GroupId {
     GroupId(last.map_or(0, |last| last.0.wrapping_add(1)))
 }

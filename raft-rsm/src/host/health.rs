@@ -1,9 +1,9 @@
-//! Judges the health of one replica on a host: whether it needs a warning, keeps the host from being ready, or
-//! needs an examination by the healing.
+//! Evaluates the health of one replica on a host: whether it needs a warning, whether it keeps the host from
+//! being ready, and whether the healing task should examine its group.
 //!
 //! A single node can test its health with a query. A host cannot send a query to each of its replicas at each
-//! health check, because that would wake them all. So this file judges by the replica's status and its
-//! [`Trouble`], and by what other hosts have reported about the group ([`Need`]).
+//! health check, because that would wake them all. So this file relies on the replica's status and its
+//! [`Trouble`], and on what other hosts have reported about the group ([`Need`]).
 
 use std::fmt;
 
@@ -17,11 +17,11 @@ pub(super) struct Health {
     /// Whether the replica has a [problem](super::GroupStatus::problem).
     pub(super) has_problem: bool,
     pub(super) warning: Option<Warning>,
-    /// Whether the replica keeps its host from being ready. This is so if replicas on other hosts may need
-    /// its vote, but it does not work or has not caught up. Its group might then lose its majority if an
-    /// operator stopped another host.
+    /// Whether the replica keeps its host from being ready. This is the case if the replica is unhealthy or
+    /// has not caught up, while replicas on other hosts may need its vote. Its group might then lose its
+    /// majority if an operator stopped another host.
     pub(super) delays_readiness: bool,
-    /// Whether the healing should examine the group. This is set if the replica does not work as a voter,
+    /// Whether the healing task should examine the group. This is set if the replica is not a healthy voter,
     /// because the cause may be that the group has removed it.
     pub(super) is_suspect: bool,
 }
@@ -35,22 +35,24 @@ pub(super) enum Warning {
     Behind,
     /// The host has just started, and has not yet learned from the other hosts whether the replica is behind.
     Uncompared,
-    /// The replica leads. The given host is in contact, but its voter does not answer, or is still catching up.
+    /// The replica is the leader, and the voter on the given host does not answer or is still catching up,
+    /// although that host is in contact.
     VoterLags(NodeId),
-    /// The catch-up of the follower on the given host makes no progress.
+    /// The follower on the given host is behind, and is making no progress.
     FollowerStalls(NodeId),
     /// The replica is a sole voter, and the given host leads the same group with other voters.
     OtherLeader(NodeId),
 }
 
 impl Health {
-    /// Judges a replica that has not started, or has stopped.
+    /// Returns the health of a replica that has not started, or has stopped.
     pub(super) fn of_stopped(need: Need) -> Health {
         let delays_readiness = need != Need::None;
         Health { has_problem: true, warning: None, delays_readiness, is_suspect: true }
     }
 
-    /// Judges a replica that has started. `runs` tells whether another host is in contact.
+    /// Returns the health of a replica that has started. `runs(host)` tells whether `host` is in contact with
+    /// this host.
     pub(super) fn of(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Health {
         let mut health = Health { is_suspect: !is_voter(status), ..Health::default() };
         let mut own_trouble = None;
@@ -60,12 +62,12 @@ impl Health {
             health.is_suspect |= is_unready;
             // `NoLeader` and `MachineHangs` do not make the host unready, because in both cases the replica
             // still votes and stores entries. A missing leader is no fault of this host. A command that hangs
-            // may hang on all hosts of the group, and these would then all become unready although their
-            // other groups work.
+            // here may hang on all of the group's hosts, which would then all become unready although their
+            // other groups are healthy.
             is_unfit |= is_unready && !matches!(trouble, Trouble::NoLeader | Trouble::MachineHangs);
             match trouble {
                 Trouble::Stopped | Trouble::Waits => health.has_problem = true,
-                // `of_group` gives the warnings for these.
+                // `of_group` produces the warnings for these two cases.
                 Trouble::Removed | Trouble::NoLeader => {}
                 Trouble::Repairing
                 | Trouble::CannotStore
@@ -84,16 +86,17 @@ pub(super) fn is_voter(status: &Status) -> bool {
     status.configuration.is_voter_as(status.id, status.incarnation)
 }
 
-/// Returns whether the replica has yet to store the entries up to the index in `need`, or to apply those of
-/// them that it knows to be committed. The replica's commit index need not reach that index, because a leader
-/// on a busy host delays its commit notices.
+/// Returns whether the replica is behind the index in `need`: it has not stored all entries up to that index,
+/// or has not applied the ones that it knows to be committed. The replica's commit index need not reach that
+/// index, because a leader on a busy host delays its commit notices.
 fn is_behind(status: &Status, need: Need) -> bool {
     let Need::UpTo(goal) = need else { return false };
     let applies = status.applied < goal.min(status.commit) && !status.machine_hangs;
     status.durable < goal || applies
 }
 
-/// Returns the warning about the replica's place in its group.
+/// Returns a warning about the replica's membership, its leader, or replication within its group, if one
+/// applies.
 fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Option<Warning> {
     let members = &status.configuration;
     let lags_itself = status.catching_up.iter().any(|it| it.id == status.id);

@@ -1,8 +1,8 @@
-//! The options of a host, and its start.
+//! A host's options, and its startup sequence.
 //!
-//! The start opens the shared log, checks that the directory is not a copy of a running host, and opens the
-//! port. It then starts the stored replicas. Only afterwards does it accept connections, and begin the beats
-//! and the healing.
+//! At startup, the host opens the shared log, checks that its directory is not a copy of a running host's,
+//! and opens the port. It then starts the stored replicas. Only afterwards does it accept connections, send
+//! beats, and start the healing task.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,22 +37,23 @@ use crate::sync::Permits;
 use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
-/// A starting host starts its replicas before it accepts connections. This is the longest delay that each
-/// stored replica adds. Without the delay, the other hosts would get in contact at once and wake their
-/// leaders, and each of these leaders would stay awake until its follower here runs.
+/// At startup, a host waits for its replicas to start before it accepts connections. The wait is limited to
+/// this duration times the number of stored replicas. Without the wait, the other hosts would get in contact
+/// at once and wake their leaders, and each of these leaders would stay awake until its follower on this host
+/// had started.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
 const TAIL_BYTES_MAX: usize = 512 * 1024 * 1024;
 const TURNS_MAX: usize = 256;
 
-/// The most replicas that read their data at the same time.
+/// The maximum number of starting replicas that load their data concurrently.
 const STARTING_MAX: usize = 64;
 
-/// The pause before a start tries again on a full disk.
+/// The delay before the host retries opening the shared log on a full disk.
 const OPEN_AGAIN: Duration = Duration::from_millis(500);
 
-/// Starts a [`Host`]. The same call serves for the first start and for all later ones.
+/// Starts a [`Host`]. The first start and all restarts use the same call.
 #[derive(Clone)]
 #[must_use]
 pub struct HostOptions {
@@ -66,7 +67,7 @@ pub struct HostOptions {
     tail_bytes_max: usize,
     turns_max: usize,
     listener: Option<Listener>,
-    /// Whether the host runs the healing. Only [`HostOptions::without_healing`] unsets this and `reminds`.
+    /// Whether healing is enabled. Only [`HostOptions::without_healing`] clears this flag and `reminds`.
     heals: bool,
     /// Whether the followers on this host send reminders.
     reminds: bool,
@@ -74,10 +75,10 @@ pub struct HostOptions {
 }
 
 impl HostOptions {
-    /// Returns the default options for the host `id`, whose address is in `hosts`. The list need not
-    /// have hosts that were added later. The directory `dir` must exist.
+    /// Returns the default options for the host `id`, whose address is in `hosts`. The list need not include
+    /// hosts that were added later. The directory `dir` must exist.
     ///
-    /// All hosts that share groups need the same `cluster`, and refuse hosts with another one. Choose a
+    /// All hosts that share groups need the same `cluster`, and refuse hosts with a different value. Choose a
     /// random number for each installation.
     pub fn new(
         cluster: ClusterId,
@@ -86,8 +87,8 @@ impl HostOptions {
         dir: impl Into<PathBuf>,
     ) -> HostOptions {
         let mut sockets = Sockets::new(hosts, id);
-        // Raise the limits of a single node, because all groups share the connections. Each group may send a
-        // few packets, or ask for a status, at the same time.
+        // Use higher limits than a single node does, because all groups share the connections. Each group may
+        // send a few packets, or ask for a status, at the same time.
         sockets.limits.queue_packets_max = 64 * 1024;
         sockets.limits.requests_inflight_max = 8 * 1024;
         let options = Arc::new(move |group: GroupId| {
@@ -113,9 +114,9 @@ impl HostOptions {
         }
     }
 
-    /// Lets the host run groups of the machine `M`. `make` returns the initial state, at each start of a
-    /// replica. The host stores the [`StateMachine::service_name`] of each group, so each machine needs a
-    /// name of its own that never changes.
+    /// Registers the state machine `M`, so that the host can run groups of this type. `make` is called each
+    /// time a replica starts, and returns the initial state. The host stores each group's
+    /// [`StateMachine::service_name`], so every state machine needs a unique name that never changes.
     pub fn machine<M: StateMachine>(
         mut self,
         make: impl Fn(GroupId) -> M + Send + Sync + 'static,
@@ -129,8 +130,9 @@ impl HostOptions {
     /// So a program needs the events if it keeps data or tasks for each group, such as a database outside of
     /// the host's directory.
     ///
-    /// The calls for one group come one after the other, on a thread that may block, and may come before
-    /// [`HostOptions::serve`] returns. The changes of this group wait for them.
+    /// The calls for one group are sequential, run on a thread that may block, and may begin before
+    /// [`HostOptions::serve`] returns. The creation or deletion of the group's replica waits for the listener
+    /// to return.
     pub fn on_replica(
         self,
         listener: impl Fn(GroupId, ReplicaEvent) + Send + Sync + 'static,
@@ -159,39 +161,41 @@ impl HostOptions {
 
     /// Sets the election timeout of all groups, and raises the timeouts that depend on it, as
     /// [`crate::ServeOptions::election_timeout`] does. In contrast, an election timeout that you set in
-    /// [`HostOptions::options`] does not raise the timeouts of the connections, because all groups share those.
+    /// [`HostOptions::options`] does not raise the connection timeouts, because all groups share the
+    /// connections.
     pub fn election_timeout(mut self, timeout: Duration) -> HostOptions {
         self.sockets.fit_to(timeout);
         self.options(move |_, options| options.core.election_timeout = timeout)
     }
 
-    /// Sets the number of replicas at which the host refuses further ones. Default: 250,000. Lower it
-    /// if the machines have databases, because each of these keeps files open.
+    /// Sets the maximum number of replicas on this host. Default: 250,000. Lower it if the state machines
+    /// have databases, because each database keeps files open.
     pub fn groups_max(self, groups_max: usize) -> HostOptions {
         HostOptions { groups_max, ..self }
     }
 
-    /// Sets the budget for the log entries that all replicas keep in memory. Default: 512 MiB. Above half of it,
-    /// the replicas begin to drop their durable entries. Above all of it, they accept no entries until the
-    /// disk has caught up, and proposals fail with [`crate::ProposeError::Busy`].
+    /// Sets the budget for the log entries that all replicas keep in memory. Default: 512 MiB. Once half of
+    /// the budget is used, the replicas begin to evict durable entries from memory. Once the budget is
+    /// exceeded, they accept no entries until the disk has caught up, and proposals fail with
+    /// [`crate::ProposeError::Busy`].
     pub fn tail_bytes_max(self, tail_bytes_max: usize) -> HostOptions {
         HostOptions { tail_bytes_max, ..self }
     }
 
-    /// Sets the address on which the host listens, `HOST:PORT`. Default: its address in the list.
+    /// Sets the address on which the host listens, `HOST:PORT`. Default: its address in the list of hosts.
     pub fn listen(mut self, address: impl Into<String>) -> HostOptions {
         self.sockets.listen = Some(address.into());
         self.sockets.advertise = self.sockets.cluster.address(self.id).map(str::to_owned);
         self
     }
 
-    /// Changes the limits of the connections, which all groups share.
+    /// Changes the connection limits. All groups share the connections.
     pub fn limits(mut self, change: impl FnOnce(&mut TcpLimits)) -> HostOptions {
         change(&mut self.sockets.limits);
         self
     }
 
-    /// Uses the connections of your application instead of a TCP port. The host keeps all its features.
+    /// Uses your application's connections instead of a TCP port. All features of the host remain available.
     pub fn streams(mut self, streams: Streams) -> HostOptions {
         self.sockets.streams = Some(streams);
         self
@@ -205,19 +209,20 @@ impl HostOptions {
         self
     }
 
-    /// Protects all connections with mutual TLS. The role of a client covers all groups.
+    /// Protects all connections with mutual TLS. A client's role applies to all groups.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: impl Into<Option<crate::transport::Tls>>) -> HostOptions {
         self.sockets.tls = crate::transport::Tls::erased(tls);
         self
     }
 
-    /// Starts the host, and waits for up to 30 seconds while it starts its replicas. It keeps trying
-    /// those that have failed, and [`Host::groups`] shows their problems.
+    /// Starts the host, and waits for up to 30 seconds for its replicas to start. The host keeps retrying any
+    /// replica that fails to start, and [`Host::groups`] shows the reason.
     ///
     /// # Errors
-    /// A machine has no name of its own, the port is in use, or the directory is missing, in use, damaged, or
-    /// not that of this host. Or it is a copy, and its original runs. On a full disk, the call waits for room.
+    /// A state machine has no unique name, or the port is in use. The directory is missing, in use or
+    /// damaged, belongs to another host, or is a copy whose original is running. If the disk is full, the
+    /// call waits for free space instead of failing.
     pub async fn serve(self) -> Result<Host, ServeError> {
         let connections = self.sockets.clone().prepare()?;
         if let Some(event_loop) = &connections.event_loop {
@@ -230,21 +235,22 @@ impl HostOptions {
         self.start(Arc::new(StdFileSystem), &connections, runtime, threads).instrument(span).await
     }
 
-    /// Sets the length of the log's files, so that a test fills many of them.
+    /// Sets the size of the shared log's segments, so that a test can fill many of them.
     #[doc(hidden)]
     pub fn segment_bytes(mut self, bytes: u64) -> HostOptions {
         self.storage.segment_bytes = bytes;
         self
     }
 
-    /// Scales the limits on replicas that work without a request, so that a test with few groups reaches them.
+    /// Scales the limits on how many replicas may have a turn at the same time, so that a test with few
+    /// groups can reach these limits.
     #[doc(hidden)]
     pub fn turns_max(self, turns_max: usize) -> HostOptions {
         HostOptions { turns_max: turns_max.max(1), ..self }
     }
 
-    /// Leaves lost and outdated replicas to the operator, and sends no reminders, like release 0.1.2. So a test
-    /// can reach the cases of a mixed cluster.
+    /// Leaves lost and outdated replicas to the operator, and sends no reminders, like release 0.1.2. This
+    /// lets a test simulate a cluster with hosts of different releases.
     #[doc(hidden)]
     pub fn without_healing(self) -> HostOptions {
         HostOptions { heals: false, reminds: false, ..self }
@@ -256,7 +262,7 @@ impl HostOptions {
         HostOptions { probe: Some(probe), ..self }
     }
 
-    /// Like [`HostOptions::serve`], on the parts of a simulator.
+    /// Like [`HostOptions::serve`], but with a simulator's file system, network and runtime.
     #[doc(hidden)]
     pub async fn serve_on(
         self,
@@ -332,8 +338,8 @@ impl HostOptions {
         groups.parts.log.start();
         groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
         // If the caller drops this future, it gets no handle with which it could stop the host. So the task
-        // `watch` shuts the host down in that case. After a complete start, the task waits for a failure of
-        // the log.
+        // `watch` shuts the host down in that case. Once startup has completed, the task watches for a
+        // failure of the shared log instead.
         let host = Host(Arc::clone(&groups));
         let (started, is_started) = oneshot::channel();
         let watched = Arc::downgrade(&groups);
@@ -364,7 +370,7 @@ impl HostOptions {
     }
 }
 
-/// Opens the shared log. Keeps trying while the disk is too full for this.
+/// Opens the shared log. Retries for as long as this fails because the disk is full.
 async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
     let is_locked = |error: &_| matches!(error, StorageError::InUse { .. });
     let open = || env.run(Job::OpenStorage, SharedLog::open);

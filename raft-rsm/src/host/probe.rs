@@ -6,13 +6,14 @@ use super::GroupId;
 use crate::storage::fs::FileSystem;
 use crate::{Incarnation, Status, StopReason, Storage};
 
-/// Passes the status of a replica to a function, without a copy.
+/// Calls the given function with a reference to the replica's status, which avoids a copy.
 type ReadStatus = Box<dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync>;
 
-/// The host calls a probe at each start and stop of a replica. The host holds no lock during these calls.
+/// Hooks that the host calls whenever a replica starts or stops. The host holds no lock during these calls.
 #[doc(hidden)]
 pub trait Probe: Send + Sync + 'static {
-    /// Returns the storage that the replica uses in place of `storage`, which is open.
+    /// Lets the probe wrap the replica's `storage`, which is already open. The replica uses the returned
+    /// storage instead.
     fn storage(
         &self,
         group: GroupId,
@@ -20,10 +21,11 @@ pub trait Probe: Send + Sync + 'static {
         storage: Arc<dyn Storage>,
     ) -> Arc<dyn Storage>;
 
-    /// The replica is about to take its first step. `status` never wakes it.
+    /// Called just before the replica takes its first step. `status` reads the replica's status without
+    /// waking it.
     fn started(&self, group: GroupId, status: ReadStatus);
 
-    /// The replica has stopped.
+    /// Called when the replica has stopped.
     fn stopped(&self, group: GroupId, reason: &StopReason);
 
     /// Returns the file system from which [`super::Host::restore`] reads.

@@ -18,31 +18,33 @@ use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::codec::budget::Budget;
 use crate::codec::refusal::IS_SINGLE_NODE;
 
-/// The first byte of each message. The messages of single nodes have their protocol version in this place.
+/// The first byte of each message. A single node's messages have the protocol version in this position.
 const MARK: u8 = b'H';
 
-/// The most groups in one answer to [`Request::List`].
+/// The maximum number of groups in one answer to [`Request::List`].
 pub(super) const LISTED_MAX: usize = 256;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Passes the bytes after this message to the replica of the group, as an ordinary request of a client.
+    /// Passes the bytes after this message to the replica of the group, as an ordinary client request.
     Replica(GroupId),
     /// Asks for the status of one replica.
     Describe(GroupId),
-    /// Asks for the statuses of up to [`LISTED_MAX`] replicas, in ascending order from this group on.
+    /// Asks for the statuses of up to [`LISTED_MAX`] replicas, in ascending order of group id, starting at
+    /// the given one.
     List(GroupId),
     Change(GroupId, Change),
-    /// Asks for the totals of the host.
+    /// Asks for the host's [`HostStatus`].
     Status,
-    /// Sends a part of a backup, for a new group of the named machine.
+    /// Sends part of a backup, from which the host will create a new group. The string is the state machine's
+    /// name.
     Upload(GroupId, String, Upload),
-    /// Lets a replica look for its leader at once, because an operation needs one.
+    /// Lets a replica look for its leader at once, because an operation on the group is waiting for a leader.
     Wake(GroupId),
 }
 
-/// The steps of a restore. `names` are the components of a path within the backup, and `bytes` is the length
-/// of all its files together.
+/// The steps of a restore. `names` are the components of a path within the backup, and `bytes` is the total
+/// size of the backup's files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Upload {
     Begin { bytes: u64 },
@@ -54,12 +56,12 @@ pub(super) enum Upload {
 /// The steps of the operations in `client.rs`. Each step may arrive late or twice.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Change {
-    /// Asks for a [`Reservation`], and makes all earlier ones for the group invalid.
+    /// Asks for a [`Reservation`], and invalidates all earlier ones for the group.
     Reserve {
         machine: String,
         hosts: Vec<NodeId>,
     },
-    /// Starts the reserved replica, if the `first` configuration names it.
+    /// Starts the reserved replica, if it is a voter in the configuration `first`.
     Bootstrap {
         machine: String,
         first: Configuration,
@@ -82,8 +84,8 @@ pub(super) enum Change {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
     Done,
-    /// This host has deleted its replica after a move. In answer to `Reserve`, it may also have a replica
-    /// that is no founder.
+    /// This host has deleted its replica after a move. As an answer to `Reserve`, it can also mean that the
+    /// host has a replica that is not a founder.
     Moved,
     Statuses(Vec<GroupStatus>),
     Reserved(Reservation),
@@ -118,7 +120,7 @@ pub(super) fn encode(message: &impl Serialize, rest: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// Returns a message and the bytes after it, or `None` if `bytes` is no message of this protocol.
+/// Returns a message and the bytes after it, or `None` if `bytes` is not a message of this protocol.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &Bytes) -> Option<(T, Bytes)> {
     let mut postcard = postcard::Deserializer::from_bytes(bytes.strip_prefix(&[MARK])?);
     let message = T::deserialize(Budget::for_request(bytes.len()).limit(&mut postcard)).ok()?;

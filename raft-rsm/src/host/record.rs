@@ -1,5 +1,6 @@
-//! The host's own data about each group that it has, or once had. The shared log stores this data as the *group
-//! label*, encoded with postcard. So the order of the variants and fields is part of the format on the disk.
+//! The host's own data about each group that it has, or once had. The shared log stores this data as the
+//! *group label*, encoded with postcard. So the order of the variants and fields is part of the on-disk
+//! format.
 
 use raft_core::Configuration;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ pub(super) enum Record {
     Replica(Stored),
     /// The host has deleted its replica, because the group has moved to other hosts.
     Moved,
-    /// The group was destroyed, so the host refuses its id for ever.
+    /// The group was destroyed, so the host never accepts its id again.
     Destroyed,
 }
 
@@ -20,12 +21,12 @@ pub(super) enum Record {
 pub(super) struct Stored {
     /// The [`crate::StateMachine::service_name`] of the group's state machine.
     pub(super) machine: String,
-    /// A number that is the same on all replicas of a group. It tells two groups apart that got the same id by
-    /// mistake.
+    /// A number that is chosen when the group is created, and shared by all its replicas. It distinguishes
+    /// two groups that were given the same id by mistake.
     pub(super) origin: u64,
     pub(super) identity: Identity,
-    /// The first configuration of the group, if this replica is a *founder*, which is a voter that the
-    /// creation of the group has started.
+    /// The first configuration of the group, if this replica is a *founder*: one of the voters with which the
+    /// group was created.
     pub(super) first: Option<Configuration>,
 }
 

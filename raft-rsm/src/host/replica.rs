@@ -2,7 +2,7 @@
 //!
 //! A [`Replica`] is the host's handle for an ordinary [`Raft`] node, and hides the type of its state machine.
 //! The handle exists before the node has started and after it has stopped, so the host can report why a
-//! replica does not run. The node gets a storage, a transport, a connector and a runtime that all lead to the
+//! replica is not running. The node's storage, transport, connector and runtime are all backed by the host's
 //! shared [`Parts`].
 
 use std::any::{Any, type_name};
@@ -41,19 +41,20 @@ use crate::{
     with_causes,
 };
 
-/// The pause before the host repeats a failed start. A start fails, for example, if the disk is full, or if the
-/// replica's data is damaged and no other voter can send it again.
+/// The delay before the host retries a failed start. A start fails, for example, if the disk is full, or if
+/// the replica's data is damaged and no other voter can send it again.
 const START_AGAIN: Duration = Duration::from_secs(5);
 
 const NO_SOURCE: &str = "no other voter that answers has the data; start the other hosts of the group, \
                          or restore a backup under a new id";
 
-/// The parts of a host that its replicas use.
+/// The components that a host shares among its replicas.
 pub(super) struct Parts {
     pub(super) identity: Identity,
     pub(super) address: String,
     pub(super) log: Arc<SharedLog>,
-    /// Limits how many replicas start at the same time.
+    /// A semaphore that limits how many replicas start concurrently. A replica holds one permit while it
+    /// starts.
     pub(super) starting: Arc<Permits>,
     pub(super) fs: Arc<dyn FileSystem>,
     pub(super) lanes: Lanes,
@@ -67,7 +68,7 @@ pub(super) struct Parts {
 
 pub(super) type GroupOptions = Arc<dyn Fn(GroupId) -> Options + Send + Sync>;
 
-/// Starts a replica with one type of state machine.
+/// A function that starts a replica. There is one for each registered state machine type.
 pub(super) type Factory =
     Arc<dyn Fn(Arc<Parts>, Arc<Replica>) -> BoxFuture<'static, ()> + Send + Sync>;
 
@@ -96,7 +97,7 @@ pub(super) struct Replica {
     host: Arc<HostParts>,
 }
 
-/// Whether the data of a replica can be an old copy.
+/// Whether a replica's data might come from an old copy of the host's directory.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Age {
     /// This process has created the replica with a new incarnation. So the replica cannot have forgotten
@@ -106,30 +107,30 @@ pub(super) enum Age {
     Stored,
 }
 
-/// Whether running replicas on other hosts have this replica as a voter, and so may need its vote for a
-/// majority. If they do, the host is ready only when this replica works and has caught up. The order of the
-/// variants matters: see [`Replica::raise_need`].
+/// Whether running replicas on other hosts count this replica as a voter, and so may need its vote for a
+/// majority. If they do, the host is ready only when this replica is healthy and has caught up. The order of
+/// the variants matters: see [`Replica::raise_need`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Need {
     /// The host has just started, and the other hosts have not answered yet.
     Unknown,
-    /// No running replica on another host needs the vote of this one.
+    /// No running replica on another host needs this replica's vote.
     None,
-    /// Other replicas need the vote of this one. It has caught up when it has the entry at this index.
+    /// Other replicas need this replica's vote. It has caught up once it has the entry at this index.
     UpTo(LogIndex),
 }
 
 struct State {
     /// The node, once it has started. It stays here after it has stopped, so that its last status can be read.
     raft: Option<Box<dyn AnyRaft>>,
-    /// Why the replica does not run. It is `None` while the replica runs.
+    /// Why the replica is not running, or `None` while it is running.
     problem: Option<String>,
     need: Need,
     /// Set if this replica is a sole voter, and the given host leads the same group without it.
     other_leader: Option<NodeId>,
     /// When a client last sent `Join` for this replica, in order to make it a member.
     joined_at: Option<Duration>,
-    /// Serves backups while the replica does not run.
+    /// Serves backup requests while the replica is not running.
     backups: Option<Arc<Backups>>,
 }
 
@@ -141,7 +142,7 @@ struct Progress {
     has_ended: bool,
 }
 
-/// A [`Raft`] without the type of its state machine.
+/// A [`Raft`] whose state machine type is erased.
 trait AnyRaft: Any + Send {
     fn read_status(&self, read: &mut dyn FnMut(&Status));
     fn mark_awaited(&self);
@@ -163,7 +164,7 @@ impl<M: StateMachine> AnyRaft for Raft<M> {
 }
 
 impl Replica {
-    /// Begins to start the replica from its stored data.
+    /// Starts the replica from its stored data, in the background.
     pub(super) fn start(
         parts: &Arc<Parts>,
         group: GroupId,
@@ -202,7 +203,8 @@ impl Replica {
         self.until(|it| it.is_tried || it.has_ended)
     }
 
-    /// Begins to stop the replica at once. The future completes when it has stopped.
+    /// Initiates the replica's shutdown, even if the returned future is never polled. The future completes
+    /// when the replica has stopped.
     pub(super) fn stop(&self) -> impl Future<Output = ()> + use<> {
         self.reach(|it| it.must_stop = true);
         if let Some(raft) = &lock(&self.state).raft {
@@ -211,7 +213,8 @@ impl Replica {
         self.until(|it| it.has_ended)
     }
 
-    /// Lets the replica look for its leader without waiting for a turn, because an operation needs that leader.
+    /// Lets the replica look for its leader without waiting for a turn, because an operation on the group is
+    /// waiting for a leader.
     pub(super) fn mark_awaited(&self) {
         if let Some(raft) = &lock(&self.state).raft {
             raft.mark_awaited();
@@ -226,16 +229,16 @@ impl Replica {
         lock(&self.state).joined_at
     }
 
-    /// Raises the need to at least `need`. Several hosts may report their commit indexes, and the highest one
-    /// counts.
+    /// Raises the replica's [`Need`] to at least `need`. If several hosts report their commit indexes, the
+    /// replica must catch up to the highest one.
     pub(super) fn raise_need(&self, need: Need) {
         let mut state = lock(&self.state);
         state.need = state.need.max(need);
     }
 
     /// Records whether an examination has found that other replicas need this one. Unlike `raise_need`, this
-    /// method may also lower the need, because an examination has asked all hosts and not just one.
-    /// `Need::Unknown` stays as it is, because only the first surveys may replace it.
+    /// method may also lower the [`Need`], because an examination has asked all hosts and not just one.
+    /// `Need::Unknown` stays as it is, because only the initial surveys after startup may replace it.
     pub(super) fn set_needed(&self, is_needed: bool) {
         let mut state = lock(&self.state);
         state.need = match state.need {
@@ -257,14 +260,15 @@ impl Replica {
         lock(&self.state).problem.is_none()
     }
 
-    /// Returns whether the replica has an empty log, and waits for something before it takes part in Raft.
+    /// Returns whether the replica has an empty log, and is not yet taking part in Raft, as shown by
+    /// `Status::waits_for`.
     pub(super) fn waits_without_data(&self) -> bool {
         let mut waits = false;
         self.look(&mut |it, _| waits = it.waits_for.is_some() && it.last == EntryId::ZERO);
         waits
     }
 
-    /// Returns the server for the backups of a replica that does not run.
+    /// Returns the handler that serves backup requests while the replica is not running.
     pub(super) fn backups(&self, parts: &Parts) -> Result<Arc<Backups>, GroupError> {
         let group = self.group;
         let log = Arc::downgrade(&parts.log);
@@ -276,7 +280,7 @@ impl Replica {
         Ok(Arc::clone(lock(&self.state).backups.get_or_insert_with(new)))
     }
 
-    /// Changes the progress, and wakes the tasks that wait in [`Replica::until`].
+    /// Updates `progress`, and wakes the tasks waiting in [`Replica::until`].
     fn reach(&self, change: fn(&mut Progress)) {
         self.progress.change(|progress| {
             change(progress);
@@ -340,8 +344,8 @@ impl Replica {
         status
     }
 
-    /// Like [`Replica::status`]. If the replica has not started, reads its members and its last entry from
-    /// the log.
+    /// Like [`Replica::status`]. If the replica has not started, reads its configuration and its last entry
+    /// from the shared log.
     pub(super) fn status_or_stored(&self, log: &SharedLog) -> GroupStatus {
         let status = self.status();
         let is_blank = status.problem.is_some() && status.configuration.members().is_empty();
@@ -360,7 +364,7 @@ impl Replica {
     }
 
     /// Returns the health of the replica. If the replica has ever started, also calls `read` with its status,
-    /// and with whether it sleeps.
+    /// and a flag that tells whether it is asleep.
     pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
         let state = lock(&self.state);
         let mut health = Health::of_stopped(state.need);
@@ -397,9 +401,9 @@ pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
     })
 }
 
-/// Repeats the start until the replica runs or must stop. Drops `end` when the replica has stopped, or when
-/// the attempts are given up. A replica that later stops by itself is not started again, because its disk or
-/// its state machine has failed.
+/// Tries to start the replica until it is running or is told to stop. Drops the guard `end` when the replica
+/// has stopped, or when it is told to stop before it has started. A replica that later stops by itself is not
+/// started again, because its disk or its state machine has failed.
 async fn start<M: StateMachine>(
     make: Make<M>,
     parts: Arc<Parts>,
@@ -413,8 +417,8 @@ async fn start<M: StateMachine>(
             return;
         };
         // The future of `launch` is large, so it is boxed. Otherwise it would be part of this function's
-        // future, and would take memory even while the replica waits for a permit above. At the start of a
-        // host, all replicas wait there at once.
+        // future, and would take memory even while the replica waits for a permit above. When a host starts,
+        // all its replicas wait there at once.
         let launched = launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed();
         match AssertUnwindSafe(launched).catch_unwind().await {
             Ok(Ok(raft)) => break raft,
@@ -435,12 +439,12 @@ async fn start<M: StateMachine>(
         state.problem = None;
     }
     replica.reach(|it| it.is_tried = true);
-    // If `stop` was called during the start, it has found `state.raft` empty, and could not shut the node
-    // down. So do that here.
+    // If `Replica::stop` was called during the start, `state.raft` was still `None`, so that call could not
+    // shut the node down. Do it here instead.
     if replica.progress.read(|it| it.must_stop) {
         raft.begin_shutdown();
     }
-    // The replica runs even if the program's listener panics.
+    // The replica keeps running even if the application's listener panics.
     let _ = parts.tell(group, ReplicaEvent::Started).await;
     raft.on_stop(move |reason| {
         let lane = Arc::clone(parts.lane(group));
@@ -449,19 +453,20 @@ async fn start<M: StateMachine>(
                 probe.stopped(group, &reason);
             }
             lock(&replica.state).problem = Some(reason.to_string());
-            // Normally the driver's `Transport::shutdown` removes the route. Remove it here too, because a
-            // driver that has panicked has not made that call.
+            // Normally the driver calls `Transport::shutdown`, which removes the group from the host's
+            // routing table. Remove the group here too, because a driver that has panicked never makes that
+            // call.
             parts.routes.remove(group);
             drop(end);
         };
-        // This callback runs while the driver is being dropped, perhaps in a panic. So a new task does the
-        // work.
+        // This callback runs while the driver is being dropped, possibly during a panic, so the cleanup runs
+        // in a new task.
         lane.spawn("replica", clean_up.boxed());
     });
 }
 
 /// Makes one attempt to start the replica: opens and verifies its data, repairs it if necessary, and starts
-/// the node. `permit` is one of [`Parts::starting`].
+/// the node. `permit` comes from the semaphore [`Parts::starting`].
 async fn launch<M: StateMachine>(
     make: Make<M>,
     parts: &Parts,

@@ -1,4 +1,4 @@
-//! The reservations that a host gives out in the first phase of the creation of a group.
+//! The reservations that a host grants in the first phase of creating a group.
 //!
 //! Invariant: a host starts a founding replica only with the token of its latest reservation for this group.
 //! Suppose that two attempts to create a group overlap, and propose different first configurations. If a host
@@ -6,14 +6,15 @@
 //! leaders with separate logs. `client.rs` has the whole argument.
 //!
 //! A host keeps its reservations only in memory. It is safe to forget one, because the host then refuses the
-//! token, and the client begins again.
+//! token, and the client starts over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::GroupId;
 
-/// Beyond this number, a host forgets its oldest reservation, whose creation must then be repeated.
+/// The maximum number of reservations. Beyond it, the host evicts the oldest one, and the client that made it
+/// must start over.
 const RESERVATIONS_MAX: usize = 4096;
 
 /// The latest reservation of each group.
@@ -28,7 +29,7 @@ struct Latest {
 }
 
 impl Reservations {
-    /// Records a reservation, and so makes each earlier one for this group invalid.
+    /// Records a reservation, which invalidates any earlier one for this group.
     pub(super) fn insert(&mut self, group: GroupId, token: u64, now: Duration) {
         self.0.insert(group, Latest { token, made_at: now });
         if self.0.len() > RESERVATIONS_MAX

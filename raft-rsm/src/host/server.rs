@@ -1,4 +1,4 @@
-//! Passes the requests of clients to the replicas of a host, and answers those for the host itself.
+//! Routes client requests to the host's replicas, and answers the requests that are for the host itself.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,21 +21,23 @@ use crate::sync::lock;
 use crate::transport::{Reply, Service};
 use crate::{Access, Principal};
 
-/// The most changes of groups that may be in progress or waiting. The host refuses further ones.
+/// The maximum number of `Change` and `Upload` requests that may be in progress or waiting. The host refuses
+/// further ones.
 const CHANGES_MAX: usize = 1024;
 
-/// The most requests that wait for the totals of the host.
+/// The maximum number of `Status` requests that may be waiting for an answer.
 const STATUS_REQUESTS_MAX: usize = 1024;
 
-/// While a change is in progress, the host checks this often whether its disk hangs. If so, it tells the
-/// client.
+/// How often the host checks whether its disk hangs while a change is in progress. If it does, the client
+/// gets an error.
 const CHECK_DISK_EACH: Duration = Duration::from_secs(1);
 
 pub(super) struct Server {
     groups: Arc<Groups>,
     /// The number of changes that are in progress or waiting.
     changes: Arc<AtomicUsize>,
-    /// The requests that wait for the totals. The first one starts a count, whose result answers all of them.
+    /// The pending `Status` requests. The first one starts computing the `HostStatus`, and the result answers
+    /// all of them.
     status_requests: Arc<Mutex<Vec<Reply>>>,
 }
 
@@ -44,8 +46,9 @@ impl Server {
         Server { groups, changes: Arc::default(), status_requests: Arc::default() }
     }
 
-    /// Handles one request. If the request is for a running replica, calls `pass` to give it to this replica.
-    /// Like [`Service::call_as`], it returns an error if the client lacks the right to make the request.
+    /// Handles one request. If the request is for a running replica, calls `pass` to forward it to that
+    /// replica. Like [`Service::call_as`], it returns an error if the client is not authorized to make the
+    /// request.
     fn serve(
         &self,
         client: Option<&Principal>,
@@ -71,16 +74,17 @@ impl Server {
         }
         let groups = &self.groups;
         match request {
-            // Refuse a request that does not name its state machine. It may be meant for another type of
-            // machine, and the replica would still decode it as one of its own commands or queries.
+            // Refuse a request that does not include the state machine's name. It may be meant for a
+            // different type of state machine, and the replica would still decode it as one of its own
+            // commands or queries.
             Request::Replica(_)
                 if is_for_machine(&rest) && matches!(split_service(&rest), Ok((None, _))) =>
             {
                 // The failure must be `Unreadable`. A client first sends its request with the name of the
                 // machine. If the answer is `Unreadable`, the client sends the request again without the
                 // name, in case the node runs an older release that cannot read names. Any other answer to
-                // this second request would make the client take this host for such a node, and omit the name
-                // from then on.
+                // this second request would make the client mistake this host for such a node, and omit the
+                // name from then on.
                 let problem = format!("its types differ from those of the group, or {NO_NAME}");
                 reply.send(encode_response::<()>(Err(Failure::Unreadable { problem })));
             }
@@ -116,7 +120,8 @@ impl Server {
         Ok(())
     }
 
-    /// Answers a request for a replica that does not run. Its data can still be backed up.
+    /// Answers a request for a replica that is not running. Only backup requests can succeed, because they
+    /// just read the stored data.
     fn serve_stopped(
         &self,
         client: Option<&Principal>,
@@ -149,8 +154,9 @@ impl Server {
         Ok(())
     }
 
-    /// Answers with the totals of the host. Counting the replicas can take long, so it runs on another
-    /// thread. The calling thread serves the connections and also sends the beats, which must not be late.
+    /// Answers with the host's `HostStatus`. Iterating over all replicas can be slow, so it happens on
+    /// another thread. The calling thread must not block, because it serves the connections and sends the
+    /// beats, which must not be late.
     fn status(&self, reply: Reply) {
         let mut waiting = lock(&self.status_requests);
         if waiting.len() >= STATUS_REQUESTS_MAX {
@@ -177,7 +183,7 @@ impl Server {
         self.groups.parts.lane(GroupId(0)).spawn_blocking("status", Box::new(count));
     }
 
-    /// Runs a change of a group in a task of its own, and answers with its outcome.
+    /// Runs a change to a group in its own task, and answers with its outcome.
     fn change<F: Future<Output = Outcome> + Send + 'static>(
         &self,
         group: GroupId,
@@ -202,7 +208,8 @@ impl Server {
                     Some(outcome) => break answer(reply, &outcome),
                     None if disk_hangs(&groups) => {
                         answer(reply, &Err(hanging(&groups)));
-                        // The client has its answer, but the change goes on, because it must not end halfway.
+                        // The client has its answer, but keep running the change, because it must not be
+                        // cancelled halfway.
                         break drop(changed.await);
                     }
                     None => {}
@@ -222,7 +229,7 @@ fn hanging(groups: &Groups) -> GroupError {
     groups.unavailable("its disk hangs")
 }
 
-/// Returns the step of a backup, if `request` is one.
+/// Decodes `request` as a backup request. Returns `None` if it is anything else.
 fn backup_in(request: &[u8]) -> Option<BackupRequest> {
     let (Kind::Backup, _, body) = decode_versioned(request).ok()? else { return None };
     read_request(body).ok()

@@ -1,7 +1,7 @@
-//! The totals of a host, and whether it is ready.
+//! A host's summary statistics, and whether the host is ready.
 //!
-//! A *count* goes through all replicas, and adds up their statuses. It reads the status that each replica has
-//! published, and so wakes none of them.
+//! A *count* is one pass over all replicas that aggregates their statuses. It reads the status that each
+//! replica has published, and so wakes none of them.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,43 +17,44 @@ use super::{GroupId, GroupStatus};
 use crate::sync::lock;
 use crate::{ClusterId, Status, TlsStatus};
 
-/// The most replicas in [`HostStatus::attention`].
+/// The maximum number of replicas in [`HostStatus::attention`].
 const ATTENTION_MAX: usize = 32;
 
-/// A count locks the table of groups for this many replicas at a time.
+/// How many replicas a count fetches each time it locks the table of groups.
 const STEP: usize = 256;
 
-/// How long the host reuses the result of a count, for each full [`STEP`] of replicas. With more replicas, a
-/// count takes longer, but is also reused for longer. So the host spends a bounded share of its time on
-/// counts, however many groups it has and however often clients ask.
+/// The result of a count is cached for this long per [`STEP`] replicas. With more replicas, a count takes
+/// longer, but is also cached for longer. So the host spends a bounded share of its time on counts, however
+/// many groups it has and however often clients ask.
 const REUSE_PER_STEP: Duration = Duration::from_millis(5);
 
-/// The totals of a host. Its size does not grow with the number of groups.
+/// Summary statistics for a host. The size of this value does not grow with the number of groups.
 ///
-/// From 256 replicas on, the figures about replicas may be old: by up to 2 seconds with 100,000 replicas.
+/// On a host with 256 or more replicas, the replica statistics are cached, and may be out of date: by up to 2
+/// seconds with 100,000 replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HostStatus {
-    /// The host.
+    /// The host's id.
     pub id: NodeId,
-    /// Its cluster.
+    /// The host's cluster id.
     pub cluster: ClusterId,
-    /// The address at which other hosts reach it.
+    /// The address at which other hosts reach this one.
     pub address: String,
-    /// The names of the state machines that it can run.
+    /// The names of the state machines that the host can run.
     pub machines: Vec<String>,
-    /// The number of its replicas.
+    /// The number of replicas on the host.
     pub replicas: usize,
-    /// The limit of `replicas`: see [`super::HostOptions::groups_max`].
+    /// The upper limit for `replicas`: see [`super::HostOptions::groups_max`].
     pub replicas_max: usize,
-    /// How many of them sleep.
+    /// How many of the replicas are asleep.
     pub asleep: usize,
-    /// For each host: how many of the replicas here know it as their leader. A replica that leads counts for
-    /// this host, and one that knows no leader is not counted.
+    /// For each host, the number of local replicas whose leader is on that host. A local leader is counted
+    /// under this host's id. Replicas that know no leader are not counted.
     pub leaders: BTreeMap<NodeId, usize>,
     /// How many voters each host has in the groups that this host leads.
     pub voters: BTreeMap<NodeId, usize>,
-    /// The hosts that have a voter in a group of this host, but exchange no beats with it.
+    /// The hosts that have a voter in one of this host's groups, but are not exchanging beats with this host.
     pub without_contact: Vec<NodeId>,
     /// How many replicas have a [problem](GroupStatus::problem).
     pub problems: usize,
@@ -61,29 +62,29 @@ pub struct HostStatus {
     pub warnings: usize,
     /// Up to 32 replicas that have a problem or a warning. Those with a problem come first.
     pub attention: Vec<GroupStatus>,
-    /// Why the shared log has stopped, and with it all replicas. The host then needs a restart.
+    /// The error that has stopped the shared log, and with it all replicas. The host must then be restarted.
     pub failure: Option<String>,
-    /// The length of the files of the shared log, in bytes.
+    /// The total size of the shared log's files, in bytes.
     pub log_bytes: u64,
     /// The part of `log_bytes` that the replicas still need.
     pub log_live_bytes: u64,
-    /// How many syncs the writes have waited for since the start.
+    /// The number of disk syncs that writes have waited for since the host started.
     pub log_syncs: u64,
     /// How many more bytes of commands fit on the disk.
     pub room_bytes: u64,
     /// The state of the host's TLS, or `None` if it uses no TLS.
     pub tls: Option<TlsStatus>,
-    /// Why the host is not ready, with a remedy, as a text for people. Stop another host only while this one
-    /// is ready. Hosts of release 0.1.2 give no reason.
+    /// Why the host is not ready and what to do about it, as human-readable text. `None` if the host is
+    /// ready. Do not stop another host unless this one is ready. Hosts of release 0.1.2 always report `None`.
     ///
-    /// After its start, a host asks all other running hosts which of their groups have a voter on it. The
-    /// host is ready when it works, when it has all these voters, and when they have caught up.
+    /// At startup, a host asks all other running hosts which of their groups expect it to have a voter. The
+    /// host is ready once it is healthy, and all these voters exist and have caught up.
     #[serde(skip)]
     pub waits_for: Option<String>,
-    /// How many groups have a voter on this host that the host lacks, for example after the loss of its disk.
+    /// How many voters this host should have but does not, for example because it has lost its disk.
     #[serde(skip)]
     pub missing: usize,
-    /// For each host: how many of the replicas here name it as a voter.
+    /// For each host, the number of local replicas whose configuration has a voter on that host.
     #[doc(hidden)]
     #[serde(skip)]
     pub named_voters: BTreeMap<NodeId, usize>,
@@ -98,22 +99,22 @@ pub struct HostStatus {
 /// The fields of [`HostStatus`] that release 0.1.2 lacks, in their order.
 type Additions = (Option<String>, usize, BTreeMap<NodeId, usize>, Vec<NodeId>, bool);
 
-/// The latest count. It is locked during a count, so concurrent callers share the result.
+/// The latest count. The mutex is held throughout a count, so concurrent callers share the result.
 #[derive(Default)]
 pub(super) struct LatestCount(Mutex<Count>);
 
 #[derive(Clone, Default)]
 struct Count {
-    /// Until this time, on the runtime's clock, the host reuses this count.
+    /// When this cached count expires, on the runtime's clock.
     valid_until: Duration,
     replicas: usize,
     asleep: usize,
     leaders: BTreeMap<NodeId, usize>,
     voters: BTreeMap<NodeId, usize>,
     named_voters: BTreeMap<NodeId, usize>,
-    /// The state of the healing, read before the replicas were counted. Suppose that it were read afterwards,
-    /// and that a lost replica returned in between. The count would not include the replica yet, and the
-    /// healing would no longer list it as missing. The host would look ready although the replica has yet to
+    /// The healing status, read before the replicas were counted. Suppose that it were read afterwards, and
+    /// that a lost replica returned in between. The count would not include the replica yet, and the healing
+    /// status would no longer list it as missing. The host would look ready although the replica has yet to
     /// catch up.
     healing: HealingStatus,
     /// The number of replicas that keep the host from being ready.
@@ -126,7 +127,8 @@ struct Count {
 }
 
 impl HostStatus {
-    /// Returns the totals. If a new count is due, it blocks for a time that grows with the number of replicas.
+    /// Returns the host's status. If the cached count has expired, the call blocks for a time that grows with
+    /// the number of replicas.
     pub(super) fn of(groups: &Groups) -> HostStatus {
         let parts = &groups.parts;
         let mut latest = lock(&groups.latest_count.0);
@@ -183,15 +185,15 @@ impl HostStatus {
         postcard::to_allocvec(&fields).unwrap_or_default()
     }
 
-    /// Fills in the fields that [`HostStatus::additions`] has encoded. They stay empty if the host has sent
-    /// none.
+    /// Fills in the fields that [`HostStatus::additions`] has encoded. They keep their default values if
+    /// `bytes` is empty, as it is from a host of release 0.1.2.
     pub(super) fn with_additions(self, bytes: &[u8]) -> HostStatus {
         let fields: Additions = postcard::from_bytes(bytes).unwrap_or_default();
         let (waits_for, missing, named_voters, in_contact, hangs) = fields;
         HostStatus { waits_for, missing, named_voters, in_contact, hangs, ..self }
     }
 
-    /// Returns whether the host works, and has room for a further replica on its disk.
+    /// Returns whether the host is healthy, and has disk space for another replica.
     pub(super) fn takes_replicas(&self) -> bool {
         self.failure.is_none() && !self.hangs && self.room_bytes > 0
     }

@@ -2,14 +2,14 @@
 //! down.
 //!
 //! Such a replica keeps sending packets to the other members. A host that remembers the destruction answers
-//! with a *tombstone*, and the host of the replica then deletes it.
+//! with a *tombstone*, and the replica's host then deletes the replica.
 //!
-//! Invariant: a host deletes a replica only for a tombstone from a member of this replica's configuration.
-//! Suppose that two groups on different hosts got the same id by mistake, and that one of them was destroyed.
-//! Without this rule, its tombstone could delete the data of the other group.
+//! Invariant: a host deletes a replica only if the tombstone comes from a member of that replica's
+//! configuration. Suppose that two groups on different hosts got the same id by mistake, and that one of them
+//! was destroyed. Without this rule, the destroyed group's tombstone could delete the other group's data.
 //!
-//! A host may also get a packet for a group of which it has no replica, and knows no destruction. It may have
-//! lost this replica, so it asks `healing.rs` to examine the group.
+//! A host may also receive a packet for a group that it has no replica of, and that it does not know to be
+//! destroyed. The host may have lost its replica, so it asks `healing.rs` to examine the group.
 
 use std::sync::Arc;
 
@@ -27,20 +27,20 @@ use crate::Runtime;
 use crate::host::link::beat::HostMessage;
 use crate::sync::lock;
 
-/// The most arrivals that wait for the task. The host drops further ones, which does no harm, because the
-/// replica keeps sending packets.
+/// The capacity of the queue of [`Arrival`]s. The host drops further ones. This is harmless, because the
+/// replica that caused them keeps sending packets.
 const WAITING_MAX: usize = 1024;
-/// The most arrivals that the task handles at the same time.
+/// The maximum number of [`Arrival`]s that are handled concurrently.
 const DELETING_MAX: usize = 64;
 
-/// A message that the routes pass to the task, with the sending host and the group.
+/// An incoming message that `routes.rs` passes to this file's task, with the sending host and the group.
 pub(super) enum Arrival {
-    /// A packet for which no replica runs.
+    /// A packet for a group that has no running replica on this host.
     Packet(NodeId, GroupId),
     Tombstone(NodeId, GroupId),
 }
 
-/// Starts the task that handles the arrivals. It ends when the host closes its port.
+/// Starts the task that handles [`Arrival`]s. It ends when the host closes its port.
 pub(super) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
     let (sender, arrivals) = mpsc::channel(WAITING_MAX);
     let routes = &groups.parts.routes;

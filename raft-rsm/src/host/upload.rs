@@ -15,8 +15,8 @@ use crate::runtime::Job;
 use crate::storage::export::EXPORT;
 use crate::storage::fs::FileSystem;
 
-/// A restore needs room for this many copies of the backup, because three exist at the same time: the upload,
-/// the restored directory, and the entries in the shared log.
+/// A restore needs room for this many copies of the backup, which all exist at the same time: the upload, the
+/// restored directory, and the entries in the shared log.
 const COPIES: u64 = 3;
 
 /// Handles one step of an upload. The last step creates the group, and removes the uploaded files.

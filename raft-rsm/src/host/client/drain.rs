@@ -1,11 +1,11 @@
 //! Moves all groups away from some hosts. A drain *searches* for the affected groups by listing the replicas
 //! of all hosts, moves these groups, and searches again until it finds no further one.
 //!
-//! Invariant: a drain succeeds only if each drained host has listed its replicas, or is down. After a
-//! successful drain, the operator empties the host. Suppose that only the link from the client to this host
-//! has failed, and that the host has the only replica of some group. No other host knows this group, so its
-//! data would be lost. A silent host therefore counts as down only if it stays silent, and no remaining host
-//! is in contact with it.
+//! Invariant: a drain succeeds only if each drained host has either returned its list of replicas or is down.
+//! After a successful drain, the operator wipes the host. Suppose that only the link from the client to this
+//! host has failed, and that the host has the only replica of some group. No other host knows this group, so
+//! its data would be lost. A *silent* host, one that does not answer the client, is therefore considered down
+//! only if it stays silent, and no remaining host is in contact with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -20,20 +20,22 @@ use crate::host::groups::ids;
 use crate::host::{GroupError, GroupId, GroupStatus, HostStatus, hash};
 use crate::sync::lock;
 
-/// The most groups that one call moves at the same time.
+/// The maximum number of groups that one call moves concurrently.
 const MOVING_MAX: usize = 128;
 
-/// After this many moves have failed, a call begins no further move, because the errors probably share a cause.
+/// After this many moves have failed, a drain starts no further moves, because the errors probably share a
+/// cause.
 const ERRORS_MAX: usize = 1000;
 
-/// A drained host counts as down if it has been silent for this time, or for the deadline if that is shorter.
+/// How long a drained host must stay silent to be considered down. If the client's deadline is shorter, the
+/// deadline applies instead.
 const DOWN_AFTER: Duration = Duration::from_secs(10);
 
 /// The pause before a silent host is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// The most searches in one call. If the last one still finds new groups, some program probably keeps adding
-/// groups to the drained hosts, and the call fails.
+/// The maximum number of searches in one call. If the last one still finds new groups, some program probably
+/// keeps adding groups to the drained hosts, and the call fails.
 const SEARCHES_MAX: usize = 8;
 
 /// The hosts that are not drained, and can receive replicas. Each [`HostStatus::replicas`] includes the
@@ -46,29 +48,32 @@ struct Search {
     /// The groups with a member or a replica on a drained host.
     affected: BTreeSet<GroupId>,
     targets: Targets,
-    /// The drained hosts that have not listed their replicas, each with the reason.
+    /// The drained hosts that did not return their list of replicas, each with the error.
     silent: BTreeMap<NodeId, GroupError>,
-    /// The first error of a host that is not drained.
+    /// The first error from a host that is not being drained.
     error: Option<GroupError>,
 }
 
 impl HostClient {
-    /// Moves all groups away from these hosts, which need not run. Each replica goes to the other host with the
-    /// fewest replicas, among those that work, have its machine, and have room for it. So name all hosts that
-    /// must stay empty. Up to 128 groups move at the same time, and the deadline applies to each group.
+    /// Moves all groups away from these hosts, which need not be up. Each replica goes to the remaining host
+    /// with the fewest replicas, among those that are healthy and have both the state machine and enough
+    /// capacity. Any host that is not in `hosts` may receive replicas, so pass all hosts that must stay
+    /// empty. Up to 128 groups move at the same time, and the deadline applies to each group.
     ///
-    /// A silent host counts as down if it stays silent for 10 seconds, or until a shorter deadline, and no other
-    /// host is in contact with it. The call cannot find a group whose hosts are all down.
+    /// A drained host is considered down if it does not answer for 10 seconds (or for the deadline, if that
+    /// is shorter), and no other host is in contact with it. The call cannot find a group whose hosts are all
+    /// down.
     ///
     /// # Errors
-    /// The first error, after all groups were tried or 1,000 have failed: a host does not answer and is not a
-    /// drained one that is down, a group has no leader, or too few hosts remain for its voters.
+    /// Returns the first error, once all groups have been tried or 1,000 moves have failed. The possible
+    /// causes are that a host does not answer, that a group has no leader, or that too few hosts remain for a
+    /// group's voters. A drained host that is down is not an error.
     pub async fn drain(&self, hosts: &[NodeId]) -> Result<(), GroupError> {
         self.drain_with(hosts, |_, _| ()).await
     }
 
-    /// Like [`HostClient::drain`]. After each group, `progress` gets the result for this group, and the
-    /// number of all groups that the call has found so far.
+    /// Like [`HostClient::drain`]. After each group, `progress` is called with that group's result and the
+    /// total number of groups found so far.
     ///
     /// # Errors
     /// Those of [`HostClient::drain`].
@@ -92,8 +97,8 @@ impl HostClient {
             if !new.is_empty() {
                 let report = |moved: &_| progress(moved, tried.len());
                 let moved = self.move_all(new, hosts, targets, report).await;
-                // Return the error of the search, if any, in preference to that of a move. It is returned
-                // only now, so that the groups that the search has found are moved anyway.
+                // An error from the search takes precedence over an error from a move. The search's error is
+                // not returned earlier, so that the groups that were found still get moved.
                 error.map_or(moved, Err)?;
                 continue;
             }
@@ -203,8 +208,7 @@ impl HostClient {
         result
     }
 
-    /// Replaces each voter of the group that is on one of the drained `hosts` by a voter on one of the
-    /// `targets`.
+    /// Moves each of the group's voters that is on one of the drained `hosts` to one of the `targets`.
     async fn move_away(
         &self,
         id: GroupId,

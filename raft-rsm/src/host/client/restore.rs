@@ -19,14 +19,14 @@ const CHUNK_BYTES: usize = 1024 * 1024;
 /// How long a host may take to verify and to copy a backup that it has received.
 const FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
 
-/// A file or a folder in a backup: the components of its path within the backup, and its length if it is a
-/// file.
+/// A file or a folder in a backup: the components of its path within the backup, and its size in bytes if it
+/// is a file.
 type Item = (Vec<String>, Option<u64>);
 
 impl HostClient {
-    /// Like [`crate::host::Host::restore`] on `host`, with a backup on the client's computer. `machine` is the
-    /// [`crate::StateMachine::service_name`]. `progress` gets the bytes that were sent, and the bytes in
-    /// all. For a while, the host needs room for three copies of the backup.
+    /// Like [`crate::host::Host::restore`] on `host`, with a backup on the client's computer. `machine` is
+    /// the [`crate::StateMachine::service_name`]. `progress` is called with the number of bytes sent so far
+    /// and the total. The host temporarily needs disk space for three copies of the backup.
     ///
     /// # Errors
     /// Those of [`crate::host::Host::restore`], or the host does not answer. After an error, repeat the

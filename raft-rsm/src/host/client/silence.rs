@@ -1,8 +1,9 @@
-//! Keeps a host that hangs from delaying each of many concurrent operations.
+//! Keeps one unresponsive host from delaying every one of many concurrent operations.
 //!
 //! Each operation asks all hosts about its group. Suppose that a drain moves thousands of groups away from a
-//! host that hangs. Each move would wait for a whole timeout of this host. So after such a timeout, only one
-//! call at a time tries the host again, and the other calls fail at once with the remembered error.
+//! host that hangs. Each move would have to wait until its request to that host timed out. So after such a
+//! timeout, only one call at a time tries the host again, and the other calls fail at once with the
+//! remembered error.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,10 +21,11 @@ use crate::sync::lock;
 pub(super) struct Silence(Mutex<BTreeMap<NodeId, Silent>>);
 
 struct Silent {
-    /// The error of the failed call. A call that tries the host again holds a second reference to it, so the
-    /// count of references shows whether such a call is in progress.
+    /// The error from the failed call. A call that retries the host holds a clone of this `Arc`, so the
+    /// reference count shows whether a retry is in progress.
     error: Arc<GroupError>,
-    /// From this time on, the error is too old to be returned in place of a new call.
+    /// When the cached error expires. After that, calls go to the host again instead of failing with this
+    /// error.
     until: Duration,
 }
 

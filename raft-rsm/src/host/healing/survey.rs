@@ -1,10 +1,10 @@
-//! A *survey* lists the replicas of another host. From the list, this host learns which groups have a voter
-//! here, and how far each of these voters must catch up. A host surveys each other host after its own start,
-//! and again in each new host session with that host.
+//! In a *survey*, this host fetches another host's list of replicas. From that list, it learns which groups
+//! expect a voter on this host, and how far each of these voters must catch up. A host surveys every other
+//! host at startup, and again whenever a new host session with that host begins.
 //!
-//! The host is not ready before it has surveyed all running hosts. Suppose that the host has lost its disk,
-//! and reported that it is ready before it had learned which voters it lacks. An operator could then stop the
-//! next host, and the groups with voters on both hosts could lose their majority.
+//! The host is not ready until it has surveyed all hosts that are up. Suppose that the host has lost its
+//! disk, and reported that it is ready before it had learned which voters it lacks. An operator could then
+//! stop the next host, and the groups with voters on both hosts could lose their majority.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,29 +20,29 @@ use crate::host::{GroupError, GroupId, GroupStatus};
 use crate::runtime::within;
 use crate::sync::lock;
 
-/// For this time after its start, a host keeps asking another host that does not answer. Afterwards, that host
-/// counts as down until it is in contact.
+/// How long after startup this host keeps retrying another host that does not answer. After that, the other
+/// host is considered down until the two are in contact.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) struct Surveys {
-    /// The end of [`ANSWER_WITHIN`].
+    /// The time at which [`ANSWER_WITHIN`] expires.
     patient_until: Duration,
     peers: BTreeMap<NodeId, Peer>,
     /// The surveys in progress. Each returns the surveyed host, and whether that host has sent its whole list.
     running: FuturesUnordered<BoxFuture<'static, (NodeId, bool)>>,
-    /// Whether all running hosts have been surveyed once since the start.
+    /// Whether the initial surveys are complete: every host that was up has been surveyed once since startup.
     has_concluded: bool,
 }
 
 #[derive(Default)]
 struct Peer {
-    /// Whether a survey of this host is in progress.
+    /// Whether a survey of this peer is in progress.
     is_asked: bool,
-    /// Whether any survey of this host has succeeded.
+    /// Whether any survey of this peer has succeeded.
     has_answered: bool,
     /// The number of the latest host session that the healing task has seen open.
     session: Option<u64>,
-    /// Whether the host needs another survey, because the latest one has failed, or a new host session has
+    /// Whether this peer needs another survey, because the latest one has failed, or a new host session has
     /// begun.
     is_outdated: bool,
 }
@@ -76,7 +76,8 @@ impl Surveys {
         within(&*healer.runtime, duration, results).await;
     }
 
-    /// Notices new host sessions, and new addresses of the other hosts.
+    /// Marks a peer for another survey if a new host session with it has begun, and records the peers'
+    /// current addresses.
     fn follow_contacts(&mut self, healer: &Healer) {
         let parts = &healer.groups.parts;
         let contacts = &parts.routes.host.contacts;
@@ -91,7 +92,7 @@ impl Surveys {
         }
     }
 
-    /// Returns whether `host` may be running, so that the surveys must wait for it.
+    /// Returns whether `host` may be up, in which case it must be surveyed.
     fn may_run(&self, healer: &Healer, host: NodeId) -> bool {
         healer.runtime.now() < self.patient_until
             || healer.groups.parts.routes.host.contacts.session(host).is_open
@@ -109,9 +110,9 @@ impl Surveys {
         }
     }
 
-    /// Tells the rest of this host which other hosts have yet to be surveyed. Only the first survey of each
-    /// host delays the readiness. If later surveys did too, the restart of one host would make all other
-    /// hosts unready, because each of them surveys the restarted host again.
+    /// Publishes, in the shared healing state, which hosts have yet to be surveyed. Only the first survey of
+    /// each host delays this host's readiness. If later surveys did too, the restart of one host would make
+    /// all other hosts unready, because each of them surveys the restarted host again.
     pub(super) fn publish(&mut self, healer: &Healer) {
         let is_awaited = |(host, peer): &(&NodeId, &Peer)| {
             !peer.has_answered && (peer.is_asked || self.may_run(healer, **host))
@@ -119,8 +120,9 @@ impl Surveys {
         let awaited = Vec::from_iter(self.peers.iter().filter(is_awaited).map(|(host, _)| *host));
         if awaited.is_empty() && !self.has_concluded {
             self.has_concluded = true;
-            // Change each `Need::Unknown` to `Need::None`. All running hosts have been surveyed, so if no
-            // survey has raised the need of a replica, none of these hosts needs its vote.
+            // Change each `Need::Unknown` to `Need::None`. All hosts that are up have been surveyed, and a
+            // survey sets `Need::UpTo` on each replica whose vote is needed. So a replica that still has
+            // `Need::Unknown` is not needed by any of these hosts.
             let replicas = healer.groups.replicas(GroupId(0), usize::MAX);
             replicas.iter().for_each(|replica| replica.raise_need(Need::None));
         }
@@ -135,15 +137,15 @@ async fn survey(healer: &Healer, host: NodeId) -> Result<(), GroupError> {
     healer.client.visit_groups(host, false, |theirs| compare(healer, &theirs)).await
 }
 
-/// Compares a replica of another host with the replica of the same group here. The other replica may itself be
+/// Compares another host's replica with the local replica of the same group. The other replica may itself be
 /// outdated, so a difference only leads to an examination.
 fn compare(healer: &Healer, theirs: &GroupStatus) {
     let host = healer.host();
     let members = &theirs.configuration;
     let own = healer.groups.replica(theirs.id).ok().filter(|it| it.stored.origin == theirs.origin);
     if !members.contains(host) {
-        // The other replica's configuration does not name this host, so the group may have removed the
-        // replica here. The health checks would not always notice that: a sole voter on an old copy of the
+        // The other replica's configuration does not include this host, so the group may have removed the
+        // local replica. The health checks would not always notice that: a sole voter on an old copy of the
         // directory elects itself, and looks healthy.
         if own.is_some() {
             healer.healing().suspect(theirs.id);

@@ -1,16 +1,17 @@
-//! Decides from the answers of the other hosts whether this host must create, keep or delete its replica of a
+//! Decides, from the other hosts' answers, whether this host must create, keep or delete its replica of a
 //! group. It performs no I/O.
 //!
-//! Invariant: **the healing creates or deletes no replica without a live majority**, unless the group was
+//! Invariant: **healing never creates or deletes a replica without a live majority**, unless the group was
 //! destroyed. A *live majority* is a leader together with a majority of its voters that follow it at this
 //! moment. Suppose that the answer of any single replica were enough. A replica that has missed a move still
-//! names the former members, so their hosts would create replicas again. Together these could elect a second
-//! leader.
+//! has the former members in its configuration, so their hosts would recreate their replicas. Together, those
+//! replicas could elect a second leader.
 //!
 //! A live majority is not enough to delete a voter. Suppose that a group has moved from host 1 to hosts 2, 3
-//! and 4, and host 1 then starts on an old copy of its directory. Its replica leads alone, so it has a live
-//! majority, and its configuration names none of the true voters. So a host deletes a voter only if this voter
-//! can never again get a majority in its own configuration: see [`Findings::is_given_up`].
+//! and 4, and host 1 then starts on an old copy of its directory. Its replica is the sole voter in its
+//! outdated configuration, so it elects itself and has a live majority. If that were enough, hosts 2, 3 and 4
+//! would conclude that their voters had been removed, and would delete them. So a host deletes a voter only
+//! if this voter can never again get a majority in its own configuration: see [`Findings::is_given_up`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,16 +31,17 @@ pub(super) struct Findings {
     /// This host.
     host: NodeId,
     own: Option<Own>,
-    /// Whether this host has deleted a replica after a committed removal.
+    /// Whether this host has deleted its replica after the group committed that replica's removal.
     has_left: bool,
-    /// The answers of the other hosts, except those in `left`, and except replicas of another group with this
-    /// id.
+    /// The other hosts' answers. Omits the hosts in `left`, and any replica that belongs to a different group
+    /// with the same id.
     answers: BTreeMap<NodeId, Result<GroupStatus, GroupError>>,
-    /// The other hosts that have deleted their replicas after a committed removal.
+    /// The other hosts that have deleted their replicas after the group committed their removal.
     left: BTreeSet<NodeId>,
 }
 
-/// The answer of another host. `None` means that it has deleted its replica after a committed removal.
+/// Another host's answer. `Ok(None)` means that the group has removed that host's replica, and that the host
+/// has deleted it.
 pub(super) type Answer = Result<Option<GroupStatus>, GroupError>;
 
 /// A leader with a live majority.
@@ -51,15 +53,16 @@ pub(super) struct Leader<'f> {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict<'f> {
-    /// Nothing needs to change. Either the replica on this host is a member, or the host has no replica and the
-    /// group wants none here. In the second case, `leader` is `None`.
+    /// Nothing needs to change. Either the replica on this host is a member, or the host has no replica and
+    /// is not in the group's configuration. In the second case, `leader` is `None`.
     Member { leader: Option<Leader<'f>> },
-    /// The group names a member on this host that no longer exists, so a new replica must take its place.
+    /// The group's configuration has a member on this host, but that member's replica no longer exists. A new
+    /// replica must take its place.
     Awaited { leader: Leader<'f> },
     /// The replica on this host must be deleted, usually because it is no longer a member. The caller must
     /// first wait until the leader's configuration is committed.
     Removed { leader: Leader<'f> },
-    /// A member of the group remembers its destruction.
+    /// A member's host reports that the group was destroyed.
     Destroyed,
     /// The answers do not allow a safe decision, for example because there is no live majority.
     Undecided,
@@ -76,9 +79,10 @@ impl Findings {
             all.iter().filter(|(_, it)| matches!(it, Ok(None))).map(|(host, _)| *host).collect();
         let others = all.into_iter().filter_map(|(host, it)| Some((host, it.transpose()?)));
         let mut answers = BTreeMap::from_iter(others);
-        // Two groups can have the same id by mistake, and then differ in their origins. Only the replicas
-        // with the origin of the replica here count. If this host has no replica and the origins differ, none
-        // counts, because only an operator can choose between the groups.
+        // Two groups can be given the same id by mistake. They can be told apart by `origin`, a number that
+        // is chosen when a group is created and is shared by all its replicas. If this host has a replica,
+        // ignore the replicas with a different `origin`. If it has none and the other replicas disagree on
+        // `origin`, ignore them all, because only an operator can choose between the groups.
         let mut origins = answers.values().flatten().map(|status| status.origin);
         let origin = own.as_ref().map(|own| own.status.origin).or_else(|| origins.next());
         let is_ambiguous = own.is_none() && origins.any(|other| Some(other) != origin);
@@ -105,7 +109,8 @@ impl Findings {
         has_majority(&status.configuration, votes_for_it).then_some(leader)
     }
 
-    /// Returns the members according to the leader, or else according to the newest log.
+    /// Returns the leader's configuration. If no leader has a live majority, returns the configuration of the
+    /// replica with the most up-to-date log.
     fn members(&self) -> Option<&Configuration> {
         let newest = || self.replicas().map(|(_, status)| status).max_by_key(|it| it.last);
         let status = self.leader().map(|leader| leader.status).or_else(newest)?;
@@ -120,13 +125,13 @@ impl Findings {
         self.own.as_ref().is_some_and(|own| member.is(self.host, own.incarnation))
     }
 
-    /// Returns whether the group has a voter on this host that the host does not have.
+    /// Returns whether the group expects a voter on this host, but the host does not have that replica.
     pub(super) fn lacks_voter(&self) -> bool {
         let Some(members) = self.members() else { return false };
         let is_lost = |voter: &Member| voter.id == self.host && !self.is_own(voter);
         // Suppose that this host has deleted its replica after a committed removal, and that the group has no
-        // leader. A configuration that still names this host then probably comes from a replica that has
-        // missed the move, so it does not count.
+        // leader. A configuration that still includes this host then probably comes from a replica that has
+        // missed the move, so it is ignored.
         let is_outdated = self.has_left && self.leader().is_none();
         let stays = members.voters().iter().any(|voter| voter.id == self.host);
         let mut all = members.voters().iter().chain(members.outgoing());
@@ -139,18 +144,20 @@ impl Findings {
         self.answers.iter().filter(move |(_, it)| is_silent(it)).map(|(host, _)| *host)
     }
 
-    /// Returns whether some host is silent, and no other host that has answered knows the group's voters. The
-    /// answers then prove nothing.
+    /// Returns whether the answers are inconclusive: at least one host has not answered, and none of the
+    /// other hosts has reported any voters for the group.
     pub(super) fn is_blind(&self) -> bool {
         let is_informed = |it: &GroupStatus| !it.configuration.voters().is_empty();
         self.silent().next().is_some() && !self.answers.values().flatten().any(is_informed)
     }
 
-    /// If the replica here is a sole voter, returns another host that leads the same group without this host.
-    /// One of the two hosts then runs on an old copy of its directory, and only an operator knows which.
+    /// If the local replica is a sole voter, looks for another host that leads the same group with a
+    /// configuration that excludes this host. If there is one, then one of the two hosts is running on an old
+    /// copy of its directory, and only an operator knows which.
     ///
-    /// `known` is the result of the previous examination. It stays valid while that host is silent, or still
-    /// has a configuration without this host. So the warning does not vanish during an election.
+    /// `known` is the host that the previous examination found. It is returned again as long as it does not
+    /// answer, or its configuration still excludes this host. This keeps `Warning::OtherLeader` from
+    /// disappearing while that host is in an election.
     pub(super) fn other_leader(&self, known: Option<NodeId>) -> Option<NodeId> {
         let own = &self.own.as_ref()?.status.configuration;
         let is_sole = !own.is_joint() && matches!(own.voters(), [voter] if self.is_own(voter));
@@ -166,16 +173,16 @@ impl Findings {
         found.or(known.filter(stays_apart)).filter(|_| is_sole)
     }
 
-    /// Returns whether a running replica on another host counts on the vote of the replica here.
+    /// Returns whether a running replica on another host depends on the local replica's vote.
     pub(super) fn is_needed(&self) -> bool {
         let has_partner = self.answers.values().flatten().any(|status| status.problem.is_none());
         has_partner && self.voters().iter().any(|voter| self.is_own(voter))
     }
 
-    /// Returns whether the host of a member has answered that the group was destroyed. The answers of other
-    /// hosts do not count, because these hosts may have destroyed another group with the same id. The
-    /// exception is that no replica knows any members: then the answer of any host counts, because the
-    /// replica here has no data to lose.
+    /// Returns whether a member's host has answered that the group was destroyed. The same answer from any
+    /// other host is ignored, because that host may have destroyed a different group with the same id. But if
+    /// no replica knows any members, any host's answer is accepted, because the local replica then has no
+    /// data to lose.
     fn is_destroyed(&self) -> bool {
         let own = self.own.as_ref().map(|own| &own.status.configuration);
         let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
@@ -218,8 +225,8 @@ impl Findings {
     /// replaced.
     ///
     /// Suppose that a voter has missed the replacement of all other voters, and that the group has since made
-    /// it a learner. The replica knows none of the current voters, so it takes the leader for a node of
-    /// another cluster, and refuses its entries.
+    /// it a learner. The replica knows none of the current voters, so it mistakes the leader for a node of
+    /// another cluster, and rejects the leader's entries.
     fn is_estranged(&self, own: &Own, leader: Leader<'_>) -> bool {
         let members = &leader.status.configuration;
         own.status.is_voter
@@ -231,11 +238,11 @@ impl Findings {
             && self.is_given_up(own, leader)
     }
 
-    /// Returns whether the replica is no voter in its own configuration, or can never again get a majority
-    /// there.
+    /// Returns whether the replica can never again win a majority in its own configuration, or is not a voter
+    /// in that configuration at all.
     ///
-    /// The replica can never again get a majority if at least half of the voters in its configuration have
-    /// *given it up*. A voter has done so if it follows `leader`, if its host has deleted it after a removal,
+    /// A majority is out of reach once at least half of the voters in that configuration have *given the
+    /// replica up*. A voter has done so if it follows `leader`, if its host has deleted it after a removal,
     /// or if its host does not know the group.
     fn is_given_up(&self, own: &Own, leader: Leader<'_>) -> bool {
         let voters = own.status.configuration.voters();
@@ -244,8 +251,8 @@ impl Findings {
         }
         // A leader that is a sole voter may itself run on an old copy, so two stricter rules apply to it.
         // First, this leader must not be the only voter that has given the replica up, because a leader
-        // always follows itself. Second, a host that does not know the group does not count, because that
-        // host may only have lost its disk.
+        // always follows itself. Second, a voter is not counted just because its host does not know the
+        // group, since that host may merely have lost its disk.
         let leads_alone = leader.status.configuration.voters().len() == 1;
         let has_given_up = |voter: &&Member| match self.answers.get(&voter.id) {
             Some(Ok(status)) => follows(status, leader),
@@ -264,8 +271,8 @@ fn follows(status: &GroupStatus, leader: Leader<'_>) -> bool {
         && status.leader == Some(leader.host)
 }
 
-/// Returns whether the configuration in `status` has this voter, with the same incarnation. A voter without an
-/// incarnation always passes.
+/// Returns whether the configuration in `status` has this voter, with the same incarnation. Always returns
+/// `true` for a voter without an incarnation.
 fn names(status: &GroupStatus, voter: &Member) -> bool {
     voter.incarnation.is_none_or(|it| status.configuration.is_voter_as(voter.id, it))
 }
