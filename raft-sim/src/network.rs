@@ -208,8 +208,8 @@ impl Network {
         Arc::new(ClientConnector::new(self.clone(), client, Some(nodes)))
     }
 
-    /// Sets the conditions of all links that have no conditions of their own. If this changes the
-    /// bandwidth of a link, new data does not wait until the link has transmitted the earlier data.
+    /// Sets the conditions of all links that have no conditions of their own. New data normally waits
+    /// until its link has transmitted the earlier data. A change of the bandwidth cancels this backlog.
     pub fn set_conditions(&self, conditions: Conditions) {
         let now = self.now();
         let mut state = self.lock();
@@ -221,8 +221,8 @@ impl Network {
     }
 
     /// Sets the conditions of the link from one site to another. With `None`, the link has the
-    /// general conditions. If this changes its bandwidth, new data does not wait until the link has
-    /// transmitted the earlier data.
+    /// general conditions. A change of the bandwidth cancels the link's backlog, as in
+    /// [`Network::set_conditions`].
     pub fn set_link_conditions(&self, from: Site, to: Site, conditions: Option<Conditions>) {
         let now = self.now();
         let mut guard = self.lock();

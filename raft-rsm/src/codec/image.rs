@@ -39,7 +39,8 @@ pub(crate) struct ImageHeader {
     pub(crate) library: u32,
     /// The value of [`versions::Rules::date_offset`] at the snapshot's last entry.
     pub(crate) date_offset: u64,
-    /// The difference between [`crate::Context::index`] and the index in the log.
+    /// How many indexes recoveries and restores have skipped. [`crate::Context::index`] is an entry's index in
+    /// the log plus this number.
     pub(crate) skipped: u64,
     /// The log time ([`crate::Context::time`]) at the last entry of the snapshot.
     pub(crate) time: Duration,

@@ -592,8 +592,8 @@ impl Groups {
     /// stops.
     ///
     /// The first attempt can fail because one of the deleted replica's blocking jobs still hangs, and keeps
-    /// the files in use. The host cannot leave the retry to the client: a client that repeats the move no
-    /// longer finds a replica here, and so sends no further `Delete`.
+    /// the files in use. The host must retry by itself. A client sends `Delete` when it moves a group off
+    /// this host. If the client repeats that operation, it finds no replica here, and sends no second `Delete`.
     async fn remove_files_later(self: Arc<Self>, group: GroupId) {
         let mut pause = REMOVE_AGAIN;
         while within(&**self.parts.lane(group), pause, self.parts.routes.stopped()).await.is_none()

@@ -76,9 +76,9 @@ impl<M: StateMachine> Nemesis<M> {
         {
             return Some(());
         }
-        // On the copy, the node may believe that it is the only voter. That is also possible if a write was
-        // in progress during the copy, because the copy may then hold an earlier configuration than `before`
-        // shows.
+        // After a start from the copy, the node may believe that it is the only voter. This can happen if
+        // `before` shows it as the only voter. It can also happen if a write was in progress when the disk was
+        // copied, because the copy may then hold an earlier configuration than `before`.
         let may_lead_alone =
             votes_alone(&before.configuration, node) || before.durable < before.last.index;
         let is_named = |member: &Member| member.incarnation == Some(before.incarnation);
