@@ -101,7 +101,7 @@ impl<M: StateMachine> Routes<M> {
         self
     }
 
-    /// Lets the web pages of [other origins](super::Options::origins) read these headers of responses.
+    /// Lets web pages of the allowed [origins](super::Origin) read these response headers.
     pub fn expose_headers(mut self, names: impl IntoIterator<Item = HeaderName>) -> Routes<M> {
         self.extras.exposed_headers.extend(names);
         self
