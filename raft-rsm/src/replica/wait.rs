@@ -25,7 +25,7 @@ pub(crate) enum WaitKind {
     Cluster = 1,
     /// The disk is too full to open or create the data directory.
     Room,
-    /// The node has [`crate::Options::verify_start`], and other nodes have not answered.
+    /// The node has [`crate::Options::verify_start`], and lacks the answers of other nodes or their entries.
     Verification,
     /// The node has led on an old copy of its data, so only an operator can end the wait.
     Forked,

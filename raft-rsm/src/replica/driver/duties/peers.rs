@@ -214,9 +214,10 @@ impl Peers {
         state.actions.extend(due.into_iter().map(|peer| Action::AskStatus { peer, timeout }));
     }
 
-    /// Logs and publishes why the node takes no part in Raft, if an operator must know this.
+    /// Logs and publishes why the node takes no part in Raft, or withholds its vote, if an operator must know this.
     fn report_wait(&mut self, state: &mut State) {
         let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
+        let holders = self.check.holders_of_missing_entries(state.node.last(), state.now);
         let wait = if self.has_forked {
             let text = "an operator: this node has led on an old copy of its data, from the time when it \
                         was the only voter; its writes since its start are not in the cluster; empty its \
@@ -226,6 +227,14 @@ impl Peers {
             let text = format!(
                 "other nodes to verify its start: {nodes:?}; start them, or start this node without \
                  verification if its data is no old copy"
+            );
+            Some(Wait { kind: WaitKind::Verification, text })
+        } else if !holders.is_empty() && state.node.leader().is_none() {
+            let holders: Vec<u64> = holders.iter().map(|id| id.0).collect();
+            let text = format!(
+                "entries that other nodes have reported while it verified its start: {holders:?}; start \
+                 these nodes with their data, or start this node without verification if its data is no \
+                 old copy"
             );
             Some(Wait { kind: WaitKind::Verification, text })
         } else if self.check.is_waiting() {
@@ -249,7 +258,7 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{AppendOutcome, Incarnation, LogIndex, Member, Term};
+    use raft_core::{AppendOutcome, EntryId, Incarnation, Input, LogIndex, Member, Term};
 
     use super::*;
     use crate::replica::driver::fixtures::{follower, leader};
@@ -313,5 +322,33 @@ mod tests {
         assert!(!peers.admits(&packet_of_node_2(), &mut state));
         let [Action::SetWaitsFor(Some(wait))] = &state.actions[..] else { panic!("no reason") };
         assert!(wait.kind.is_of_driver() && wait.text.contains("[2, 3]"), "{wait:?}");
+    }
+
+    /// Node 3 has reported an entry that no other node has, and then fails. Nodes 1 and 2 are a majority, but
+    /// node 1 cannot vote for node 2.
+    #[test]
+    fn verifying_node_names_the_holder_of_a_missing_entry() {
+        let mut state = follower();
+        state.options_mut().verify_start = true;
+        let mut peers = Peers::new(Vec::new(), true, &mut state);
+        let configuration = state.node.configuration().clone();
+        let own_last = state.node.last();
+        let later = EntryId::new(own_last.term, own_last.index.next());
+        for (peer, last) in [(NodeId(2), own_last), (NodeId(3), later)] {
+            let voter = configuration.voters().iter().find(|it| it.id == peer).unwrap();
+            let incarnation = voter.incarnation.unwrap();
+            let status = fixtures::status(peer.0 * 10, &configuration);
+            let status = Status { incarnation, last, term: last.term, ..status };
+            peers.take_status(peer, Some(status), &mut state);
+        }
+        peers.limit_votes(&mut state);
+        assert!(state.actions.is_empty(), "node 3 gets time to win an election");
+
+        state.now = state.after(10 * state.election_timeout());
+        state.node.step(Input::Tick(state.now));
+        peers.take_status(NodeId(3), None, &mut state);
+        peers.limit_votes(&mut state);
+        let [Action::SetWaitsFor(Some(wait))] = &state.actions[..] else { panic!("no reason") };
+        assert!(wait.kind.is_of_driver() && wait.text.contains("[3]"), "{wait:?}");
     }
 }

@@ -183,6 +183,18 @@ impl StartCheck {
         self.missing().into_iter().filter(|id| self.asked.contains(*id)).collect()
     }
 
+    /// Returns the voters that have reported entries beyond `last`, if only `verify_start` still keeps these
+    /// entries in the vote limit. Should these voters be lost, this node would refuse all candidates for ever.
+    pub(super) fn holders_of_missing_entries(&self, last: EntryId, now: Duration) -> Vec<NodeId> {
+        if self.is_waiting() || !self.is_verifying() {
+            return Vec::new();
+        }
+        let holds = |(id, witness): &&(NodeId, Witness)| {
+            witness.reached > last && witness.preferred_until <= now && self.is_voter(*id, witness)
+        };
+        self.witnesses.iter().filter(holds).map(|(id, _)| *id).collect()
+    }
+
     pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
         if self.is_verifying() && self.targets().contains(&host) {
             self.hosts.insert(host, has_replica);
@@ -318,14 +330,18 @@ impl StartCheck {
         for (id, witness) in self.witnesses.iter() {
             index = index.max(witness.commit);
             last = last.max(witness.committed.unwrap_or_default());
-            let votes = |known: &Configuration| known.is_voter_as(*id, witness.incarnation);
-            if (self.is_verifying() || now < witness.preferred_until)
-                && (votes(self.newest()) || votes(&witness.configuration))
-            {
+            let is_preferred = self.is_verifying() || now < witness.preferred_until;
+            if is_preferred && self.is_voter(*id, witness) {
                 last = last.max(witness.reached);
             }
         }
         (last, index)
+    }
+
+    /// Whether the witness `id` is a voter according to its own log, or to the most up-to-date one.
+    fn is_voter(&self, id: NodeId, witness: &Witness) -> bool {
+        let votes = |known: &Configuration| known.is_voter_as(id, witness.incarnation);
+        votes(self.newest()) || votes(&witness.configuration)
     }
 
     /// Returns the configuration from the most up-to-date log, comparing this node's log and the witnesses'
