@@ -1,8 +1,11 @@
 //! Hosts that get their replicas back, delete those that are left over, and say when they are ready.
 
-use futures::future::join;
+use std::pin::pin;
+
+use futures::future::{join, select};
 use raft_rsm::NodeId;
 use raft_rsm::host::{GroupError, GroupId};
+use raft_rsm::raft_core::Message;
 use raft_rsm::transport::Packet;
 use raft_sim::event::{Crash, Site};
 use raft_sim::hosts::World;
@@ -163,6 +166,38 @@ fn old_copy_deletes_a_destroyed_group_while_it_verifies() {
             world.sleep(10 * SECOND).await;
             let found = world.host(ONE).unwrap().group::<Count>(groups[0]).err();
             assert_eq!(found, Some(GroupError::Destroyed(groups[0])));
+        })
+    });
+}
+
+/// A replica verifies its start, and learns of an entry that only the leader has. The leader's host then
+/// fails, so the replica can vote for no other candidate. Its status must say why.
+#[test]
+fn verifying_replica_reports_entries_of_a_failed_host() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let group = groups[0];
+            let leader = world.leader(group).unwrap().id;
+            let verifying = if leader == ONE { TWO } else { ONE };
+            world.filter_packets(|_, packet| {
+                let Packet::Raft(envelope) = packet else { return true };
+                !matches!(envelope.message, Message::AppendEntries { .. })
+            });
+            select(pin!(write(world, groups, 1)), pin!(world.sleep(SECOND / 10))).await;
+            world.copy_disk(verifying);
+            world.roll_back(verifying, true);
+            world.sleep(SECOND / 2).await;
+            world.crash(leader, Crash::Killed);
+            world.filter_packets(|_, _| true);
+            world.sleep(10 * SECOND).await;
+
+            assert!(world.leader(group).is_none());
+            let problem = || world.replicas(group)[&verifying].problem.clone();
+            let expected = format!("have reported while it verified its start: [{leader}]");
+            assert!(problem().is_some_and(|it| it.contains(&expected)), "{:?}", problem());
+            world.start(leader);
+            world.settle(groups, &[]).await;
+            assert_eq!(problem(), None);
         })
     });
 }
