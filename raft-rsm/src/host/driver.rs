@@ -1,6 +1,7 @@
 //! The host-specific part of a replica's driver: [`OnHost`] implements the driver's [`Hosting`] hooks. It
 //! lets the replica sleep, following the rules in `raft_core::sleep`, and keeps the replica within the
-//! budgets that all of the host's replicas share. Several budgets are semaphores, which hand out *permits*.
+//! budgets that all of the host's replicas share: for memory (`driver/budgets.rs`), for offers to take over
+//! the leadership (`driver/offers.rs`) and for turns. The last two are semaphores, which hand out *permits*.
 //!
 //! Invariant: a replica whose timers are stopped runs a driver round whenever the session with a peer's host
 //! begins or ends. Suppose that the leader's host fails just while a follower falls asleep, and that the
@@ -18,6 +19,8 @@
 //!
 //! In each of these states, the replica answers all messages.
 
+mod budgets;
+mod offers;
 mod returns;
 mod turn;
 
@@ -28,29 +31,22 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::channel::oneshot;
 use futures::future::BoxFuture;
 use raft_core::sleep::{Event, Sleeper};
 use raft_core::{Envelope, Message, NodeId};
 
+use self::budgets::has_queued_all;
+use self::offers::Offering;
 use self::returns::Returns;
 use self::turn::Turn;
 use super::link::{Delivered, HostInputs, HostLink, Published};
 use crate::Options;
 use crate::replica::driver::duties::Duties;
-use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 use crate::replica::driver::{Hosting, RoundSummary, SnapshotLimits};
 use crate::replica::intake::{Batch, Completion, Intake};
-use crate::replica::request::{Refusal, Request};
 use crate::sync::{Pace, Permit, lock};
 use crate::transport::Packet;
-
-/// How much the logs of all replicas on a host may grow between snapshots, in total. The limit is needed
-/// because the host keeps the position of each write in memory, and reads the whole shared log at startup.
-const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// Each replica's minimum share of [`LOG_BYTES_MAX`], regardless of the number of replicas.
-const LOG_SHARE_BYTES_MIN: u64 = 8 * 1024;
 
 pub(super) struct OnHost {
     link: Arc<HostLink>,
@@ -95,20 +91,6 @@ pub(super) struct OnHost {
     /// When callers began to wait for an election: the time of the first request that found this replica
     /// awake and leaderless. Reset when the replica learns of a leader or falls asleep.
     awaited_since: Option<Duration>,
-}
-
-/// Whether a follower may send its leader *offers* to take over the leadership (`duties/priorities.rs`). Each
-/// offer wakes the group, so a follower must first get one of the host's limited number of permits.
-enum Offering {
-    /// The replica does not want to lead.
-    No,
-    /// The replica will ask for a permit at this time.
-    At(Duration),
-    /// The replica waits in the host's queue for a permit.
-    Waits(oneshot::Receiver<Permit>),
-    Yes {
-        _permit: Permit,
-    },
 }
 
 impl Hosting for OnHost {
@@ -328,12 +310,6 @@ impl OnHost {
         }
     }
 
-    /// Gives the replica an equal share of [`LOG_BYTES_MAX`].
-    fn update_log_share(&self, state: &mut State) {
-        let replicas = self.link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
-        state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
-    }
-
     /// Records whether callers are waiting for this replica, because the host gives such replicas precedence.
     fn note_requests(&mut self, state: &State, duties: &mut Duties, batch: &Batch) {
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
@@ -351,21 +327,6 @@ impl OnHost {
         }
         if is_awaited && state.node.leader().is_none() {
             self.turn.exempt_until(self.published.awaited_until);
-        }
-    }
-
-    /// Refuses new entries while the host's memory budget for entries is exceeded. Once there is room again,
-    /// a follower asks its leader to resend the entries that it has dropped.
-    fn refuse_entries_over_budget(&mut self, state: &mut State, batch: &mut Batch) {
-        let budget = &self.link.host.tail;
-        if budget.is_exceeded() {
-            let sender = refuse_entries(batch, state.leads());
-            self.resend_from = sender.or(self.resend_from);
-            if self.resend_from.is_some() {
-                budget.await_room(&self.link);
-            }
-        } else if let Some(leader) = self.resend_from.take() {
-            state.send(leader, PeerMessage::Resend);
         }
     }
 
@@ -443,45 +404,6 @@ impl OnHost {
         });
     }
 
-    /// Requests a permit to send offers if this follower should take over the leadership. Otherwise releases
-    /// any permit that the follower holds.
-    fn plan_offers(&mut self, state: &State, duties: &Duties) {
-        let node = &state.node;
-        let at = duties.priorities.silent_until();
-        let wants_to_lead = self.leader_priority < state.priority
-            && node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
-            && node.configuration().is_voter_as(node.id(), node.incarnation())
-            && !duties.disk_space.is_full();
-        match &self.offering {
-            _ if !wants_to_lead => self.offering = Offering::No,
-            _ if state.now < at => self.offering = Offering::At(at),
-            Offering::No | Offering::At(_) => {
-                self.offering = Offering::Waits(self.link.host.offering.acquire());
-            }
-            Offering::Waits(_) | Offering::Yes { .. } => {}
-        }
-    }
-
-    /// Lets the voters of a new group campaign in the order of their priorities. The preferred voter then
-    /// wins the first election, which avoids a leadership transfer.
-    ///
-    /// A replica does not know the other voters' priorities, so it assumes the defaults
-    /// (`GroupId::priority_on`). If its own priority is not the default, that assumption is probably wrong,
-    /// and this method does nothing.
-    fn plan_first_election(&self, state: &mut State) {
-        let group = self.link.group;
-        let own = state.priority;
-        let voters = state.node.configuration().voters();
-        if voters.len() > 1 && own == group.priority_on(state.node.id()) {
-            let preferred = voters.iter().filter(|it| group.priority_on(it.id) > own).count();
-            let rank = u32::try_from(preferred).unwrap_or(u32::MAX);
-            // The first voter waits for half an election timeout, and each subsequent voter waits four
-            // election timeouts longer than the previous one.
-            let at = state.after((state.election_timeout() / 2).saturating_mul(1 + 8 * rank));
-            Sleeper::begin_first_election(&mut state.node, at);
-        }
-    }
-
     /// Delays a leader's heartbeats and commit notices while the host has several *busy* leaders. A leader is
     /// busy if it is awake after a recent request, or has a commit notice to send.
     ///
@@ -515,15 +437,6 @@ impl OnHost {
             && !self.has_new_request
             && matches!(self.offering, Offering::No)
             && self.turn.ends_at() == Duration::MAX
-    }
-
-    /// Keeps the entries in memory within the host's budget.
-    fn limit_tail(&mut self, state: &mut State) {
-        self.count_tail(state.node.tail_bytes());
-        let budget = &self.link.host.tail;
-        if budget.is_nearly_full() || (budget.is_half_full() && has_queued_all(state)) {
-            self.evict(state);
-        }
     }
 
     /// Throttles a replica that is awake without a request, unless it has a turn.
@@ -565,15 +478,6 @@ impl OnHost {
         }
     }
 
-    fn count_tail(&mut self, bytes: usize) {
-        self.link.host.tail.set_share(&mut self.tail_bytes, bytes);
-    }
-
-    fn evict(&mut self, state: &mut State) {
-        Sleeper::evict(&mut state.node);
-        self.count_tail(state.node.tail_bytes());
-    }
-
     /// Decides whether the replica sleeps, is throttled or runs its timers, and tells the host. It runs after
     /// the driver has taken the effects of the round.
     fn plan_sleep(&mut self, state: &mut State, duties: &Duties, has_callers: bool) {
@@ -610,33 +514,6 @@ fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }
         if state.leads() || *last < state.node.last())
-}
-
-/// Returns whether all durable entries have been passed to the applier. If not, evicting the entries from
-/// memory now would mean reading them back from disk soon.
-fn has_queued_all(state: &State) -> bool {
-    state.queued >= state.node.durable()
-}
-
-/// Refuses the proposals and drops the entries in `batch`. Returns the sender of the last dropped entries.
-fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
-    let Batch { requests, packets, refused_requests, refused_packets, .. } = batch;
-    // Only a leader refuses proposals with `Busy`, because a client that gets this answer tries the same node
-    // again. On a follower, the proposals stay in the batch, so that the client is referred to the leader as
-    // usual.
-    for proposal in requests.extract_if(.., |it| leads && matches!(it, Request::Propose { .. })) {
-        *refused_requests += 1;
-        proposal.refuse(Refusal::Busy);
-    }
-    let is_append = |packet: &mut Packet| {
-        matches!(packet, Packet::Raft(Envelope { message: Message::AppendEntries { .. }, .. }))
-    };
-    let mut leader = None;
-    for dropped in packets.extract_if(.., is_append) {
-        *refused_packets += 1;
-        leader = Some(dropped.from());
-    }
-    leader
 }
 
 /// Sets `share`, one replica's contribution to `total`, to `new`. Updates `total` to match, and returns the

@@ -1,0 +1,71 @@
+//! Brings the leadership of a group to the voter with the highest priority. In a new group, that voter
+//! campaigns first. Later, it *offers* to take over from a leader with a lower priority.
+//!
+//! Invariant: a follower sends offers only while it holds one of the host's permits. Suppose that a host
+//! returns after a failure, and is the preferred leader of thousands of groups. Without permits, its offers
+//! would wake all of these groups at once.
+
+use std::time::Duration;
+
+use futures::channel::oneshot;
+use raft_core::sleep::Sleeper;
+
+use super::OnHost;
+use crate::replica::driver::duties::Duties;
+use crate::replica::driver::state::State;
+use crate::sync::Permit;
+
+/// Whether a follower may send its leader *offers* to take over the leadership (`duties/priorities.rs`). Each
+/// offer wakes the group, so a follower must first get one of the host's limited number of permits.
+pub(super) enum Offering {
+    /// The replica does not want to lead.
+    No,
+    /// The replica will ask for a permit at this time.
+    At(Duration),
+    /// The replica waits in the host's queue for a permit.
+    Waits(oneshot::Receiver<Permit>),
+    Yes {
+        _permit: Permit,
+    },
+}
+
+impl OnHost {
+    /// Requests a permit to send offers if this follower should take over the leadership. Otherwise releases
+    /// any permit that the follower holds.
+    pub(super) fn plan_offers(&mut self, state: &State, duties: &Duties) {
+        let node = &state.node;
+        let at = duties.priorities.silent_until();
+        let wants_to_lead = self.leader_priority < state.priority
+            && node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
+            && node.configuration().is_voter_as(node.id(), node.incarnation())
+            && !duties.disk_space.is_full();
+        match &self.offering {
+            _ if !wants_to_lead => self.offering = Offering::No,
+            _ if state.now < at => self.offering = Offering::At(at),
+            Offering::No | Offering::At(_) => {
+                self.offering = Offering::Waits(self.link.host.offering.acquire());
+            }
+            Offering::Waits(_) | Offering::Yes { .. } => {}
+        }
+    }
+
+    /// Lets the voters of a new group campaign in the order of their priorities. The preferred voter then
+    /// wins the first election, which avoids a leadership transfer.
+    ///
+    /// A replica does not know the other voters' priorities, so it assumes the defaults
+    /// (`GroupId::priority_on`). If its own priority is not the default, that assumption is probably wrong,
+    /// and this method does nothing.
+    pub(super) fn plan_first_election(&self, state: &mut State) {
+        let group = self.link.group;
+        let own = state.priority;
+        let voters = state.node.configuration().voters();
+        if voters.len() > 1 && own == group.priority_on(state.node.id()) {
+            let preferred = voters.iter().filter(|it| group.priority_on(it.id) > own).count();
+            let rank = u32::try_from(preferred).unwrap_or(u32::MAX);
+            // The first voter waits for half an election timeout, and each subsequent voter waits four
+            // election timeouts longer than the previous one.
+            let at = state.after((state.election_timeout() / 2).saturating_mul(1 + 8 * rank));
+            Sleeper::begin_first_election(&mut state.node, at);
+        }
+    }
+}
