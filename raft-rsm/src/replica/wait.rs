@@ -18,11 +18,10 @@ pub(crate) struct Wait {
     pub(crate) text: String,
 }
 
-/// The numbers begin at 1, because [`AtomicWaitKind`] stores 0 for a node that does not wait.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitKind {
     /// The node has not found its cluster, or is not yet an undisputed member of it.
-    Cluster = 1,
+    Cluster,
     /// The disk is too full to open or create the data directory.
     Room,
     /// The node has [`crate::Options::verify_start`], and lacks the answers of other nodes or their entries.
@@ -53,12 +52,24 @@ pub(super) struct AtomicWaitKind(AtomicU8);
 
 impl AtomicWaitKind {
     pub(super) fn load(&self) -> Option<WaitKind> {
-        let number = self.0.load(Ordering::Relaxed);
-        let kinds = [WaitKind::Cluster, WaitKind::Room, WaitKind::Verification, WaitKind::Forked];
-        kinds.into_iter().find(|kind| *kind as u8 == number)
+        match self.0.load(Ordering::Relaxed) {
+            1 => Some(WaitKind::Cluster),
+            2 => Some(WaitKind::Room),
+            3 => Some(WaitKind::Verification),
+            4 => Some(WaitKind::Forked),
+            _ => None,
+        }
     }
 
     pub(super) fn store(&self, kind: Option<WaitKind>) {
-        self.0.store(kind.map_or(0, |kind| kind as u8), Ordering::Relaxed);
+        // A new variant does not compile until it has a number here. Add that number to `load` too.
+        let number = match kind {
+            None => 0,
+            Some(WaitKind::Cluster) => 1,
+            Some(WaitKind::Room) => 2,
+            Some(WaitKind::Verification) => 3,
+            Some(WaitKind::Forked) => 4,
+        };
+        self.0.store(number, Ordering::Relaxed);
     }
 }
