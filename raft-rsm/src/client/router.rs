@@ -39,7 +39,7 @@ const SILENT_PART: u32 = 4;
 /// new certificates, and for a node to restart.
 pub(super) const REFUSED_FOR_MAX: Duration = Duration::from_secs(3);
 
-/// What the client does after a call that got no response, but may have taken effect.
+/// The client's next step after a call that got no response, but may have taken effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum AfterMaybe {
     /// The operation fails with [`ClientError::Maybe`], because a second copy could take effect too.

@@ -39,7 +39,7 @@ const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
 type Read = (Chunk, Reply);
 
-/// What a backup task needs from its node.
+/// The parts of a node that a backup task needs.
 pub(crate) struct BackupContext {
     pub(crate) node: NodeId,
     pub(crate) runtime: Arc<dyn Runtime>,

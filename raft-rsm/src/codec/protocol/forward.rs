@@ -13,7 +13,7 @@ use crate::codec::payload::Draft;
 use crate::versions::FIRST;
 use crate::{Access, Principal};
 
-/// Who has made a proposal.
+/// The caller that has made a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
     /// Code in the forwarding node's own process. It needs no role and no authorization.

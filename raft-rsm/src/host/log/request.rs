@@ -9,7 +9,7 @@ use super::index::Index;
 use super::record::{Change, Section, Sections};
 use crate::storage::StorageError;
 
-/// What the log does with a change that does not fit on the disk.
+/// The log's policy for a change that does not fit on the disk.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum IfFull {
     /// The change stays in the queue until the disk has room.

@@ -42,7 +42,7 @@ enum Outcome {
     Nothing,
 }
 
-/// What the applier does with an entry, after it has consulted the sessions.
+/// The action that the applier takes for an entry, after it has consulted the sessions.
 enum Step<'a> {
     /// The machine gets this command. With a key, the response is stored for repetitions.
     Apply(&'a [u8], Option<AnswerKey<'a>>),

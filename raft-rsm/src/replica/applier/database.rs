@@ -40,7 +40,7 @@ pub(crate) struct Opened {
     pub(crate) cluster: Option<ClusterId>,
 }
 
-/// What the applier knows about the commits of a [`crate::Database`].
+/// The applier's record of the commits of a [`crate::Database`].
 pub(super) struct Commits {
     /// The last entry that the database has committed.
     committed: LogIndex,

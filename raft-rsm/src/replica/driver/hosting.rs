@@ -24,7 +24,7 @@ pub(crate) struct SnapshotLimits {
     pub(crate) senders: Arc<Permits>,
 }
 
-/// What [`Hosting::end_round`] must know about the round.
+/// The facts about a round that [`Hosting::end_round`] needs.
 #[derive(Copy, Clone)]
 pub(crate) struct RoundSummary {
     /// Whether the duties have run.

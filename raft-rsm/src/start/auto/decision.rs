@@ -7,7 +7,7 @@ use crate::codec::refusal::Symptom;
 use crate::identity::hash;
 use crate::{Cluster, ClusterId, Incarnation, Status};
 
-/// What the deciding node knows about itself.
+/// The deciding node's own identity and settings.
 pub(super) struct Own<'a> {
     pub(super) id: NodeId,
     pub(super) incarnation: Incarnation,

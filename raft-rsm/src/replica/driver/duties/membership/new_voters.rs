@@ -25,7 +25,7 @@ const ANSWER_LASTS: Duration = Duration::from_secs(2);
 /// one, and other old programs may stop before they can answer.
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
 
-/// What the leader knows about the program versions of the voters that a change adds.
+/// The leader's knowledge of the program versions of the voters that a change adds.
 #[derive(Debug, Default)]
 pub(super) struct NewVoters {
     programs: BTreeMap<NodeId, Knowledge>,
