@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use raft_rsm::host::HostClient;
 use raft_rsm::transport::Tls;
-use raft_rsm::{Addresses, Client, ClusterId, ConnectOptions, NodeId, StateMachine};
+use raft_rsm::{Addresses, Client, ClusterId, ConnectOptions, NodeId, Principal, StateMachine};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
@@ -143,15 +143,19 @@ pub(crate) fn refuse_client_certificate(tls: &Tls, dir: &Path, id: NodeId) -> Re
     }
     let chain = CertificateDer::pem_file_iter(dir.join("tls.crt")).into_iter().flatten();
     match tls.authenticate(&chain.map_while(Result::ok).collect::<Vec<_>>()) {
-        // `authenticate` gives a node's certificate the name `node ID`. No client has such a name, because
-        // a client's name is part of a URI, and so contains no space.
-        Ok(client) if !client.name.starts_with("node ") => Err(Failure::environment(format!(
+        Ok(client) if is_client(&client) => Err(Failure::environment(format!(
             "{VARIABLE}: {} has the certificate of the client {:?}, which the other nodes refuse; set --tls to the folder of node {id}, such as certs/node{id}",
             dir.display(),
             client.name
         ))),
         Ok(_) | Err(_) => Ok(()),
     }
+}
+
+/// Returns whether `principal` is a client rather than a node. A node's principal also holds the node's id, in
+/// a private field, so it never equals the result of `Principal::new`.
+fn is_client(principal: &Principal) -> bool {
+    *principal == Principal::new(principal.name.clone(), principal.access)
 }
 
 /// Lets a client use the tokio runtime of the caller and the streams of the process, if there are any.

@@ -70,6 +70,39 @@ pub const NAMES: [&str; 13] = [
     WORKLOAD,
 ];
 
+/// Identifies the checkers that other parts of the simulator treat specially. [`Checker::name`] and a
+/// violation identify a checker only by its name, which [`CheckerKind::of`] converts.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum CheckerKind {
+    ElectionSafety,
+    LeaderAppendOnly,
+    LogMatching,
+    LeaderCompleteness,
+    StateMachineSafety,
+    Durability,
+    ExactlyOnce,
+    Liveness,
+    Linearizability,
+    Other,
+}
+
+impl CheckerKind {
+    pub(crate) fn of(name: &str) -> CheckerKind {
+        match name {
+            "election safety" => CheckerKind::ElectionSafety,
+            "leader append-only" => CheckerKind::LeaderAppendOnly,
+            "log matching" => CheckerKind::LogMatching,
+            "leader completeness" => CheckerKind::LeaderCompleteness,
+            "state machine safety" => CheckerKind::StateMachineSafety,
+            "durability" => CheckerKind::Durability,
+            "exactly once" => CheckerKind::ExactlyOnce,
+            "liveness" => CheckerKind::Liveness,
+            LINEARIZABILITY => CheckerKind::Linearizability,
+            _ => CheckerKind::Other,
+        }
+    }
+}
+
 /// Watches a run for one kind of violation.
 pub trait Checker: Send + 'static {
     /// The name of the checker, one of [`NAMES`].

@@ -64,6 +64,7 @@ use self::upgrades::Versions;
 use crate::disk::Disk;
 use crate::event::{Crash, Event, Listener};
 use crate::executor::{Executor, ProcessId, Sleep, WORLD};
+use crate::names::{START_TASK, TaskKind, WorkKind};
 use crate::network::Network;
 use crate::observed::{Ledger, ObservedMachine, Told};
 use crate::random::Random;
@@ -426,7 +427,7 @@ impl<M: StateMachine> Cluster<M> {
             let started = start.run(&cluster).await;
             cluster.started(id, process, started);
         };
-        shared.executor.spawn(process, "start", task.boxed());
+        shared.executor.spawn(process, START_TASK, task.boxed());
     }
 
     fn started(&self, id: NodeId, process: ProcessId, started: Result<Ready<M>, String>) {
@@ -482,8 +483,8 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Reports to the listener what changed at a node in the last step of the executor, and crashes
     /// the node if a planned crash is due. It must be called after each step, with the process that
-    /// ran and the name of the task.
-    pub(crate) fn after_step(&self, process: ProcessId, name: &str) {
+    /// ran and the kind of its task.
+    pub(crate) fn after_step(&self, process: ProcessId, task: TaskKind) {
         if process == WORLD {
             return;
         }
@@ -511,13 +512,12 @@ impl<M: StateMachine> Cluster<M> {
             self.end(id, Crash::Killed);
             return;
         }
-        if name == node_tasks::NAME {
+        if task == TaskKind::Service {
             drop(nodes);
             return self.node_task_ran(id);
         }
-        // The task `start` starts the node, and the task `raft` is its driver. No other task
-        // changes the node's status.
-        if name != "raft" && name != "start" {
+        // Only the task that starts the node and the node's driver change its status.
+        if !matches!(task, TaskKind::Start | TaskKind::Driver) {
             return;
         }
         drop(nodes);
@@ -572,11 +572,12 @@ fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Rando
     let now = executor.clone();
     let apply_time = node.setup.apply_time.clone();
     let random = Mutex::new(random);
-    Arc::new(move |name| match name {
-        "apply" | "query" => {
+    Arc::new(move |name| match WorkKind::of(name) {
+        WorkKind::Apply | WorkKind::Query => {
             random.lock().unwrap_or_else(PoisonError::into_inner).duration(&apply_time)
         }
-        name => disk.work_time(now.now(), name),
+        WorkKind::Disk => disk.access_time(now.now()),
+        WorkKind::Other => Duration::ZERO,
     })
 }
 

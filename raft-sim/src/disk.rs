@@ -44,21 +44,8 @@ pub use self::lie::Lie;
 use self::lie::LieState;
 use self::life::Mount;
 use crate::event::Crash;
+use crate::names::WorkKind;
 use crate::random::Random;
-
-/// The names of the blocking work that uses the disk. The disk adds no delay to other work.
-const DISK_WORK: [&str; 10] = [
-    "load",
-    "open snapshot",
-    "open storage",
-    "remove segments",
-    "read",
-    "read snapshot",
-    "receive snapshot",
-    "snapshot",
-    "spare segment",
-    "write",
-];
 
 /// The disk of a node. All clones refer to the same disk.
 #[derive(Clone)]
@@ -196,9 +183,14 @@ impl Disk {
     /// `now`. Work that needs no disk takes no time.
     #[must_use]
     pub fn work_time(&self, now: Duration, name: &str) -> Duration {
-        if !DISK_WORK.contains(&name) {
-            return Duration::ZERO;
+        match WorkKind::of(name) {
+            WorkKind::Disk => self.access_time(now),
+            WorkKind::Apply | WorkKind::Query | WorkKind::Other => Duration::ZERO,
         }
+    }
+
+    /// Draws how long work that uses the disk takes if it begins at the virtual time `now`.
+    pub(crate) fn access_time(&self, now: Duration) -> Duration {
         let mut guard = self.lock();
         let state = &mut *guard;
         let time = state.time_random.duration(&state.faults.speed.latency);

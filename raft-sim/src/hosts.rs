@@ -55,6 +55,8 @@ use crate::Random;
 use crate::disk::{Disk, Image};
 use crate::event::{Crash, Event, Listener};
 use crate::executor::{Executor, ProcessId, Step, WORLD};
+use crate::expected_errors::is_planned_panic;
+use crate::names::{START_TASK, TaskKind, WorkKind};
 use crate::network::Network;
 use crate::runtime::{Clock, ProcessRuntime, WorkTime};
 
@@ -203,9 +205,13 @@ impl World {
         while is_done.try_recv() != Ok(Some(())) {
             match self.executor.step() {
                 Step::Time if self.now() < RUN_MAX => continue,
-                Step::Ran { name, .. } if matches!(&*name, "deliver" | "beats") => continue,
+                Step::Ran { name, .. }
+                    if matches!(TaskKind::of(&name), TaskKind::Delivery | TaskKind::Beats) =>
+                {
+                    continue;
+                }
                 Step::Ran { process, .. } => self.after_step(process),
-                Step::Panicked { message, .. } if message.contains(PLANNED_PANIC) => {}
+                Step::Panicked { message, .. } if is_planned_panic(&message) => {}
                 Step::Panicked { message, .. } => return Err(message),
                 Step::Time | Step::Idle | Step::Livelock => return Err("the run hangs".to_owned()),
             }
@@ -244,9 +250,10 @@ impl World {
         let name = format!("{process:?}");
         let machines_hang_until = Arc::<Mutex<Duration>>::default();
         let until = Arc::clone(&machines_hang_until);
-        let work_time = move |name: &str| match name {
-            "apply" => lock(&until).saturating_sub(executor.now()),
-            _ => disk.work_time(executor.now(), name),
+        let work_time = move |name: &str| match WorkKind::of(name) {
+            WorkKind::Apply => lock(&until).saturating_sub(executor.now()),
+            WorkKind::Disk => disk.access_time(executor.now()),
+            WorkKind::Query | WorkKind::Other => Duration::ZERO,
         };
         let runtime = self.runtime(process, &name, Arc::new(work_time));
         let is_old = self.allows_old_versions.load(Ordering::Relaxed)
@@ -287,7 +294,7 @@ impl World {
                 }
             }
         };
-        self.executor.spawn(process, "start", serve.boxed());
+        self.executor.spawn(process, START_TASK, serve.boxed());
     }
 
     fn options(&self, id: NodeId, is_old: bool) -> HostOptions {

@@ -89,11 +89,13 @@ pub mod cluster;
 pub mod disk;
 pub mod event;
 pub mod executor;
+mod expected_errors;
 pub mod faults;
 pub mod history;
 #[doc(hidden)]
 pub mod hosts;
 pub mod model;
+mod names;
 mod nemesis;
 pub mod network;
 pub mod observed;

@@ -45,6 +45,7 @@ pub(crate) use self::slow_links::SlowLink;
 use self::topology::Topology;
 use crate::event::{CallId, Crash, Event, Listener, Site};
 use crate::executor::{Executor, ProcessId};
+use crate::names::DELIVERY_TASK;
 use crate::random::Random;
 
 /// The network of one run. All clones refer to the same network.
@@ -402,7 +403,7 @@ impl Network {
     /// process gets the delivery after it resumes, and a dead process never does. Deliveries keep
     /// their order.
     fn deliver_to(&self, process: ProcessId, take: impl FnOnce() + Send + 'static) {
-        self.shared.executor.work_after(process, "deliver", Duration::ZERO, Box::new(take));
+        self.shared.executor.work_after(process, DELIVERY_TASK, Duration::ZERO, Box::new(take));
     }
 
     /// Returns whether `life` is the id of the node's current life, and its process was not killed.

@@ -13,7 +13,7 @@ use raft_rsm::raft_core::{LogIndex, NodeId, Term};
 
 use super::{Checker, View};
 use crate::event::{Digest, Event};
-use crate::observed::DATABASE_FAILED;
+use crate::expected_errors::is_database_failure;
 
 /// Compares the entries that the nodes apply, across restarts.
 #[derive(Debug, Default)]
@@ -106,7 +106,7 @@ impl Checker for StateMachineSafety {
             // An injected fault of the disk has made the state machine's database fail, so this stop is
             // expected.
             Event::Stopped { reason: StopReason::Machine { problem }, .. }
-                if problem.contains(DATABASE_FAILED) =>
+                if is_database_failure(problem) =>
             {
                 Ok(())
             }

@@ -9,8 +9,7 @@ use raft_rsm::{Consistency, StateMachine};
 
 use super::{Cluster, Replica};
 use crate::event::{Event, OWN_PROCESS, RequestKind};
-
-pub(super) const NAME: &str = "service";
+use crate::names::SERVICE_TASK;
 
 pub(super) type NodeTask<M> =
     Arc<dyn Fn(NodeId, Replica<M>) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -52,7 +51,7 @@ impl<M: StateMachine> Cluster<M> {
 
     fn spawn_on(&self, id: NodeId, task: &NodeTask<M>) {
         if let Some((process, replica)) = self.process(id).zip(self.replica(id)) {
-            self.executor().spawn(process, NAME, task(id, replica));
+            self.executor().spawn(process, SERVICE_TASK, task(id, replica));
         }
     }
 

@@ -20,6 +20,7 @@ use super::start::FIRST_CLIENT;
 use super::witnesses::Witnesses;
 use crate::event::Site;
 use crate::executor::ProcessId;
+use crate::names::DELIVERY_TASK;
 
 /// How long a packet or a request to or from a foreign node takes.
 pub(super) const LATENCY: Duration = Duration::from_micros(50);
@@ -95,7 +96,7 @@ impl<M: StateMachine> Cluster<M> {
 
     pub(super) fn deliver(&self, Endpoint { process, inbox, .. }: Endpoint, packet: Packet) {
         let deliver = Box::new(move || inbox.deliver(packet));
-        self.executor().work_after(process, "deliver", LATENCY, deliver);
+        self.executor().work_after(process, DELIVERY_TASK, LATENCY, deliver);
     }
 
     pub(super) async fn call(
@@ -107,7 +108,7 @@ impl<M: StateMachine> Cluster<M> {
         let (sender, answer) = oneshot::channel();
         let reply = Reply::new(move |answer| _ = sender.send(answer));
         let call = Box::new(move || service.call_from_node(request, reply));
-        self.executor().work_after(process, "deliver", LATENCY, call);
+        self.executor().work_after(process, DELIVERY_TASK, LATENCY, call);
         match select(answer, self.sleep(wait)).await {
             Either::Left((Ok(Some(answer)), _)) => Ok(answer),
             Either::Left(_) | Either::Right(_) => Err(CallError::MaybeSent {

@@ -12,6 +12,7 @@ use raft_rsm::{StateMachine, Status, StopReason};
 
 use super::{Cluster, Node};
 use crate::event::Crash;
+use crate::expected_errors::is_version_too_old;
 use crate::random::Random;
 
 /// The versions of the state machine that a node has run.
@@ -117,9 +118,10 @@ impl<M: StateMachine> Node<M> {
     /// joined with an older program. The node then gets the newest program.
     fn is_expected_version_stop(&mut self, reason: &StopReason) -> bool {
         let Versions { offered, now, was_outside, .. } = self.versions;
-        let offer = format!("this node offers only version {now}");
-        let lacks_version =
-            matches!(reason, StopReason::Unreadable { problem } if problem.contains(&offer));
+        let lacks_version = matches!(
+            reason,
+            StopReason::Unreadable { problem } if is_version_too_old(problem, now)
+        );
         let is_too_late = lacks_version && (now < offered || was_outside);
         if is_too_late {
             self.setup.options.version_max = M::version();

@@ -12,6 +12,7 @@ use super::{HOST_CLIENT, World, lock};
 use crate::Random;
 use crate::disk::{Operation, Speed};
 use crate::event::{Crash, Site};
+use crate::names::DELIVERY_TASK;
 use crate::network::{Conditions, SlowLink};
 
 /// The name of a fault, and the function that injects it at a host.
@@ -241,7 +242,7 @@ impl World {
         };
         let peers = self.ids.clone().into_iter().filter(move |peer| *peer != id);
         let tell = async move { peers.for_each(|peer| inbox.disconnected(peer)) };
-        self.executor.spawn(life.process, "deliver", tell.boxed());
+        self.executor.spawn(life.process, DELIVERY_TASK, tell.boxed());
     }
 
     /// Until the time `until`, the machines of the host complete no command, except those that never block.

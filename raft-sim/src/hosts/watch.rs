@@ -6,7 +6,7 @@
 //! report a false violation.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,8 +25,11 @@ use crate::cluster::changes::Seen;
 use crate::disk::Disk;
 use crate::event::{Crash, Digest, Event, Listener, ParcelId};
 use crate::executor::Executor;
+use crate::expected_errors::{
+    is_database_failure, is_database_full, is_planned_panic, is_version_too_old,
+};
 use crate::network::describe;
-use crate::observed::{DATABASE_FAILED, ObservedStorage, Observer};
+use crate::observed::{ObservedStorage, Observer};
 use crate::recorder::Violation;
 
 /// Calls its argument with the current status of one replica.
@@ -350,17 +353,16 @@ impl Probe for HostProbe {
         let node = self.host;
         let text = reason.to_string();
         let was_asked = *reason == StopReason::Shutdown;
-        let is_of_disk =
-            matches!(reason, StopReason::Storage { .. }) || text.contains(DATABASE_FAILED);
+        let is_of_disk = matches!(reason, StopReason::Storage { .. }) || is_database_failure(&text);
         let restores = |it: &Status| it.snapshot.is_some_and(|last| it.applied < last.index);
-        let lacks_room = text.contains(&format!("{DATABASE_FAILED}: {}", ErrorKind::StorageFull))
-            && watch.statuses(id).get(&node).is_some_and(restores);
+        let lacks_room =
+            is_database_full(&text) && watch.statuses(id).get(&node).is_some_and(restores);
         lock(&watch.stopped_restores).extend(lacks_room.then_some(node));
         let is_expected = was_asked
             || lacks_room
             || (is_of_disk && lock(&watch.failing).contains(&node))
-            || text.contains("this node offers only version 1")
-            || text.contains(super::PLANNED_PANIC);
+            || is_version_too_old(&text, 1)
+            || is_planned_panic(&text);
         if !is_expected {
             watch.violate(format!("group {id} has stopped on host {node}: {text}"));
         }

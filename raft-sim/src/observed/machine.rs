@@ -16,12 +16,10 @@ use super::database::last_of;
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
+use crate::names::TaskKind;
 use crate::random::Random;
 
 const RESTART: &str = "restart from a bookmark";
-
-/// The name under which a node spawns its own task.
-const DRIVER_TASK: &str = "raft";
 
 /// The duration of some of the commands that a node applies in its own task. It is long enough to make the
 /// node move the state machine's work to another thread.
@@ -195,7 +193,8 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         // The digest covers the command in the encoding that the client has sent.
         let digest = Digest::of(&encode_command(&command).unwrap_or_default());
         let ledger = &self.observer.ledger;
-        if self.observer.executor.last_run().is_some_and(|(_, name)| &*name == DRIVER_TASK) {
+        let task = self.observer.executor.last_run().map(|(_, name)| TaskKind::of(&name));
+        if task == Some(TaskKind::Driver) {
             let stalls = self.stalls.as_mut().is_some_and(|it| it.chance(STALL_PROBABILITY));
             ledger.count("commands applied inline");
             if stalls {

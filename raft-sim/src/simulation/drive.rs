@@ -19,6 +19,7 @@ use tracing::dispatcher;
 
 use super::Run;
 use crate::executor::{Step, WORLD};
+use crate::names::TaskKind;
 
 /// How long a single step can take, in seconds of real time. A usual step takes microseconds.
 const STEP_SECONDS_MAX: u32 = if cfg!(test) { 3 } else { 30 };
@@ -86,7 +87,9 @@ impl<M: StateMachine> Run<M> {
                         return;
                     }
                 }
-                Step::Ran { process, name } => self.cluster.after_step(process, &name),
+                Step::Ran { process, name } => {
+                    self.cluster.after_step(process, TaskKind::of(&name))
+                }
                 Step::Time => {
                     if self.executor.now() > late {
                         return;

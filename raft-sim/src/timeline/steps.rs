@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_rsm::raft_core::{LogIndex, NodeId, Role, Term};
 
 use super::record::{Fact, Promise, Row};
+use crate::checkers::CheckerKind;
 use crate::event::{CallOutcome, Site};
 use crate::recorder::Violation;
 
@@ -42,40 +43,45 @@ pub(super) fn select(
 ) -> BTreeMap<usize, Step> {
     let mut selection = Selection { rows, steps: BTreeMap::new() };
     let Some(last) = rows.len().checked_sub(1) else { return selection.steps };
-    let checker = violation.checker.as_str();
+    let checker = CheckerKind::of(&violation.checker);
     let problem = violation.problem.as_str();
     let nodes = ["node", "nodes"].into_iter().flat_map(|word| numbers_after(problem, word));
     let nodes: BTreeSet<_> = nodes.map(|id| Some(Site::Node(NodeId(id)))).collect();
     match (checker, &rows[last].record.fact) {
-        ("election safety", _) => {
+        (CheckerKind::ElectionSafety, _) => {
             numbers_after(problem, "term").for_each(|term| selection.election(Term(term)))
         }
-        ("durability", Fact::Started { .. }) => selection.restart(last),
-        ("state machine safety", Fact::Applied { id, .. }) => {
+        (CheckerKind::Durability, Fact::Started { .. }) => selection.restart(last),
+        (CheckerKind::StateMachineSafety, Fact::Applied { id, .. }) => {
             selection.applications(id.index, &nodes)
         }
-        ("log matching" | "leader completeness" | "leader append-only", _) => {
+        (
+            CheckerKind::LogMatching
+            | CheckerKind::LeaderCompleteness
+            | CheckerKind::LeaderAppendOnly,
+            _,
+        ) => {
             let indexes =
                 problem.split(' ').filter_map(|word| word.split_once('.')?.0.parse().ok());
             indexes.max().into_iter().for_each(|index| selection.entry(LogIndex(index)));
             numbers_after(problem, "term").for_each(|term| selection.election(Term(term)));
         }
-        ("exactly once", _) => selection.command(problem),
-        ("linearizability", _) => selection.operations(problem),
+        (CheckerKind::ExactlyOnce, _) => selection.command(problem),
+        (CheckerKind::Linearizability, _) => selection.operations(problem),
         _ => {}
     }
     if selection.steps.is_empty() {
         nodes.iter().for_each(|node| selection.node(*node));
         selection.ending(problem, !nodes.is_empty());
     }
-    if !matches!(checker, "election safety" | "durability") {
+    if !matches!(checker, CheckerKind::ElectionSafety | CheckerKind::Durability) {
         let losses = selection
             .facts()
             .filter(|(.., fact)| matches!(fact, Fact::Started { loss: Some(_), .. }));
         losses.rev().take(BACKGROUND_MAX).for_each(|(at, ..)| selection.restart(at));
     }
     // A liveness violation is a missed deadline, so the last event did not cause it.
-    if is_last_event_wrong && checker != "liveness" {
+    if is_last_event_wrong && checker != CheckerKind::Liveness {
         let known = selection.steps.get(&last).map_or(String::new(), |step| step.note.clone());
         let note = format!("{known} The checker reports the violation at this event.");
         selection.suspect(last, note.trim_start());

@@ -17,6 +17,7 @@ use super::Found;
 use crate::cluster::{CLUSTER, Cluster};
 use crate::disk::Disk;
 use crate::event::{Crash, Event};
+use crate::expected_errors::is_database_unfit_for_backup;
 use crate::observed::{FOLDER_FILE, ObservedStorage, last_in_file};
 use crate::random::Random;
 use crate::runtime::Inline;
@@ -275,10 +276,8 @@ impl Backup {
 /// Returns whether the library has wrongly refused to back up an intact database. Such a database must always
 /// fit its log, except between a recovery and the next start.
 fn refuses_intact_database(refusal: &StorageError, files: &Files) -> bool {
-    let text = refusal.to_string();
     files.get(Path::new(FOLDER_FILE)).and_then(|file| last_in_file(file)).is_some()
-        && text.contains("this database cannot be backed up")
-        && !text.contains("has not started since the recovery")
+        && is_database_unfit_for_backup(refusal)
 }
 
 fn lost(problem: String) -> Found {

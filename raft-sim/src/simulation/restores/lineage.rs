@@ -13,7 +13,7 @@ use raft_rsm::testing::while_in_force;
 use raft_rsm::{Context, StateMachine};
 
 use super::backup::Backup;
-use crate::checkers::{Checker, View};
+use crate::checkers::{Checker, CheckerKind, View};
 use crate::event::{Digest, Event};
 use crate::model::machine::{advance, create};
 use crate::observed::Told;
@@ -205,7 +205,8 @@ impl Checker for InLog {
         }
         // The inherited commands are hidden from the checker "exactly once". No client of this cluster has
         // sent them, so the checker would report them as applied too often.
-        if id.index < self.skips.begin() && self.name() == "exactly once" {
+        if id.index < self.skips.begin() && CheckerKind::of(self.name()) == CheckerKind::ExactlyOnce
+        {
             return Ok(());
         }
         self.checker.observe(now, before, &Event::Applied { node, id, command, response })

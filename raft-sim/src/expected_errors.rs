@@ -1,0 +1,41 @@
+//! Recognizes the errors that a run expects, by their messages.
+//!
+//! These functions must read text. A panic carries only a message, and the variants of
+//! [`raft_rsm::StopReason`] and [`StorageError`] describe their cause only in a string. The variant alone is
+//! too broad: accepting every `StopReason::Machine`, for example, would hide real failures of a state machine.
+//! So each function is a test's expectation about a message, and must change when that message changes.
+
+use std::io::ErrorKind;
+
+use raft_rsm::storage::StorageError;
+
+use crate::hosts::PLANNED_PANIC;
+use crate::observed::DATABASE_FAILED;
+
+/// Returns whether `message` reports a panic that the test has planned.
+pub(crate) fn is_planned_panic(message: &str) -> bool {
+    message.contains(PLANNED_PANIC)
+}
+
+/// Returns whether `message` reports that a fault of the simulated disk has made a database fail.
+pub(crate) fn is_database_failure(message: &str) -> bool {
+    message.contains(DATABASE_FAILED)
+}
+
+/// Returns whether `message` reports that a database has failed because the simulated disk is full.
+pub(crate) fn is_database_full(message: &str) -> bool {
+    message.contains(&format!("{DATABASE_FAILED}: {}", ErrorKind::StorageFull))
+}
+
+/// Returns whether `message` reports that a node needs a later version of the state machine than `offered`.
+pub(crate) fn is_version_too_old(message: &str, offered: u32) -> bool {
+    message.contains(&format!("this node offers only version {offered}"))
+}
+
+/// Returns whether a backup was refused because of its database, for any reason except that the node has not
+/// started since a recovery.
+pub(crate) fn is_database_unfit_for_backup(refusal: &StorageError) -> bool {
+    let message = refusal.to_string();
+    message.contains("this database cannot be backed up")
+        && !message.contains("has not started since the recovery")
+}
