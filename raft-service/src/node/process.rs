@@ -39,8 +39,7 @@ pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
 /// # async fn run<M: StateMachine>(args: NodeArgs, machine_at: fn(Option<String>) -> M) -> Result<(), Failure> {
 /// let Some(process) = NodeProcess::prepare(args.settings(|_| {})?).await? else { return Ok(()) };
 /// let machine = machine_at(process.http_advertised());
-/// let client = process.client();
-/// process.run(machine, client, Routes::new(), |_raft| async {}).await
+/// process.run(machine, Routes::new(), |_raft| async {}).await
 /// # }
 /// ```
 #[non_exhaustive]
@@ -108,7 +107,7 @@ impl NodeProcess {
     }
 
     /// Starts the replica, serves `routes`, and runs until SIGTERM or SIGINT stops the node, or until the
-    /// replica stops. The live page uses `client` to ask the other nodes: see [`NodeProcess::client`].
+    /// replica stops.
     ///
     /// `work` runs beside the replica, whether the node leads or not, and its future is dropped when the
     /// node stops. It may end earlier, and it may stop the node with [`Raft::shutdown`]. Call
@@ -119,14 +118,15 @@ impl NodeProcess {
     pub async fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
         self,
         machine: M,
-        client: Client<M>,
         routes: Routes<M>,
         work: impl FnOnce(Raft<M>) -> F + Send + 'static,
     ) -> Result<(), Failure> {
         let task: Task<M> = Box::new(|raft| Box::pin(work(raft)));
+        let client = self.client();
         self.run_tasks(machine, client, routes, vec![task]).await
     }
 
+    /// The live page uses `client` to ask the other nodes.
     pub(crate) async fn run_tasks<M: StateMachine>(
         self,
         machine: M,
