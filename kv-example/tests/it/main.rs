@@ -23,6 +23,7 @@ mod output;
 mod process;
 mod recovery;
 mod released;
+mod report;
 mod scenarios;
 mod stored;
 mod strangers;
