@@ -80,15 +80,15 @@ impl Inspection {
         // A record that the node is writing can look like damage, and a file that the node has just removed
         // causes an error. Such problems change from one attempt to the next. So a problem counts as real
         // only if two attempts in a row report exactly the same one.
-        let mut before: Option<StorageError> = None;
+        let mut before = None;
         for _ in 0..ATTEMPTS_MAX {
             let read = Inspection::read(fs, dir);
             let problem = read.as_ref().map_or_else(Some, |found| found.damage.as_ref());
-            let Some(problem) = problem else { return read };
-            if before.as_ref().is_some_and(|before| is_same_problem(before, problem)) {
+            let problem = problem.map(ToString::to_string);
+            if problem.is_none() || problem == before {
                 return read;
             }
-            before = read.map_or_else(Some, |found| found.damage);
+            before = problem;
         }
         Err(changes_too_fast(dir))
     }
@@ -188,26 +188,6 @@ impl Inspection {
     pub fn is_member(&self) -> bool {
         let Identity { node, incarnation, .. } = self.identity;
         self.configuration().is_some_and(|members| has_member(members, node, incarnation))
-    }
-}
-
-/// Returns whether two errors have the same variant and fields. The operating system's errors are ignored,
-/// because they cannot be compared.
-fn is_same_problem(one: &StorageError, other: &StorageError) -> bool {
-    use StorageError::{Damaged, InUse, Inconsistent, Io, Refused, Stopped};
-    match one {
-        Io { action, path, .. } => {
-            matches!(other, Io { action: a, path: p, .. } if a == action && p == path)
-        }
-        Damaged { path, offset, problem } => {
-            matches!(other, Damaged { path: p, offset: o, problem: q } if (p, o, q) == (path, offset, problem))
-        }
-        Refused { path, problem } => {
-            matches!(other, Refused { path: p, problem: q } if p == path && q == problem)
-        }
-        InUse { path } => matches!(other, InUse { path: p } if p == path),
-        Inconsistent { problem } => matches!(other, Inconsistent { problem: q } if q == problem),
-        Stopped => matches!(other, Stopped),
     }
 }
 
