@@ -104,8 +104,8 @@ pub(crate) async fn serve(settings: NodeSettings, limits: Limits) -> Result<(), 
     let own_http = process.http_advertised();
     let client = process.client();
     let store = Store::new(limits).on_node(About { http: own_http.clone(), ..About::default() });
-    let routes = http::routes(limits, Some(store.repeats()), client, own_http);
-    process.run(store, routes, |_| async {}).await
+    let routes = http::routes(limits, Some(store.repeats()), client.clone(), own_http);
+    process.run(store, client, routes, |_| async {}).await
 }
 
 /// Opens the disk and the port of a node, and starts it on the tokio runtime of the caller. The

@@ -121,6 +121,7 @@ async fn serve(
 ) -> Result<(), Failure> {
     let dashboard = Dashboard::of_node();
     let routes = dashboard.routes();
+    let client = process.client();
     let has_page = process.http_address().is_some();
     let work = move |raft: Raft<Coordinator>| async move {
         if has_page {
@@ -130,7 +131,7 @@ async fn serve(
         told_to_stop.await;
         raft.shutdown().await;
     };
-    Ok(process.run(Coordinator::default(), routes, work).await?)
+    Ok(process.run(Coordinator::default(), client, routes, work).await?)
 }
 
 fn ready_line(id: NodeId, address: &str) -> String {

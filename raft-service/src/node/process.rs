@@ -39,7 +39,8 @@ pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
 /// # async fn run<M: StateMachine>(args: NodeArgs, machine_at: fn(Option<String>) -> M) -> Result<(), Failure> {
 /// let Some(process) = NodeProcess::prepare(args.settings(|_| {})?).await? else { return Ok(()) };
 /// let machine = machine_at(process.http_advertised());
-/// process.run(machine, Routes::new(), |_raft| async {}).await
+/// let client = process.client();
+/// process.run(machine, client, Routes::new(), |_raft| async {}).await
 /// # }
 /// ```
 #[non_exhaustive]
@@ -107,7 +108,8 @@ impl NodeProcess {
     }
 
     /// Starts the replica, serves `routes`, and runs until SIGTERM or SIGINT stops the node, or until the
-    /// replica stops.
+    /// replica stops. The live page uses `client` to ask the other nodes: see [`NodeProcess::client`]. If your routes
+    /// have a client too, pass a clone of it, so that both share their connections.
     ///
     /// `work` runs beside the replica, whether the node leads or not, and its future is dropped when the
     /// node stops. It may end earlier, and it may stop the node with [`Raft::shutdown`]. Call
@@ -118,15 +120,14 @@ impl NodeProcess {
     pub async fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
         self,
         machine: M,
+        client: Client<M>,
         routes: Routes<M>,
         work: impl FnOnce(Raft<M>) -> F + Send + 'static,
     ) -> Result<(), Failure> {
         let task: Task<M> = Box::new(|raft| Box::pin(work(raft)));
-        let client = self.client();
         self.run_tasks(machine, client, routes, vec![task]).await
     }
 
-    /// The live page uses `client` to ask the other nodes.
     pub(crate) async fn run_tasks<M: StateMachine>(
         self,
         machine: M,
