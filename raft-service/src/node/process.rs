@@ -108,8 +108,8 @@ impl NodeProcess {
     }
 
     /// Starts the replica, serves `routes`, and runs until SIGTERM or SIGINT stops the node, or until the
-    /// replica stops. The live page uses `client` to ask the other nodes: see [`NodeProcess::client`]. If your routes
-    /// have a client too, pass a clone of it, so that both share their connections.
+    /// replica stops. The live page uses `client` to ask the other nodes: see [`NodeProcess::client`].
+    /// If your routes have a client too, pass a clone of it, so that both share their connections.
     ///
     /// `work` runs beside the replica, whether the node leads or not, and its future is dropped when the
     /// node stops. It may end earlier, and it may stop the node with [`Raft::shutdown`]. Call
