@@ -78,8 +78,8 @@ impl Votes {
         answer.map(|answer| answer.granted)
     }
 
-    /// Returns the state of the election. A candidate without a quorum also wins if a minority of
-    /// the voters abstains and all other voters have granted their votes. Each quorum contains one
+    /// Returns the state of the election. A candidate without a quorum also wins if at most half of
+    /// the voters abstain and all other voters have granted their votes. Each quorum contains one
     /// of these other voters, so no other node can win.
     fn tally(&self, configuration: &Configuration) -> Tally {
         let abstains = |voter: &Member| self.abstaining.contains(&voter.id);

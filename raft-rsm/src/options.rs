@@ -192,7 +192,8 @@ pub struct Options {
     /// least three seconds, in which nodes that it does not know can dial it.
     ///
     /// Set this option if the data directory may be an old copy. The node then cannot help to lose
-    /// an acknowledged command, but it does not begin to work while another member is down. The option
+    /// an acknowledged command, but it does not begin to work while another member is down. Until it
+    /// has caught up, it also refuses each candidate that lacks an entry which a voter has reported. The option
     /// needs [`crate::Raft::start_with_connector`], which [`crate::ServeOptions`] uses.
     pub verify_start: bool,
     /// How much this node is preferred as the leader. Default: 0, the lowest. A leader transfers its

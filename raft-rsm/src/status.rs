@@ -93,8 +93,8 @@ pub struct Status {
     /// The state of the node's TLS, or `None` if the node uses no TLS.
     #[serde(with = "crate::Since::<2>")]
     pub tls: Option<TlsStatus>,
-    /// The reason why the node takes no part in its cluster, as a text for people: see
-    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if the node takes part, or
+    /// The reason why the node takes no part in its cluster, or cannot vote, as a text for people: see
+    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if there is no such reason, or
     /// if it only waits for a moment after its start. The field is not serialized, so it is also `None` in a
     /// status that has come over the network.
     #[serde(skip)]

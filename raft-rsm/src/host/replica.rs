@@ -260,7 +260,7 @@ impl Replica {
         lock(&self.state).problem.is_none()
     }
 
-    /// Returns whether the replica has an empty log, and is not yet taking part in Raft, as shown by
+    /// Returns whether the replica has an empty log, and waits for other nodes, as shown by
     /// `Status::waits_for`.
     pub(super) fn waits_without_data(&self) -> bool {
         let mut waits = false;

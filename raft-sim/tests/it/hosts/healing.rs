@@ -193,7 +193,7 @@ fn verifying_replica_reports_entries_of_a_failed_host() {
 
             assert!(world.leader(group).is_none());
             let problem = || world.replicas(group)[&verifying].problem.clone();
-            let expected = format!("have reported while it verified its start: [{leader}]");
+            let expected = format!("entries that only failed nodes have: [{leader}]");
             assert!(problem().is_some_and(|it| it.contains(&expected)), "{:?}", problem());
             world.start(leader);
             world.settle(groups, &[]).await;

@@ -183,6 +183,8 @@ impl Peers {
                 node.trust_vote_limit();
             }
             self.report_wait(state);
+        } else if self.waits_for.is_some() && node.leader().is_some() {
+            self.report_wait(state);
         }
     }
 
@@ -217,7 +219,7 @@ impl Peers {
     /// Logs and publishes why the node takes no part in Raft, or withholds its vote, if an operator must know this.
     fn report_wait(&mut self, state: &mut State) {
         let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
-        let holders = self.check.holders_of_missing_entries(state.node.last(), state.now);
+        let holders = self.check.failed_holders(state.node.last(), state.now);
         let wait = if self.has_forked {
             let text = "an operator: this node has led on an old copy of its data, from the time when it \
                         was the only voter; its writes since its start are not in the cluster; empty its \
@@ -232,9 +234,8 @@ impl Peers {
         } else if !holders.is_empty() && state.node.leader().is_none() {
             let holders: Vec<u64> = holders.iter().map(|id| id.0).collect();
             let text = format!(
-                "entries that other nodes have reported while it verified its start: {holders:?}; start \
-                 these nodes with their data, or start this node without verification if its data is no \
-                 old copy"
+                "entries that only failed nodes have: {holders:?}; start these nodes; if their data is lost \
+                 for ever, start this node without verification, which may lose these entries"
             );
             Some(Wait { kind: WaitKind::Verification, text })
         } else if self.check.is_waiting() {
@@ -249,7 +250,7 @@ impl Peers {
         let node = state.node.id();
         match text {
             Some(text) => tracing::warn!(%node, "waits for {text}"),
-            None => tracing::info!(%node, "all members have answered; the start is verified"),
+            None => tracing::info!(%node, "no longer waits for other nodes"),
         }
         self.waits_for = text.cloned();
         state.actions.push(Action::SetWaitsFor(wait));
@@ -258,7 +259,7 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{AppendOutcome, EntryId, Incarnation, Input, LogIndex, Member, Term};
+    use raft_core::{AppendOutcome, EntryId, Incarnation, LogIndex, Member, Term};
 
     use super::*;
     use crate::replica::driver::fixtures::{follower, leader};
@@ -333,22 +334,29 @@ mod tests {
         let mut peers = Peers::new(Vec::new(), true, &mut state);
         let configuration = state.node.configuration().clone();
         let own_last = state.node.last();
-        let later = EntryId::new(own_last.term, own_last.index.next());
-        for (peer, last) in [(NodeId(2), own_last), (NodeId(3), later)] {
+        let answer = |peers: &mut Peers, state: &mut State, peer: NodeId, more_entries: u64| {
             let voter = configuration.voters().iter().find(|it| it.id == peer).unwrap();
             let incarnation = voter.incarnation.unwrap();
+            let last = EntryId::new(own_last.term, LogIndex(own_last.index.0 + more_entries));
             let status = fixtures::status(peer.0 * 10, &configuration);
             let status = Status { incarnation, last, term: last.term, ..status };
-            peers.take_status(peer, Some(status), &mut state);
-        }
-        peers.limit_votes(&mut state);
-        assert!(state.actions.is_empty(), "node 3 gets time to win an election");
-
+            peers.take_status(peer, Some(status), state);
+            peers.limit_votes(state);
+        };
+        answer(&mut peers, &mut state, NodeId(2), 1);
+        answer(&mut peers, &mut state, NodeId(3), 2);
         state.now = state.after(10 * state.election_timeout());
-        state.node.step(Input::Tick(state.now));
+        peers.take_status(NodeId(2), None, &mut state);
+        peers.limit_votes(&mut state);
+        assert!(state.actions.is_empty(), "node 3 still answers, and has all entries");
+
+        answer(&mut peers, &mut state, NodeId(2), 1);
         peers.take_status(NodeId(3), None, &mut state);
         peers.limit_votes(&mut state);
         let [Action::SetWaitsFor(Some(wait))] = &state.actions[..] else { panic!("no reason") };
         assert!(wait.kind.is_of_driver() && wait.text.contains("[3]"), "{wait:?}");
+
+        answer(&mut peers, &mut state, NodeId(3), 2);
+        assert!(matches!(state.actions[..], [_, Action::SetWaitsFor(None)]));
     }
 }

@@ -52,7 +52,8 @@ pub(super) struct StartCheck {
     /// The nodes that a sole voter has counted as witnesses, although they may belong to another cluster. They
     /// are asked again, because the node of this cluster may later return to the same address.
     strangers: BTreeSet<NodeId>,
-    /// The nodes whose first call has ended. The value is the incarnation that has answered, if any.
+    /// The nodes whose first call has ended. The value is the incarnation that has answered, if any. Once the
+    /// start is verified, a failed call resets the value, for [`StartCheck::failed_holders`].
     asked: NodeMap<Option<Incarnation>>,
     /// Only for a replica on a host: the other hosts that have answered, and whether each has a replica of
     /// this group.
@@ -183,16 +184,20 @@ impl StartCheck {
         self.missing().into_iter().filter(|id| self.asked.contains(*id)).collect()
     }
 
-    /// Returns the voters that have reported entries beyond `last`, if only `verify_start` still keeps these
-    /// entries in the vote limit. Should these voters be lost, this node would refuse all candidates for ever.
-    pub(super) fn holders_of_missing_entries(&self, last: EntryId, now: Duration) -> Vec<NodeId> {
+    /// Returns the voters that no longer answer, and that have reported entries which neither this node nor an
+    /// answering voter has. Because of `verify_start`, this node refuses all candidates until one of these
+    /// voters returns. `last` is the last entry of this node.
+    pub(super) fn failed_holders(&self, last: EntryId, now: Duration) -> Vec<NodeId> {
         if self.is_waiting() || !self.is_verifying() {
             return Vec::new();
         }
-        let holds = |(id, witness): &&(NodeId, Witness)| {
-            witness.reached > last && witness.preferred_until <= now && self.is_voter(*id, witness)
-        };
-        self.witnesses.iter().filter(holds).map(|(id, _)| *id).collect()
+        let voters = self.witnesses.iter().filter(|(id, witness)| self.is_voter(*id, witness));
+        let (answering, failed): (Vec<_>, Vec<_>) =
+            voters.partition(|(id, witness)| self.answered_by(*id) == Some(witness.incarnation));
+        let available = answering.iter().map(|(_, witness)| witness.reached).fold(last, Ord::max);
+        let is_needed =
+            |witness: &Witness| witness.reached > available && witness.preferred_until <= now;
+        failed.iter().filter(|(_, witness)| is_needed(witness)).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
@@ -203,7 +208,8 @@ impl StartCheck {
 
     pub(super) fn failed(&mut self, peer: NodeId) {
         if self.phase != Phase::Done {
-            self.asked.insert(peer, self.answered_by(peer));
+            let answer = if self.is_verified() { None } else { self.answered_by(peer) };
+            self.asked.insert(peer, answer);
             self.has_news = true;
         }
     }
