@@ -8,18 +8,18 @@ use std::time::Duration;
 /// The embedded database of a state machine, which [`StateMachine::database`] returns. The crate
 /// `raft-sqlite` implements it for SQLite, and [`check_database`] tests an implementation.
 ///
-/// The machine keeps its changes in an open transaction, where [`StateMachine::query`] sees them.
-/// The node ends the transaction with a *commit* or a *save*, as soon as its own log has the
-/// entries on disk. A commit needs no sync, whereas a save must be durable. Responses wait for neither.
+/// The machine keeps its changes in an open transaction, where [`StateMachine::query`] sees them. Once the
+/// applied entries are durable in the node's own log, the node ends the transaction with a *commit*, which
+/// needs no sync, or with a *save*, which must be durable. The responses to the commands wait for neither.
 ///
 /// Both calls pass bytes for the *bookmark*, which names the cluster and the last applied entry,
 /// and holds the sessions. The state and the bookmark must change in one atomic step. After a crash,
 /// the database must be at its last save or at any later commit.
 ///
-/// The node calls [`StateMachine::snapshot`] only directly after a commit or a save, so a read
-/// transaction can serve as the view. It may write the view twice, and both images must have the
-/// same length. [`StateMachine::restore`] is followed by a save, and until then it must change
-/// nothing that a [`Reader`] sees.
+/// The node calls [`StateMachine::snapshot`] only directly after a commit or a save, so a read transaction
+/// can serve as the snapshot's view of the state. The node sometimes writes one view twice, and both images
+/// must then have the same length. [`StateMachine::restore`] is followed by a save, and a [`Reader`] must not
+/// see the restored state before that save.
 ///
 /// [`check_database`]: crate::testing::check_database
 /// [`StateMachine::database`]: crate::StateMachine::database
@@ -40,10 +40,10 @@ pub trait Database<Query, Answer> {
     /// The snapshots of such a node contain the whole state.
     ///
     /// # Errors
-    /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the log or another
-    /// node has the state, the node then **deletes the files**, and calls this method again. Only
-    /// [`crate::serve`] and [`crate::ServeOptions`] ask other nodes. After any other error, the node does
-    /// not start.
+    /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the state can be rebuilt
+    /// from the log or fetched from another node, the node then **deletes the files**, and calls this method
+    /// again. Only [`crate::serve`] and [`crate::ServeOptions`] ask other nodes. After any other error, the
+    /// node does not start.
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
 
     /// Commits the changes, and appends `addition` to the bookmark. A commit needs no sync, because
@@ -92,22 +92,24 @@ pub trait Database<Query, Answer> {
         None
     }
 
-    /// Returns whether each query uses its [`crate::ReadScope`] to record which commit it reads, and
-    /// [`crate::StateMachine::is_ready`] is always true. The reader then also answers subscriptions.
+    /// Returns whether each query uses its [`crate::ReadScope`] to record which database commit it reads, and
+    /// whether [`crate::StateMachine::is_ready`] is always true. The reader then also answers subscriptions.
     #[doc(hidden)]
     fn uses_read_scopes(&self) -> bool {
         false
     }
 
-    /// Returns whether the open transaction has become costly. The node asks after each entry. It then commits
-    /// early, provided that its own log has the applied entries on disk.
+    /// Returns whether the open transaction has become too costly to keep open. The node asks after each
+    /// entry. If the answer is `true`, the node commits the transaction early, provided that its own log has
+    /// the applied entries on disk.
     #[doc(hidden)]
     fn wants_commit(&self) -> bool {
         false
     }
 
-    /// Returns the versions of the machine whose migrations need [`crate::Context::date`], in ascending order. A node that
-    /// holds the version of the library back does not offer them, because such a migration would stop all nodes.
+    /// Returns the versions of the machine whose migrations need [`crate::Context::date`], in ascending
+    /// order. While a node holds the cluster at a library version without dates, it does not offer these
+    /// state machine versions, because a migration that finds no date would stop all nodes.
     #[doc(hidden)]
     fn dated_versions(&self) -> Vec<u32> {
         Vec::new()
@@ -118,7 +120,8 @@ pub trait Database<Query, Answer> {
     #[doc(hidden)]
     fn share_process(&mut self) {}
 
-    /// Returns the conversions for the commands `backup` and `restore`, if the engine has files of its own.
+    /// Returns the conversions that the `backup` and `restore` subcommands use, if the database engine has
+    /// its own file format, as SQLite does.
     #[doc(hidden)]
     fn plain_files(&self) -> Option<PlainFiles> {
         None

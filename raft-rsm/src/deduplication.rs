@@ -71,13 +71,13 @@ impl TableLimits {
         [self.age_max_nanos, self.count_max, self.bytes_max].map(u64::to_le_bytes)
     }
 
-    /// Reads the limits with a function that returns the next number.
+    /// Reads the limits by calling `next` for each field, in the order that `to_bytes` writes them.
     pub(crate) fn read<E>(mut next: impl FnMut() -> Result<u64, E>) -> Result<TableLimits, E> {
         Ok(TableLimits { age_max_nanos: next()?, count_max: next()?, bytes_max: next()? })
     }
 }
 
-/// Converts a time to the nanoseconds of the stored formats. A longer time becomes `u64::MAX`.
+/// Converts a duration to nanoseconds, the unit of the stored formats. Saturates at `u64::MAX`.
 pub(crate) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

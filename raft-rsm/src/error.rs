@@ -10,8 +10,7 @@ pub(crate) use self::storage::is_full;
 
 /// The reason why a proposed command has no response.
 ///
-/// The documentation of each variant begins with a marker, which describes the effect of the failed
-/// call:
+/// The documentation of each variant begins with a phrase that describes the effect of the failed call:
 ///
 /// - *Definitely not*: the call had no effect, and will not have one later.
 /// - *Not by this transmission*: the call had no effect either, but an earlier transmission of the
@@ -47,8 +46,8 @@ pub enum ProposeError {
         problem: String,
     },
     /// *Definitely not*, and a retry fails again: the state machine does not admit the command
-    /// ([`crate::StateMachine::admission`]). Or one of its checks has panicked, or the decoded command is nested
-    /// too deeply or needs too much memory.
+    /// ([`crate::StateMachine::admission`]). The error also occurs if one of the state machine's checks has
+    /// panicked, or if the decoded command is nested too deeply or needs too much memory.
     #[error("{problem}")]
     NotAdmitted {
         /// The reason.
@@ -80,7 +79,7 @@ pub enum ProposeError {
     /// ([`crate::SessionRequest::answered_below`]).
     #[error("an earlier transmission took effect or was given up, and its response is not kept")]
     ResponseForgotten,
-    /// *Definitely not*: another command has this name (idempotency key).
+    /// *Definitely not*: a different command was already sent with the same name (idempotency key).
     #[error("another command was sent with this name")]
     #[doc(alias = "idempotency key")]
     NameTaken,
@@ -91,8 +90,8 @@ pub enum ProposeError {
     /// ([`crate::Status::disk_full`]). The cluster accepts commands again as soon as there is room.
     #[error("{DISK_FULL}")]
     DiskFull,
-    /// *Definitely applied*, but the leader cannot send the response of a [forwarded](crate::Forwarding) command:
-    /// the response cannot be serialized, or exceeds a limit. A repetition fails again.
+    /// The [forwarded](crate::Forwarding) command was definitely applied, but the leader cannot send its
+    /// response: the response cannot be serialized, or exceeds a limit. A retry fails again.
     #[error("the command was applied, but {problem}")]
     #[non_exhaustive]
     NoResponse {
@@ -212,7 +211,7 @@ pub enum ConfirmError {
 
 /// The reason why a change of membership did not succeed.
 ///
-/// The documentation of each variant begins with a marker:
+/// The documentation of each variant begins with one of these phrases:
 ///
 /// - *Definitely not*: the change had no effect, and will not have one later.
 /// - *Not yet*: the change is not complete. A second request can complete it.
@@ -247,8 +246,8 @@ pub enum MembershipError {
         /// The reason.
         problem: String,
     },
-    /// *Not yet*: a node did not catch up in time ([`raft_core::Options::catch_up_max`]). It is a new
-    /// voter, or a voter that the change needs for a majority.
+    /// *Not yet*: a node did not catch up in time ([`raft_core::Options::catch_up_max`]). The node is either
+    /// a new voter, or an existing voter that the change needs for a majority.
     ///
     /// A new voter stays a learner. But if it was to replace an earlier incarnation of itself
     /// ([`crate::Incarnation`]), that incarnation stays the voter. Request the change again later.
@@ -321,8 +320,8 @@ impl From<raft_core::ChangeFailed> for MembershipError {
     }
 }
 
-/// The reason why leadership was not transferred. The transfer may still happen soon after the
-/// error.
+/// The reason why leadership was not transferred. It is possible that the transfer still completes shortly
+/// after the error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TransferError {
@@ -471,7 +470,8 @@ pub enum StopReason {
         /// A description of the bug.
         problem: String,
     },
-    /// An automatic node ([`crate::ServeOptions::auto`]) has waited, and then could not start.
+    /// An automatic start ([`crate::ServeOptions::auto`]) had to wait for other nodes or for disk space, and
+    /// failed afterwards.
     #[error("{problem}")]
     NotStarted {
         /// The text of the [`crate::ServeError`], with its causes.

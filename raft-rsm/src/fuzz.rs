@@ -35,7 +35,8 @@ pub fn wire(input: &[u8]) {
         let _ = protocol::read::<Status>(version, body).map(|status| status.is_removed());
     }
 
-    // The stream has the input as the body of a frame, and then in place of the next frame.
+    // Feed the frame decoder the input twice: first as the body of a valid frame, and then as raw bytes where
+    // the next frame should begin.
     let header = frame::header(FrameKind::Packet, 0, input.len().try_into().unwrap(), &[input]);
     let mut decoder = FrameDecoder::new(input.len());
     let mut bodies = Vec::new();

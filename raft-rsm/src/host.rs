@@ -105,8 +105,8 @@ impl Host {
         self.0.replica(id).ok().map(|replica| replica.status())
     }
 
-    /// Returns summary statistics for this host, without waking any replica. The call may have to iterate
-    /// over all replicas, so async code should make it on a thread that may block.
+    /// Returns summary statistics for this host, without waking any replica. The call sometimes iterates over
+    /// all replicas, so async code should run it on a thread where blocking is allowed.
     #[must_use]
     pub fn status(&self) -> HostStatus {
         HostStatus::of(&self.0)

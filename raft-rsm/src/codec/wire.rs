@@ -97,7 +97,7 @@ pub enum Outcome<'b> {
     Maybe,
 }
 
-/// Decodes a client's request. Returns `None` if this version cannot read it.
+/// Decodes a client's request. Returns `None` if this release of the library cannot read it.
 #[must_use]
 pub fn read_request(request: &[u8]) -> Option<Request<'_>> {
     let (kind, body) = protocol::decode_request(request).ok()?;
@@ -140,7 +140,7 @@ pub fn read_consistency(request: &[u8]) -> Option<Consistency> {
     matches!(kind, Kind::QueryWhenReady | Kind::Subscribe).then_some(Consistency::Linearizable)
 }
 
-/// Decodes a node's answer. Returns `None` if this version cannot read it.
+/// Decodes a node's answer. Returns `None` if this release of the library cannot read it.
 #[must_use]
 pub fn read_answer(answer: &[u8]) -> Option<Outcome<'_>> {
     Some(match protocol::decode_response(answer).ok()? {

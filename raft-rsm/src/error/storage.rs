@@ -36,9 +36,9 @@ pub enum StorageError {
         /// The reason, and how to correct it.
         problem: String,
     },
-    /// Another process, or another node in this process, uses the directory. Stop that node first.
-    /// If the other process was killed, the operating system may release the directory only a
-    /// moment later.
+    /// Another process, or another node in this process, uses the directory. Stop that node first. If the
+    /// other process was killed, it can take a moment until the operating system releases the directory's
+    /// lock.
     #[error("{}: another process, or another node in this process, uses it; stop that node first", path.display())]
     InUse {
         /// The directory.

@@ -8,7 +8,7 @@ use crate::codec::budget::Budget;
 use crate::codec::fingerprint::fingerprint;
 use crate::codec::payload::{PayloadError, decode_body, decode_limited};
 
-/// A type with each way to nest, and with items that are much larger in memory than in postcard.
+/// A type that nests in several ways, and has items that are much larger in memory than in postcard.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Request {
     Nothing,
@@ -22,8 +22,8 @@ enum Request {
     Large(Vec<Option<[[u64; 32]; 8]>>),
 }
 
-/// Decodes the input with and without limits. Below the limits, they must not change the result, and
-/// equal values must have the same fingerprint.
+/// Decodes the input with and without limits. If the input is within the limits, both must give the same
+/// result, and equal values must have the same fingerprint.
 pub fn limits(input: &[u8]) {
     let read = || decode_limited::<Request>(1, input, &Budget::for_request(input.len()));
     match read() {

@@ -36,12 +36,12 @@ enum Step {
         peer: u8,
     },
     Transfer,
-    /// Each of the lowest three bits stands for a node.
+    /// A membership change. Both fields are bit sets, whose lowest three bits stand for the three nodes.
     Change {
         voters: u8,
         learners: u8,
     },
-    /// A message that no correct node needs to have sent.
+    /// Delivers an arbitrary message, even one that a correct node would never send.
     Forge {
         peer: u8,
         term: Option<Term>,

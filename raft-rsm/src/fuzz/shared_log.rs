@@ -13,7 +13,8 @@ use crate::storage::{Env, FileStorageOptions};
 use crate::{ClusterId, Storage, block_on};
 
 /// Opens a shared log in the empty directory `dir`. The input is its only segment. If the log opens, each
-/// replica must return all its entries after a repair, and must be the same after moves and a restart.
+/// replica must return all its entries after a repair, and must be unchanged after the log has moved live
+/// data out of old segments and has been reopened.
 pub fn shared_log(dir: &Path, input: &[u8]) {
     let options = FileStorageOptions::new(dir, ClusterId(1), NodeId(1));
     let options = FileStorageOptions { segment_bytes: 300, ..options };
@@ -43,7 +44,8 @@ fn repair_and_read(log: Arc<SharedLog>) -> Vec<(Restored, Option<EntryId>)> {
         let (restored, lost) = block_on(storage.load_partial()).unwrap();
         let mut read = restored.start.last.index;
         let last = restored.terms.last().index;
-        // A piece with a correct checksum can still hold other entries than its section says.
+        // A piece with a correct checksum can still hold entries that differ from those that its section
+        // describes. So a failed read is not a fault.
         while read < last
             && let Ok(entries) = block_on(storage.read(read.next(), last, 200))
         {
@@ -59,7 +61,8 @@ fn repair_and_read(log: Arc<SharedLog>) -> Vec<(Restored, Option<EntryId>)> {
     states
 }
 
-/// Corrects the first header of each record, up to one that does not fit into the segment.
+/// Corrects the first of each record's two headers. Stops at the first record that does not fit into the
+/// segment.
 fn seal(segment: &mut [u8], salt: u64) -> Option<()> {
     let mut at = 0;
     for sequence in 1_u64.. {

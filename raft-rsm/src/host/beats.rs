@@ -140,9 +140,9 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
 /// is also urgent if it has a peer on one of `hosts` and has recently received a request. At most `turns_max`
 /// replicas are woken for this second reason, starting with the most recent request.
 ///
-/// Returns all replicas that have a peer on one of `hosts`, with their priorities. The result includes those
-/// that were just woken without a permit, because a leader may ignore a new host session until it gets a
-/// permit (`driver/returns.rs`).
+/// Returns all replicas that have a peer on one of `hosts`, with their priorities. The caller wakes each of
+/// them with a permit. Even a replica that was just woken needs this second wake-up, because a leader can
+/// keep ignoring a new host session until it gets a permit (`driver/returns.rs`).
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
     let mut awake = Vec::new();
     let mut awaited = BinaryHeap::new();

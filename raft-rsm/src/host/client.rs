@@ -17,9 +17,10 @@
 //! attempts can thus start founders with different configurations only if the first host loses its disk
 //! between them.
 //!
-//! Even then, only the later attempt gets any further. It has made its reservations on all hosts after the
-//! earlier attempt did, and has found no founder on any of them. Its reservations have invalidated all of the
-//! earlier attempt's tokens, so the earlier attempt can start no further founder.
+//! Even then, only the later attempt can start founders on the remaining hosts. That attempt has made its
+//! reservations on all hosts after the earlier attempt did, and has found no founder on any of them. Its
+//! reservations have invalidated all of the earlier attempt's tokens, so the earlier attempt can start no
+//! further founder.
 
 mod drain;
 mod restore;
@@ -170,7 +171,7 @@ impl HostClient {
     ///
     /// # Errors
     /// A host is not available, lacks the state machine, or has reached its limit of groups. Or the id
-    /// belongs to a group that was created in another way, or was destroyed.
+    /// belongs to a different group, such as one created on other hosts, or to a destroyed group.
     pub async fn create<M: StateMachine>(
         &self,
         id: GroupId,
@@ -584,7 +585,7 @@ type Silent = BTreeMap<NodeId, String>;
 /// voter.
 ///
 /// A replica that still considers itself a voter has missed its removal. It cannot simply be added again,
-/// because it refuses the leader if it knows none of the current voters.
+/// because a replica that knows none of the current voters rejects the leader's entries.
 fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) -> bool {
     let (Some(incarnation), members) = (member.incarnation, &leader.configuration) else {
         return false;

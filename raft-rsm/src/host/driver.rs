@@ -7,9 +7,10 @@
 //! begins or ends. Suppose that the leader's host fails just while a follower falls asleep, and that the
 //! follower runs no further round. The follower has no election timer, so it would never campaign.
 //!
-//! The host decides which replicas to wake from their [`Published`] values (`beats.rs`), and may read these
-//! just before a replica updates them. So a replica first publishes its values, and then checks whether a
-//! host session has changed during its round. If so, the replica wakes itself: see [`OnHost::plan_sleep`].
+//! The host decides which replicas to wake from their [`Published`] values (`beats.rs`), and can happen to
+//! read a replica's values just before the replica updates them. So a replica first publishes its values, and
+//! then checks whether a host session has changed during its round. If so, the replica wakes itself: see
+//! [`OnHost::plan_sleep`].
 //!
 //! | a replica is | if | its timers |
 //! |---|---|---|
@@ -66,9 +67,9 @@ pub(super) struct OnHost {
     /// that a follower accepts a promise only from its known leader, and this heartbeat is what identifies
     /// the leader.
     held: Option<Box<Packet>>,
-    /// Whether this leader has received a follower's promise since the last call of
-    /// `Sleeper::confirm_at_once` that scheduled a heartbeat. The leader sends such an early heartbeat so
-    /// that it can fall asleep sooner.
+    /// Whether this leader has received a new promise from a follower. If so, the leader asks
+    /// `Sleeper::confirm_at_once` for an early heartbeat, so that it can fall asleep sooner. The flag is
+    /// cleared once that heartbeat is scheduled.
     has_new_promise: bool,
     /// The leader's priority, as reported in its latest signal. Until the first signal arrives, the value is
     /// `u32::MAX`, so that this replica does not offer to take over.
@@ -408,8 +409,8 @@ impl OnHost {
     /// busy if it is awake after a recent request, or has a commit notice to send.
     ///
     /// If writes are spread over many groups, these messages would cost more than the writes. So with `n`
-    /// busy leaders, each one delays them by `n` times `Options::batch_delay_max`. On average, only one
-    /// leader on the host then sends such messages per `batch_delay_max`. Call this after
+    /// busy leaders, each leader delays its messages by `n` times `Options::batch_delay_max`. On average,
+    /// only one leader on the host then sends such messages per `batch_delay_max`. Call this after
     /// [`OnHost::plan_sleep`].
     fn pace(&mut self, state: &mut State, has_commit_notices: bool) {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
@@ -484,8 +485,8 @@ impl OnHost {
         if has_callers {
             self.turn.exempt_briefly();
         }
-        // `published.peers` is empty until the end of the first round in which the replica knows other
-        // members. So the first election is not planned again after that round.
+        // Stop planning the first election once an earlier driver round has seen other members. Such a round
+        // fills `published.peers` below, so an empty set means that there has been none yet.
         if self.published.peers.is_empty() {
             self.plan_first_election(state);
         }

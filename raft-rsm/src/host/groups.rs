@@ -5,13 +5,14 @@
 //!
 //! - **Only one change of a group runs at a time**, and it runs to completion. Otherwise a deletion could
 //!   remove the files of a replica that another change has just added.
-//! - **The group label is durable before the table changes.** So a replica never runs without a record from
-//!   which the host can restart it. After a crash during a deletion, the next start removes the remaining files.
+//! - **The group label is durable before the table changes.** So a replica never runs without a stored label
+//!   from which the host can restart it. After a crash during a deletion, the next start removes the
+//!   remaining files.
 //! - **A replica that joins a group gets a new incarnation.** Suppose that a host has lost its disk, and that its
 //!   empty replica took the old incarnation. It could vote a second time in the same term.
-//! - **A move deletes no replica that may be a voter again.** Suppose that one move removes a replica, a second
-//!   move adds it again, and only then does the deletion of the first move arrive. It would destroy entries that
-//!   the replica has acknowledged as a voter. [`Groups::delete`] has the check.
+//! - **A move deletes no replica that may be a voter again.** Suppose that one move removes a replica, a
+//!   second move adds it again, and only then does the first move's `Delete` request arrive. Carrying it out
+//!   would destroy entries that the replica has acknowledged as a voter. [`Groups::delete`] has the check.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -215,8 +216,8 @@ impl Groups {
         lock(&self.slots).get(&group).cloned()
     }
 
-    /// Carries out one step of an operation. If the host then has a replica of the group, also waits until
-    /// that replica's first attempt to start has finished.
+    /// Carries out one step of creating, moving or destroying a group. If the host then has a replica of the
+    /// group, also waits until that replica's first attempt to start has finished.
     pub(super) async fn change(self: &Arc<Self>, group: GroupId, change: Change) -> Outcome {
         let guard = self.lock_group(group).await?;
         let done = |()| Answer::Done;
@@ -522,8 +523,9 @@ impl Groups {
             self.backup_work(group, move || storage.import(&record.encode()).map(|()| record)).await
         };
         let restored = restored.await;
-        // Remove the files of a failed restore, unless the log has failed. In that case the group label may
-        // have become durable, and the replica would need its files after a restart.
+        // Remove the files of a failed restore, but only if the shared log still works. If the log has
+        // failed, the group label may have become durable despite the error, and the replica would need its
+        // files after a restart.
         if restored.is_err() && self.parts.log.problem().is_none() {
             let _ = self.without_files(group).await;
         }
@@ -544,9 +546,9 @@ impl Groups {
         at: EntryId,
     ) -> Result<(), GroupError> {
         let Ok(replica) = self.replica(group) else { return Ok(()) };
-        // `last <= at` alone is not enough. Entry ids compare by term first, so it also holds for a longer
-        // log whose last entry has an earlier term. If the replica has committed such a log beyond the index
-        // of `at`, then `at` is not part of the replica's history, and does not prove its removal.
+        // `last <= at` alone is not enough. Entry ids compare by term first, so that condition also holds for
+        // a longer log whose last entry has an earlier term. If the replica has committed such a log beyond
+        // the index of `at`, then `at` is not part of the replica's history, and does not prove its removal.
         let is_older = |it: GroupStatus| it.last <= at && it.commit <= at.index;
         if replica.run == run && is_older(replica.status()) {
             self.stop(group).await?;

@@ -47,8 +47,8 @@ const HEALING_MAX: usize = 64;
 /// The time between two ticks of the healing task.
 const TICK: Duration = Duration::from_millis(250);
 
-/// The maximum number of replicas whose health one tick checks, and also of groups with a missing replica
-/// that one tick queues for another examination.
+/// Each tick checks the health of at most this many replicas. It also queues at most this many groups with a
+/// missing replica for another examination.
 const GROUPS_EACH_TICK: usize = 256;
 
 /// The maximum number of groups waiting for an examination. Further suspects are dropped, and are picked up
@@ -82,7 +82,7 @@ pub(super) struct Healing(Mutex<State>);
 struct State {
     /// The hosts that have been surveyed since startup. `None` if healing is disabled on this host.
     surveyed: Option<BTreeSet<NodeId>>,
-    /// The hosts that may be up, but have not been surveyed yet.
+    /// The hosts that have not been surveyed yet, except those that are considered down.
     unsurveyed: Vec<NodeId>,
     /// The groups that expect a voter on this host, but whose replica the host does not have.
     missing: BTreeMap<GroupId, MissingReason>,
@@ -161,7 +161,8 @@ impl Healing {
 /// Starts the healing task. It ends when the host closes its port.
 pub(super) fn start(groups: &Arc<Groups>, client: HostClient, runtime: &Arc<dyn Runtime>) {
     let healer = Healer { groups: Arc::clone(groups), client, runtime: Arc::clone(runtime) };
-    // The host must not look ready before the first tick.
+    // Publish the unsurveyed hosts before the task starts. Otherwise this host could look ready until the
+    // task's first tick.
     let mut surveys = Surveys::new(&healer);
     surveys.publish(&healer);
     let task = async move { healer.run(surveys).await }.in_current_span().boxed();
@@ -262,8 +263,9 @@ impl Healer {
         let verdict = findings.verdict();
         let was_missing = self.healing().is_missing(group);
         if let (Verdict::Member { leader: Some(leader) }, true) = (&verdict, was_missing) {
-            // The replica is back. But the host is ready only when the replica has stored the entry that has
-            // made it a voter.
+            // The replica is a member again. But the host must not report that it is ready until the replica
+            // has stored the entry that made it a voter. So require the replica to reach the leader's last
+            // entry.
             let last = self.client.await_commit(leader.host, leader.status).await?;
             if let Some(replica) = &replica {
                 replica.raise_need(Need::UpTo(last.index));
@@ -396,7 +398,7 @@ impl Healer {
     }
 }
 
-/// Whether a step has changed something, so that the group needs another examination at once.
+/// Whether to examine the group again at once, for example because a replica was just created or deleted.
 enum Next {
     Examine,
     Rest,

@@ -68,8 +68,8 @@ pub(crate) struct HostParts {
     /// The distinct options of the most recently started replicas: see [`HostParts::share`].
     options: Mutex<Vec<Arc<Options>>>,
     /// The shortest heartbeat interval and the shortest election timeout that any replica has used since the
-    /// host started. The first sets the interval between beats. The second is how long another host may send
-    /// no beat before its host session ends.
+    /// host started. The first sets the interval between beats. If another host sends no beat for the second
+    /// duration, the host session with it ends.
     pub(crate) timing: Mutex<Option<(Duration, Duration)>>,
 }
 

@@ -57,7 +57,7 @@ struct Search {
 impl HostClient {
     /// Moves all groups away from these hosts, which need not be up. Each replica goes to the remaining host
     /// with the fewest replicas, among those that are healthy and have both the state machine and enough
-    /// capacity. Any host that is not in `hosts` may receive replicas, so pass all hosts that must stay
+    /// capacity. Replicas can end up on any host that is not in `hosts`, so include every host that must stay
     /// empty. Up to 128 groups move at the same time, and the deadline applies to each group.
     ///
     /// A drained host is considered down if it does not answer for 10 seconds (or for the deadline, if that

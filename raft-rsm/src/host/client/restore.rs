@@ -16,7 +16,7 @@ use crate::with_causes;
 
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// How long a host may take to verify and to copy a backup that it has received.
+/// How long the client waits for the host to verify and copy the uploaded backup.
 const FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
 
 /// A file or a folder in a backup: the components of its path within the backup, and its size in bytes if it
@@ -29,8 +29,8 @@ impl HostClient {
     /// and the total. The host temporarily needs disk space for three copies of the backup.
     ///
     /// # Errors
-    /// Those of [`crate::host::Host::restore`], or the host does not answer. After an error, repeat the
-    /// call only with the same host, because the group may exist there.
+    /// Those of [`crate::host::Host::restore`], or the host does not answer. If you retry after an error,
+    /// pass the same `host`, because the failed call may already have created the group there.
     pub async fn restore(
         &self,
         id: GroupId,

@@ -28,8 +28,8 @@ use crate::sync::{Permit, Permits};
 /// The maximum length of a turn, in election timeouts.
 const TURN_TIMEOUTS: u32 = 4;
 
-/// After a request, the replica's timer may expire this many times before the replica needs a turn. A leader
-/// is usually asleep again by then, so ordinary requests use no permits.
+/// After a request, a replica runs its timers without a turn until they have expired this many times. A
+/// leader is usually asleep again by then, so ordinary requests use no permits.
 const FREE_TIMERS: u8 = 2;
 
 /// Waits until the host lets a starting replica take part in Raft, or until a packet or a request arrives for

@@ -21,7 +21,7 @@ use crate::runtime::within;
 use crate::sync::lock;
 
 /// How long after startup this host keeps retrying another host that does not answer. After that, the other
-/// host is considered down until the two are in contact.
+/// host is considered down, unless a host session with it is open.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) struct Surveys {

@@ -179,10 +179,10 @@ impl Findings {
         has_partner && self.voters().iter().any(|voter| self.is_own(voter))
     }
 
-    /// Returns whether a member's host has answered that the group was destroyed. The same answer from any
-    /// other host is ignored, because that host may have destroyed a different group with the same id. But if
-    /// no replica knows any members, any host's answer is accepted, because the local replica then has no
-    /// data to lose.
+    /// Returns whether a member's host has answered that the group was destroyed. The same answer from a host
+    /// without a member is ignored, because that host may have destroyed a different group with the same id.
+    /// But if no replica knows any members, any host's answer is accepted, because the local replica then has
+    /// no data to lose.
     fn is_destroyed(&self) -> bool {
         let own = self.own.as_ref().map(|own| &own.status.configuration);
         let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());

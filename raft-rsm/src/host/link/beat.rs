@@ -29,7 +29,8 @@ pub(crate) enum HostMessage {
     },
     /// A promise or a withdrawal notice. `priority` is the [`crate::Options::priority`] of the sending replica.
     Signal { group: GroupId, signal: Signal, priority: u32 },
-    /// Reports that the group was destroyed. The receiver ignores the stamp of this message.
+    /// Reports that the group was destroyed. The receiver ignores this message's `Stamp`, the header that
+    /// identifies the host session.
     Tombstone(GroupId),
 }
 
