@@ -1,4 +1,5 @@
-//! The program `catch_up`: its command line, and the order of its cells.
+//! The program `catch_up`: its command line, and the order of its cells. A cell is one combination of a link,
+//! a way to catch up (snapshot or log) and a value size.
 //!
 //! | module | contents |
 //! |---|---|
@@ -170,13 +171,12 @@ impl Arguments {
 
 /// Runs the program `catch_up` with the arguments of this process.
 ///
-/// # Errors
-/// `kv-example`, `ip` or a right is missing, or a signal has stopped the program.
+/// # Errors `kv-example`, `ip` or root privileges are missing, or a signal has stopped the program.
 pub fn run() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     let program = arguments.program()?;
     wait::catch_signals()?;
-    // A missing right or tool is reported once, and not for each cell.
+    // Create a trial link first, so that a missing privilege or tool is reported once, and not for each cell.
     Link::new(arguments.shape(Rate(None), 0), arguments.congestion.as_deref())?;
     if let Some(logs) = &arguments.logs {
         std::fs::create_dir_all(logs).context(format!("cannot create {}", logs.display()))?;

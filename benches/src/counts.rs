@@ -101,8 +101,8 @@ async fn measure(case: &Case, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Marks the start of the counted work: `.ci/counts` names this function and the next one. Their bodies
-/// differ, so that the compiler does not merge them.
+/// Marks the start of the counted work. `.ci/counts` tells callgrind to count from this function to
+/// `end_counting`. The two bodies differ, so that the compiler does not merge the functions.
 #[inline(never)]
 fn begin_counting() {
     black_box(1);

@@ -118,7 +118,7 @@ async fn run(
     raft.stopped().await
 }
 
-/// Adds one. A client that gets no answer repeats the request with the same key, at any node.
+/// Increments the counter once per `key`. A client without an answer can resend the same key to any node.
 async fn add(State(raft): State<Raft<Counter>>, Path(key): Path<String>) -> (StatusCode, String) {
     respond(raft.forwarding().propose_once(key.as_bytes(), 1).await)
 }

@@ -154,7 +154,8 @@ async fn delete_all(options: &Options, prefix: &str) -> Result<(), Failure> {
     let clerk = Clerk::new(connect(&options.cluster, within(options.deadline))?);
     let keys: Vec<String> = (0..options.keys).map(|key| format!("{prefix}{key}")).collect();
     for keys in keys.chunks(DELETIONS) {
-        // Some keys were never written, and a leftover key is no reason to fail the run.
+        // Ignore failed deletions: some keys were never written, and a leftover key is no reason to fail the
+        // run. But stop if a whole chunk fails with client errors, as when the cluster is down.
         let results = join_all(keys.iter().map(|key| clerk.delete(key, None))).await;
         if results.iter().all(|result| matches!(result, Err(DeleteError::Client(_)))) {
             break;

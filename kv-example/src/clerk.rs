@@ -215,10 +215,9 @@ impl Clerk {
         error::transact(self.carry_out(&Command::Transact(transaction)).await?)
     }
 
-    /// Grants a lease. The lease ends if it is not [kept alive](Clerk::keep_alive) for `ttl`. This
-    /// time is measured in log time: the clock that leaders write into the log. That clock stands
-    /// still while there is no leader. A lease may therefore last longer than `ttl`, but it never
-    /// ends early.
+    /// Grants a lease. The lease ends once `ttl` passes without a [renewal](Clerk::keep_alive). This time is
+    /// measured in log time: the clock that leaders write into the log. That clock stands still while there
+    /// is no leader. A lease may therefore last longer than `ttl`, but it never ends early.
     ///
     /// # Errors
     /// Returns a [`LeaseError`]. If the lease was granted despite the error, it ends by itself.

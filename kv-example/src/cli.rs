@@ -302,7 +302,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Parses the size of something in memory.
+/// Parses a size in bytes that must fit into a `usize`, such as the maximum length of a key.
 fn memory_size(text: &str) -> Result<usize, String> {
     usize::try_from(size(text)?).map_err(|_| format!("expected at most {}", usize::MAX))
 }

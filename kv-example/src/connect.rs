@@ -21,7 +21,7 @@ pub fn connect(cluster: &Cluster, options: ClientOptions) -> Result<Client<Store
     connect_to(cluster.into(), options)
 }
 
-/// Does the same as [`connect`], with a list that needs no ids.
+/// Does the same as [`connect`], but takes a list of addresses in which the node ids are optional.
 #[doc(hidden)]
 pub fn connect_to(list: Addresses, options: ClientOptions) -> Result<Client<Store>, Failure> {
     let runtime = tokio::runtime::Handle::try_current().map_err(Failure::environment)?;
@@ -38,8 +38,8 @@ pub fn within(deadline: Duration) -> ClientOptions {
     options
 }
 
-/// Returns `list` if it has ids. Otherwise asks the nodes, and returns the members that the leader
-/// knows, or without a leader the most up-to-date node.
+/// Returns `list` if it has node ids. Otherwise asks the nodes, and returns the members in the leader's
+/// configuration. If no leader answers, uses the configuration of the most up-to-date node.
 pub(crate) async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
     if let Some(cluster) = list.cluster() {
         return Ok(cluster.clone());

@@ -55,8 +55,8 @@ use self::leader::Leader;
 use crate::limits::Limits;
 use crate::store::{Repeats, Store};
 
-/// The store's record of reused versions, which makes entity tags unique. Without it, an entity tag
-/// is only the version of the key.
+/// The store's record of reused key versions (a version restarts at 1 after a deletion). The record makes
+/// entity tags unique. With `None`, an entity tag is only the version of the key.
 type SharedRepeats = Option<Arc<RwLock<Repeats>>>;
 
 const KEYS: &str = "/v1/kv/{*key}";

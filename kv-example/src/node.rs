@@ -81,8 +81,8 @@ impl Options {
 
 /// Fits the options of a replica to the state machine `M` and to the limits of the store.
 pub(crate) fn tune<M: StateMachine>(options: &mut raft_rsm::Options, limits: Limits) {
-    // The state machine checks the limits on keys and values. This limit is a second check, on
-    // commands of every kind.
+    // The state machine checks the sizes of keys and values. As a second check, the core limits the total
+    // size of every command.
     options.core.limits.command_bytes_max = limits.command_bytes_max();
     if TypeId::of::<M>() == TypeId::of::<Store>() {
         // Let short commands overtake large ones. This is safe because the store promises no order among

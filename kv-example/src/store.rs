@@ -1,9 +1,9 @@
 //! The replicated state machine: a map from keys to versioned values.
 //!
-//! A key has a version from 1 up. A write can name the version that it replaces. If two clients
-//! read the same version and both write, the second write fails, so no client overwrites a value
-//! that it has not seen. A [`Transaction`] writes several keys atomically. A key that is tied to a
-//! lease is deleted when the lease ends. Clients can watch the changes to keys.
+//! Each key has a version, which starts at 1 and grows with each write. A write can name the version that it
+//! replaces. If two clients read the same version and both write, the second write fails, so no client
+//! overwrites a value that it has not seen. A [`Transaction`] writes several keys atomically. A key that is
+//! tied to a lease is deleted when the lease ends. Clients can watch the changes to keys.
 //!
 //! Version 2 of the state machine adds conditions that tell apart values with the same version
 //! ([`Version::written_at`]), and keeps the keys of recent changes in snapshots.
@@ -78,10 +78,11 @@ struct State {
     revision: Revision,
     /// The log time of the last applied entry.
     time: Duration,
-    /// The record of reused versions. Empty until version 2 of the state machine is active.
+    /// The record of key versions that may have been used before. Empty until version 2 of the state
+    /// machine is active.
     repeats: Repeats,
-    /// The recent changes that the map does not show. `None` until version 2 of the state machine
-    /// is active.
+    /// The recent changes that leave no trace in the map, such as deletions. `None` until version 2 of the
+    /// state machine is active.
     hidden: Option<HiddenChanges>,
 }
 
@@ -287,7 +288,8 @@ impl Store {
         self.happened(at, key, Some(modified), Happened::Deleted(version));
     }
 
-    /// Records a change of a key that was last written at revision `written`.
+    /// Records a change to `key` at `revision`. `written` is the revision of the key's previous write, or
+    /// `None` if the key did not exist.
     fn happened(
         &mut self,
         revision: Revision,
@@ -325,7 +327,8 @@ impl Store {
         self.state.revision.max(self.history.begins_after())
     }
 
-    /// Discards the history up to a recovery at revision `at`, so that all earlier watches fail.
+    /// Discards the history up to a recovery at revision `at`, so that every watch from before the recovery
+    /// fails.
     ///
     /// Older releases skip this step. Their nodes still do not diverge from this one, because no response
     /// to a command depends on the history.

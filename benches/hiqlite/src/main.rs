@@ -1,5 +1,5 @@
-//! A node or the clients of hiqlite, for `compare sql-inserts --hiqlite PATH`. The load is that of
-//! `benches/src/service/sql.rs`.
+//! Runs either a hiqlite node or its clients, for `compare sql-inserts --hiqlite PATH`. The workload is the
+//! same as in `benches/src/service/sql.rs`.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ async fn main() -> Result<()> {
     }
 }
 
-/// Each node has two of the addresses.
+/// Parses the comma-separated addresses. Each node takes two in a row: one for Raft, and one for its API.
 fn nodes(addresses: &str) -> Vec<Node> {
     let addresses: Vec<&str> = addresses.split(',').collect();
     let node =

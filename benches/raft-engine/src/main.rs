@@ -1,11 +1,13 @@
 //! One of three hosts with many groups of raft-rs on one raft-engine.
 //!
-//! One thread steps all groups and applies their commands. Another one writes their changes with one sync.
-//! A leader sends no message only for a commit, and an idle group sends no heartbeats. Host `group % 3`
-//! leads: there is no failover, and there are no snapshots, sessions or time limits.
+//! One thread steps all groups and applies their commands. Another one writes their changes with one sync. A
+//! leader sends no extra message to announce a new commit index, and an idle group sends no heartbeats. Each
+//! group is always led by host `group % 3`. There is no failover, and there are no snapshots, client sessions
+//! or time limits.
 //!
-//! A frame has the length of its body (4 bytes), the group (4), an id (8) and the body. A message of
-//! Raft has the id 0. The answer to any other frame has its id (8) and a number (8).
+//! A frame has the length of its body (4 bytes), the group (4), an id (8) and the body. A Raft message has
+//! the id 0. Any other frame is a client's request. The answer consists of the request's id (8) and a number
+//! (8), which is the command's log index or the requested total.
 
 #[path = "../../src/service/peers/raft_rs/log.rs"]
 mod log;
@@ -27,7 +29,7 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize};
 
 use self::log::Log;
 
-/// These numbers take the place of a group, and ask for a total of the host.
+/// A request with one of these three numbers in place of a group id asks for a total of the whole host.
 const LEADERS: usize = u32::MAX as usize;
 const COMMANDS: usize = LEADERS - 1;
 const SYNCS: usize = LEADERS - 2;
@@ -48,7 +50,8 @@ impl MessageExt for Entries {
 /// The group and the number of each `Ready` in a write, and the messages that wait for the write.
 type Readies = Vec<(usize, u64, Vec<Message>)>;
 
-/// The clients wait for their answers, which limits the queue of these events.
+/// An input of the main thread. The channel for these events needs no bound, because each client waits for an
+/// answer before it sends its next request.
 enum Event {
     Frames(Arc<TcpStream>, Vec<(usize, u64, Bytes)>),
     Synced(Readies),
@@ -63,9 +66,9 @@ struct Group {
 #[derive(Default)]
 struct Host {
     groups: Vec<Group>,
-    /// The groups that have had an input in this round.
+    /// The groups that have had an input since they were last drained.
     stepped: Vec<usize>,
-    /// The groups whose followers may not know of the last commit.
+    /// The groups whose followers may not know the latest commit index.
     awake: HashSet<usize>,
     batch: LogBatch,
     readies: Readies,
@@ -83,7 +86,7 @@ fn main() -> Result<()> {
         bail!("`compare groups --raft-engine PATH` starts this program");
     };
     let (own, addresses): (usize, _) = (own.parse()?, [one, two, three]);
-    // The commands of the benchmark repeat one byte, so a compression would remove them.
+    // Turn compression off. Each benchmark command repeats one byte, so it would shrink to almost nothing.
     let engine = Engine::open(raft_engine::Config {
         dir: dir.clone(),
         batch_compression_threshold: ReadableSize(0),

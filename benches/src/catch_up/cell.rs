@@ -151,7 +151,8 @@ impl Cell {
             nodes.command(leader, &["snapshot", "--id", &leader.to_string()])?;
         }
         let status = nodes.status(leader)?;
-        // The next write stores the commit index, so that `restore` needs no other node.
+        // One more write makes the leader store the backlog's commit index. When `restore` restarts this node
+        // alone, the node can then apply the backlog without a majority.
         put(0)?;
         let size = match self.way {
             Way::Snapshot => "/snapshot/bytes",
@@ -285,7 +286,8 @@ fn store(dir: &Path, bytes: u64) -> Result<Duration> {
 
 /// Returns the time in which the former leader starts alone and applies the backlog from its disk.
 fn restore(nodes: &mut Nodes<'_>, link: &Link, backlog: &Backlog) -> Result<Duration> {
-    // A starting node asks the other nodes. Without a route, it does not wait for the link.
+    // A starting node asks the other nodes for their status. Delete the route to the far host, so that the
+    // request fails at once and the link's delay is not measured.
     link.near.ip(&format!("route delete {FAR}"))?;
     let start = Instant::now();
     nodes.start(backlog.leader)?;

@@ -50,7 +50,8 @@ pub(super) fn default_congestion() -> Result<String> {
     Ok(fs::read_to_string(PATH).context(format!("cannot read {PATH}"))?.trim().to_owned())
 }
 
-/// Each thread has its own network namespace, so `work` cannot change that of the caller.
+/// Runs `work` on a new thread. A network namespace is set per thread, so `work` can enter another namespace
+/// without affecting the caller.
 fn on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     thread::scope(|scope| scope.spawn(work).join())
         .unwrap_or_else(|cause| panic::resume_unwind(cause))

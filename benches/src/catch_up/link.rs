@@ -90,7 +90,7 @@ impl Link {
                 device.context("cannot create a device with /dev/net/tun; run this program as root")
             })?;
             device.set_nonblocking(true)?;
-            // The kernel's queue is long, so that it drops nothing while a thread waits for a core.
+            // The kernel's queue is long, so that it drops nothing while a thread waits for a CPU.
             host.ip(&format!("link set tun0 mtu {} txqueuelen 10000 up", shape.rate.mtu()))?;
             host.ip(&format!("address add {own} dev tun0"))?;
             let congestion = congestion.map(|name| format!(" congctl {name}")).unwrap_or_default();
@@ -115,8 +115,8 @@ impl Link {
         Ok(Link { near, far, to_far, _to_near: direction(&far_device, &near_device) })
     }
 
-    /// Starts a measurement of the traffic to `port` of the far host. TCP forgets what earlier
-    /// connections have learned about the link.
+    /// Starts a measurement of the traffic to `port` of the far host. Also flushes the kernel's TCP metrics,
+    /// so that a new connection does not benefit from what earlier ones learned about the link.
     pub(super) fn watch(&self, port: u16) -> Result<()> {
         self.near.ip("tcp_metrics flush all")?;
         *lock(&self.to_far) = Traffic { port, ..Traffic::default() };

@@ -21,7 +21,7 @@ const COLUMNS: [&str; 14] = [
     "goal",
 ];
 
-/// Returns the sign for a figure of a catch-up that has reached the time limit.
+/// Returns the prefix `>` if the catch-up has timed out, because its time and ratio are then lower bounds.
 fn bound(figures: &Figures) -> &'static str {
     if figures.catch_up.is_finished { "" } else { ">" }
 }

@@ -15,7 +15,7 @@ use raft_rsm::transport::{
 use raft_rsm::{Cluster, ClusterId, Identity, NodeId, Runtime, Transport};
 use tokio::time::Instant;
 
-/// Runs blocking work as a task of tokio, so that the order of all work repeats.
+/// A runtime that runs even blocking work as a tokio task, so that all work has the same order in every run.
 pub(super) struct OneThread {
     node: NodeId,
     origin: Instant,

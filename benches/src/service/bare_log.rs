@@ -67,7 +67,8 @@ impl Connection for Arc<Mutex<TcpStream>> {
         let length = u32::try_from(key.len() + value.len())?.to_be_bytes();
         let mut stream = self.lock().await;
         stream.write_all(&[&length, key.as_bytes(), &value].concat()).await?;
-        // After a read that fills its buffer, tokio would try another read in vain.
+        // The buffer is one byte longer than the acknowledgement. If a read filled the buffer, tokio would
+        // assume that more data is waiting, and the next read would begin with a wasted system call.
         ensure!(stream.read(&mut [0; 2]).await? == 1, "the leader has closed the connection");
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// The maximum number of reads that wait in one direction of a connection.
+/// The maximum number of chunks, one per `read`, that are being delayed in one direction of a connection.
 const QUEUED_READS_MAX: usize = 4096;
 
 /// Returns the addresses at which other nodes reach the nodes that listen on `addresses`. With a

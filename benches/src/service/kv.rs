@@ -24,7 +24,7 @@ pub(super) struct Kv {
     pub(super) servers: Servers,
     /// The addresses on which the nodes listen.
     pub(super) members: Cluster,
-    /// The nodes use these addresses with [`Setup::serves_http`].
+    /// The addresses on which the nodes serve HTTP if [`Setup::serves_http`] is set.
     pub(super) http_addresses: Vec<String>,
     pub(super) tls: Option<Tls>,
     observer: Clerk,

@@ -55,8 +55,8 @@ pub(super) fn cpu_seconds() -> f64 {
 
 /// Returns the bytes that all processes have written to the device of the temporary directory.
 ///
-/// The counters in `/proc/PID/io` would not do: they count a whole page of the cache for each
-/// change, and such a page can have a megabyte.
+/// The counters in `/proc/PID/io` would not do: they count a whole page of the page cache for each change,
+/// and such a page can be as large as a megabyte.
 pub(super) fn device_written_bytes() -> Result<u64> {
     const SECTOR_BYTES: u64 = 512;
     rustix::fs::sync();

@@ -102,7 +102,8 @@ impl Cluster for Replicas {
         Replicas::with(machine, &storages(3), options(settings)?).await
     }
 
-    /// The format of entries is private, so a cluster with a single voter writes the log.
+    /// The entry format is private, so this function cannot build the log directly. Instead, it runs a
+    /// cluster with a single voter to write the log.
     async fn restart(entries: u64) -> Result<(Duration, Counter)> {
         let storages = storages(1);
         let writer = Arc::new(Replicas::without_compaction(&storages).await?);

@@ -112,8 +112,8 @@ impl Sql {
         tally.rate()
     }
 
-    /// Returns the 99th percentile and the maximum of the latency of inserts, in milliseconds: first
-    /// without a report, and then with one that takes `window`.
+    /// Returns the 99th percentile and the maximum of the latency of inserts, in milliseconds: first alone,
+    /// and then beside a report, which is a query that scans the table for the duration `window`.
     pub(super) async fn report(&self, clients: usize, window: Duration) -> Result<Vec<f64>> {
         let latencies = async || {
             let text = self.text.clone();

@@ -155,9 +155,9 @@ impl Watch {
         Ok(())
     }
 
-    /// Asks every node for the events. A node loses its events when it restores a snapshot, but
-    /// other nodes may still have them. Returns `None` if only an unreachable or lagging node could
-    /// have them.
+    /// Asks every node for the events. A node loses its events when it restores a snapshot, but other nodes
+    /// may still have them. Returns `None` if the search should be repeated later, because no node has
+    /// returned the events, but an unreachable or lagging node might have them.
     async fn search_all_nodes(
         &mut self,
         query: &Query,
@@ -187,7 +187,7 @@ impl Watch {
         Ok(None)
     }
 
-    /// Waits for [`PAUSE`]. A client has no timer of its own, so it asks a node to wait for an
+    /// Waits for [`PAUSE`]. A client has no timer of its own, so this function asks a node to wait for an
     /// event that never comes.
     async fn pause(&self) -> Result<(), ClientError> {
         let never = Cursor::from(Revision(u64::MAX));

@@ -65,7 +65,7 @@ pub(super) struct BenchArgs {
     json: bool,
 }
 
-/// Returns a parser for the path of a file that cannot be a standard stream.
+/// Returns a parser for a file path. The parser rejects `-`, which usually stands for stdin or stdout.
 fn file_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| match path == Path::new("-") {
         true => Err("this option needs a file, and no standard stream; for a file with this name, write ./-"),

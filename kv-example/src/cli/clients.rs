@@ -41,8 +41,8 @@ pub(super) fn print_result(json: bool, object: &Value, text: impl Display) -> Re
     print_line(&if json { object.to_string() } else { text.to_string() })
 }
 
-/// Returns the value in an argument, or that on stdin if the argument is missing. An empty stdin is an error,
-/// because a script with an unset variable would otherwise write an empty value.
+/// Returns the bytes of `argument`, or reads the value from stdin if the argument is missing. An empty stdin
+/// is an error, because a script with an unset variable would otherwise write an empty value.
 fn argument_or_stdin(argument: Option<OsString>) -> Result<Vec<u8>, Failure> {
     if let Some(argument) = argument {
         return Ok(argument.into_encoded_bytes());

@@ -82,8 +82,8 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
     let command = Command::Set { key: key.clone(), value, version, lease };
     // The entity tag of the response comes from the key's value after the write. But a request with an
     // idempotency key may be a duplicate, which writes nothing, and another client may have deleted and
-    // recreated the key since the original write. So note the revision of the value now. `is_own` accepts
-    // only a value with a later revision.
+    // recreated the key since the original write. The tag would then describe the other client's value. So
+    // note the value's revision before the write. `is_own` accepts only a value with a later revision.
     let before = match may_be_duplicate {
         true => node.value_with_long_tag(&key).await?.map(|value| value.modified),
         false => None,

@@ -58,8 +58,8 @@ impl Node {
         Ok(if let Ok(Answer::Value(now)) = now { now } else { None })
     }
 
-    /// Calls `are_unique` with the store's record of reused versions. Returns true if the server
-    /// has no access to that record.
+    /// Calls `are_unique` with the store's record of reused versions. Returns its result, or true if the
+    /// server has no access to that record.
     fn versions(&self, are_unique: impl FnOnce(&Repeats) -> bool) -> bool {
         let repeats = self.repeats.as_ref();
         let repeats = repeats.map(|repeats| repeats.read().unwrap_or_else(PoisonError::into_inner));

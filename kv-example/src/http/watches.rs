@@ -38,7 +38,7 @@ pub(super) struct WatchParameters {
     #[serde(default)]
     prefix: String,
     from: Option<String>,
-    /// Unused here, because the guard has already checked the token.
+    /// Unused here, because `raft_service` checks the token before it calls the handler.
     #[serde(rename = "access_token")]
     _token: Option<String>,
 }
@@ -110,8 +110,8 @@ impl From<HttpError> for NoWatch {
 enum Item {
     /// An event, and the position after it.
     Event(Event, Cursor),
-    /// No watched key has changed up to this position. `None` if the id of an event cannot express
-    /// the position.
+    /// No watched key has changed up to this position. `None` if the position lies in the middle of a
+    /// revision and so cannot be sent as an event id (see `Watch::items`).
     Nothing(Option<Cursor>),
     /// Earlier events are no longer available. The history starts at this revision.
     Compacted(Revision),

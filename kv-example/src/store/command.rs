@@ -31,16 +31,16 @@ impl Version {
         Version(self.0.saturating_add(1))
     }
 
-    /// Returns a condition that holds if the key was last written at `revision`. Unlike a version,
-    /// which starts again at 1 after a deletion, a revision never repeats. This condition needs
-    /// version 2 of the store.
+    /// Returns a condition that holds if the key was last written at `revision`. Unlike a key's version,
+    /// which starts again at 1 after a deletion, a revision never repeats. This condition needs version 2 of
+    /// the state machine.
     #[must_use]
     pub fn written_at(revision: Revision) -> Version {
         Version(revision.0 | Version::REVISION)
     }
 
-    /// Returns a condition that holds if the key has this version, and no earlier value of the key
-    /// had the same version. This condition needs version 2 of the store.
+    /// Returns a condition that holds if the key has this version, and no earlier value of the key had the
+    /// same version. This condition needs version 2 of the state machine.
     pub(crate) fn unique(self) -> Version {
         Version(self.0 | Version::UNIQUE)
     }
@@ -149,7 +149,7 @@ pub enum Command {
     },
     /// Makes several writes atomically if all conditions hold.
     Transact(Transaction),
-    /// Grants a lease. The lease ends if it is not kept alive for `ttl`, measured in log time
+    /// Grants a lease. The lease ends once `ttl` passes without a renewal, measured in log time
     /// ([`Context::time`](raft_rsm::Context::time)).
     Grant {
         /// The time to live of the lease.

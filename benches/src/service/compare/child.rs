@@ -72,8 +72,8 @@ struct KillOnDrop(Option<Pid>);
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if self.0.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()) {
-            // A killed server may still complete a system call that creates a file in the
-            // directory.
+            // Wait before the temporary directory is removed, because a killed server may still complete a
+            // system call that creates a file there.
             std::thread::sleep(Duration::from_millis(100));
         }
     }

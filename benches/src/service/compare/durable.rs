@@ -187,8 +187,9 @@ impl<D: Database> Run<'_, D> {
     }
 
     async fn puts_and_gets(&self) -> Result<Vec<f64>> {
-        // Each client's first put must replace one of these values, and its first get checks that
-        // it did.
+        // Check that the measured puts take effect. Give the first key of each client (up to 64 clients) a
+        // value that is one byte too long. Unless the client's first put replaces that value, its first get
+        // fails on the length.
         let longer = Values { bytes: self.values.bytes + 1, ..self.values };
         let marked = (0..self.concurrency.min(64)).zip(0..).map(|(client, number)| {
             longer.put(self.connections[client % self.connections.len()].clone(), number)
@@ -212,9 +213,9 @@ impl<D: Database> Run<'_, D> {
         Ok(vec![median(&millis) * 1e3, cpu_micros])
     }
 
-    /// Writes new keys, and returns the bytes that a node has written for each byte of the values.
-    /// This ratio jumps at each snapshot, so the result is its mean while the state doubles for the
-    /// last time.
+    /// Writes new keys, and returns the bytes that a node has written for each byte of the values. This ratio
+    /// jumps at each snapshot, so the result is the mean ratio over the second half of the writes, during
+    /// which the state doubles in size.
     async fn disk_bytes(&mut self) -> Result<f64> {
         const STEPS: u64 = 16;
         let bytes = self.values.bytes;

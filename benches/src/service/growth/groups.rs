@@ -86,12 +86,14 @@ async fn idle(hosts: &Hosts, time: Duration) -> Result<Figures> {
 async fn failover(hosts: &mut Hosts, killed: usize) -> Result<Figures> {
     let survivors = [1, 2].map(|step| IDS[(killed + step) % 3]);
     let before = hosts.client.groups(survivors[0]).await?;
-    // The connections close only after the system has freed the memory of the process.
+    // Start the clock only after the process has ended. Its connections stay open until the kernel has freed
+    // its memory, and that delay is not part of the failover.
     hosts.servers.kill(killed)?;
     let began = Instant::now();
     hosts.groups[0].propose_once(b"after the kill", &payload(0, PAYLOAD_BYTES)).await?;
     let write = began.elapsed();
-    // The hosts wake the groups in the order of their priorities, so most of these have no leader yet.
+    // Read from five more groups that the killed host led. The hosts wake the groups in the order of their
+    // priorities, so most of the five have no leader yet.
     let mut later = vec![];
     for group in before.iter().filter(|it| it.leader == Some(IDS[killed])).skip(1).take(5) {
         if before.len() >= 10_000 {

@@ -97,7 +97,7 @@ impl Writer {
         count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Each task waits for one write before it sends the next. The tasks end when the result is dropped.
+    /// Each task waits for one write before it sends the next. Dropping the returned set ends the tasks.
     fn saturate(self: &Arc<Self>) -> JoinSet<()> {
         let task = |writer: Arc<Writer>| async move {
             loop {
@@ -192,7 +192,8 @@ pub(super) async fn returning_host(window: Duration) -> Result<String> {
             tokio::time::timeout(IN_TIME, hosts.client.status(IDS[0]))
         );
         let led = status.ok().and_then(Result::ok).map(|it| it.leaders.values().sum::<usize>());
-        // A few groups are always between two leaders, because the host takes its leaderships back.
+        // Require a leader for only 99.5 % of the groups. While the restarted host takes its leaderships
+        // back, a few groups are always in the middle of a leader change.
         let is_back = led.is_some_and(|led| led >= GROUPS - GROUPS / 200);
         let led = led.map_or("unknown".to_owned(), |led| led.to_string());
         let Period { in_time, .. } = period;

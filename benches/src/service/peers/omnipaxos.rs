@@ -96,8 +96,8 @@ impl Node for Omnipaxos {
     }
 
     fn receive(&mut self, message: Self::Message) {
-        // When the leader orders a compaction, a follower also removes entries that it has not
-        // applied yet.
+        // Apply the decided entries before a compaction that the leader orders. OmniPaxos would remove them
+        // even if this follower has not applied them yet.
         if let Message::SequencePaxos(paxos) = &message
             && matches!(paxos.msg, PaxosMsg::Compaction(_))
         {
