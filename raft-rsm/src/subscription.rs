@@ -1,8 +1,9 @@
 //! Subscriptions: streams of the answers to a query.
 //!
-//! A subscription is a series of *polls*. A poll is a linearizable query that names the subscriber's
-//! [`Position`], and waits at the node for a later state. The node keeps nothing between two polls, so
-//! any node can answer the next one. `replica/applier/query.rs` has the code that answers a poll.
+//! A subscription is a series of *polls*. A poll is a linearizable query that carries the subscriber's
+//! [`Position`], and waits at the node until the state has moved past that position. The node keeps nothing
+//! between two polls, so any node can answer the next one. `replica/applier/query.rs` has the code that
+//! answers a poll.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher};
@@ -25,8 +26,8 @@ use crate::panics::catch;
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(2);
 
 /// After a poll without a new answer, the subscriber pauses. The pause doubles from `PAUSE_MIN` to
-/// `PAUSE_MAX`. Without it, a busy node would run the query again after each batch of commands, even if
-/// the commands never change the answer.
+/// `PAUSE_MAX`. Without the pause, a busy node would run the query again after each batch of commands, even
+/// if the commands never change the answer.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -47,34 +48,36 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// # }
 /// ```
 ///
-/// - The first item is the current answer. Each further item has a greater index and another answer,
-///   also after a failover. Answers are compared in their serialized form, so an answer with a
-///   `HashMap` may repeat.
-/// - There is no item while [`StateMachine::is_ready`](crate::StateMachine::is_ready) returns `false`.
-///   With the default `is_ready`, the node runs the query again after other commands, about ten times a
-///   second under load. A machine can save this work by returning whether the answer may have changed
-///   after the index `since`.
+/// - The first item is the current answer. Each further item has a greater index and a different answer, even
+///   after a failover. Answers are compared in their serialized form, so an unchanged answer that contains a
+///   `HashMap` might be delivered again.
+/// - There is no item while [`StateMachine::is_ready`](crate::StateMachine::is_ready) returns `false`. With
+///   the default `is_ready`, the node reruns the query even after unrelated commands, about ten times a
+///   second under load. A machine can save this work by returning whether the answer may have changed after
+///   the index `since`.
 /// - Only an entry of the log causes an item. An answer that changes only with the time
-///   ([`StateMachine::query_with_time`](crate::StateMachine::query_with_time)) does not reach the
-///   subscriber by itself. Change the state in [`StateMachine::advance`](crate::StateMachine::advance).
+///   ([`StateMachine::query_with_time`](crate::StateMachine::query_with_time)) does not reach the subscriber
+///   by itself. To deliver such a change, update the state in
+///   [`StateMachine::advance`](crate::StateMachine::advance).
 /// - The stream has no task and no queue. It asks for the newest answer when it is polled, so a slow
 ///   reader skips answers. If each change matters, keep a history in the state, and query that.
-/// - The stream checks every two seconds that its node is in contact with a majority. It reports a long
-///   loss of contact as [`SubscriptionError::Interrupted`], and continues. Other errors end it.
+/// - The stream checks every two seconds that its node is in contact with a majority. It reports a long loss
+///   of contact as [`SubscriptionError::Interrupted`], and continues. Other errors end the stream.
 /// - A waiting stream counts as one query toward
 ///   [`Options::queries_pending_max`](crate::Options::queries_pending_max) and
-///   [`TcpLimits::requests_inflight_max`](crate::transport::TcpLimits::requests_inflight_max), until at
-///   most two seconds after it is dropped. Give hundreds of subscriptions a client of their own.
+///   [`TcpLimits::requests_inflight_max`](crate::transport::TcpLimits::requests_inflight_max), until at most
+///   two seconds after it is dropped. If you have hundreds of subscriptions, use a separate client for them.
 ///
-/// Nodes of release 0.1.1 and earlier know no subscriptions. A client repeats the query there a few
-/// times a second, and [`Update::index`] may be lower than the index of the answer. In a restored cluster,
-/// the index from such an old node is much lower. So once a stream has used a newer node of that cluster, it
-/// continues only at newer nodes.
+/// Nodes of release 0.1.1 and earlier do not support subscriptions. With such a node, a client instead
+/// repeats the query a few times a second, and [`Update::index`] may be lower than the index of the answer.
+/// In a restored cluster, the index from such an old node is much lower. So once a stream has used a newer
+/// node of that cluster, the stream no longer uses old nodes.
 #[must_use = "a subscription does nothing unless it is polled"]
 pub struct Subscription<A> {
-    /// The state after the latest item. `None` once the stream has ended.
+    /// The subscriber's state as of the latest item. `None` once the stream has ended.
     subscriber: Option<Subscriber<A>>,
-    /// The wait for the next item. It works on a copy of `subscriber`, and returns the copy with the item.
+    /// The future that produces the next item. It works on a copy of `subscriber`, and returns the copy with
+    /// the item.
     next: Option<BoxFuture<'static, (Subscriber<A>, Item<A>)>>,
 }
 
@@ -84,8 +87,8 @@ type Item<A> = Result<Update<A>, SubscriptionError>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Update<A> {
-    /// The last entry that the answer reflects, counted as [`Context::index`](crate::Context::index).
-    /// [`Subscription::after`] resumes from it.
+    /// The last entry that the answer reflects, numbered in the same way as
+    /// [`Context::index`](crate::Context::index). Pass this index to [`Subscription::after`] to resume.
     pub index: LogIndex,
     /// The answer to the query at this index.
     pub answer: A,
@@ -113,9 +116,9 @@ pub enum SubscriptionError {
         "the subscription continues after index {after}, but the cluster is only at index {index}; subscribe again without an index"
     )]
     Ahead {
-        /// The index of the subscription.
+        /// The index after which the subscription was to continue.
         after: LogIndex,
-        /// The index of the cluster.
+        /// The index that the cluster has reached.
         index: LogIndex,
     },
     /// The query cannot be serialized, the node refuses it, or the client cannot read the answer.
@@ -161,7 +164,7 @@ type Source<A> =
 struct Subscriber<A> {
     source: Arc<Source<A>>,
     runtime: Arc<dyn Runtime>,
-    /// How long polls may fail before the stream reports it.
+    /// How long polls must keep failing before the stream reports `SubscriptionError::Interrupted`.
     patience: Duration,
     position: Position,
     /// The [`digest`] of the latest item, as this process serializes it. Two nodes may serialize the same
@@ -213,8 +216,8 @@ impl<A: Serialize> Subscriber<A> {
             return Err(SubscriptionError::Ahead { after: self.position.index, index });
         }
         // A position without a digest means that the subscriber has no answer yet, and such a position is not
-        // stored. If it were, the next poll would name its index. The node would then assume that the
-        // subscriber has the answer at that index, and would not send it.
+        // stored. If it were, the next poll would carry that position's index. The node would then assume
+        // that the subscriber has the answer at that index, and would not send it.
         if position.digest.is_some() {
             self.position = position;
         }

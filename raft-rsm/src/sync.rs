@@ -20,8 +20,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Calls a function when this value is dropped. A task that holds the value cleans up in this way
-/// even if the task is cancelled or never starts.
+/// Calls a function when this value is dropped. If a task owns the value, the function runs even if the task
+/// is cancelled or never starts.
 pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {

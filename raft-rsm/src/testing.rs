@@ -1,9 +1,10 @@
 //! [`TestCluster`] runs a cluster in one process, for the tests of a state machine or a service.
 //!
-//! The modules are conformance suites for [`Storage`](crate::Storage), [`Streams`](crate::transport::Streams),
-//! [`Transport`](crate::transport::Transport) and [`Runtime`](crate::Runtime). Run them on your own
-//! implementations. [`while_in_force`], [`to_bytes_in`] and [`from_bytes_in`] help to test a state machine
-//! of several versions, and [`check_database`] tests one that has a database of its own.
+//! The modules are conformance suites for [`Storage`](crate::Storage),
+//! [`Streams`](crate::transport::Streams), [`Transport`](crate::transport::Transport) and
+//! [`Runtime`](crate::Runtime). Run them on your own implementations. [`while_in_force`], [`to_bytes_in`] and
+//! [`from_bytes_in`] help to test a state machine that has several versions, and [`check_database`] tests a
+//! state machine that has its own database.
 
 mod changing_members;
 mod cluster;

@@ -1,4 +1,4 @@
-//! [`MemoryStorage`] is for tests, and for nodes that may lose their state.
+//! [`MemoryStorage`] is for tests, and for nodes that can afford to lose their state.
 
 use std::collections::VecDeque;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};

@@ -98,7 +98,7 @@ pub struct OwnStorage {
     owner: Mutex<Owner>,
     /// Whether an earlier call of [`Storage::check`] has found database files.
     has_database: Arc<AtomicBool>,
-    /// This must stay the last field, so that the lock is released after the storage is closed.
+    /// This must stay the last field, so that the directory's lock is released after `inner` is closed.
     dir: OwnDir,
 }
 

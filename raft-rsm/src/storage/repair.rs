@@ -156,7 +156,7 @@ fn copy(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     to.sync()
 }
 
-/// If a repair has begun but the damaged data is still there, removes this data.
+/// Removes the damaged data, if a repair has begun but has not yet completed that step.
 pub(super) fn resume(env: &Env, dir: &mut DataDir) -> Result<(), StorageError> {
     let Some(term) = dir.owner.repair_term else { return Ok(()) };
     reserve::at_start(env, || remove_damage(env, dir, term))

@@ -97,9 +97,9 @@ impl Reserve {
     }
 
     /// Extends the file from its current length, `held`, to the full size. The file is synced after each
-    /// quarter, so that it can later be freed in parts. btrfs allocates space in contiguous ranges called
-    /// extents, and frees an extent only when all of it is truncated. Each sync ends an extent, so the file
-    /// gets four extents instead of one.
+    /// quarter, so that its space can later be freed in parts. btrfs allocates space in contiguous ranges
+    /// called extents, and frees an extent only when all of it is truncated. Each sync ends an extent, so the
+    /// file gets four extents instead of one.
     fn extend(&self, file: &dyn File, mut held: u64) -> io::Result<()> {
         let quarter = (self.bytes / 4).next_multiple_of(BLOCK_BYTES);
         while held < self.bytes {
@@ -194,8 +194,8 @@ pub(crate) fn at_start<T>(
             Err(error) if error.is_full() => error,
             done => return done,
         };
-        // Removing unfinished files counts as freeing space only after the first attempt. After later
-        // attempts, the only such files are those that `step` itself has just created. If their removal
+        // Removing unfinished files counts as freeing space only the first time that `step` fails. On later
+        // failures, the only unfinished files are those that `step` itself has just created. If their removal
         // counted, the loop would create and remove the same files forever.
         let has_removed_files = remove_unfinished(env);
         let has_freed_space = (has_removed_files && is_first_attempt) || release();

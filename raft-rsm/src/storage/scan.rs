@@ -113,9 +113,9 @@ impl Scan {
 }
 
 /// Returns whether the snapshot and the log come from different clusters. A snapshot holds no cluster id, and
-/// entry ids do not help either, because two young clusters have the same ones. So this function compares the
-/// voters' incarnations, wherever both the snapshot and the log record one. The snapshot is foreign if all of
-/// these incarnations differ.
+/// entry ids do not help either, because two young clusters can have entries with the same terms and indexes.
+/// So this function compares the voters' incarnations, wherever both the snapshot and the log record one. The
+/// snapshot is foreign if all of these incarnations differ.
 fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);

@@ -110,7 +110,7 @@ impl Snapshots {
         read(self.fs.as_ref(), self.path(last), last)
     }
 
-    /// Removes the snapshots that `newest` replaces: all others that end at its index or before it.
+    /// Removes all snapshots whose last index is at most `newest.index`, except `newest` itself.
     fn remove_before(&self, newest: EntryId) -> Result<(), StorageError> {
         for name in self.list()? {
             if id(&name).is_some_and(|id| id != newest && id.index <= newest.index) {

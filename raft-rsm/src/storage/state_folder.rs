@@ -55,10 +55,10 @@ impl StateFolder {
         create_dirs(&*self.fs, &self.path)
     }
 
-    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. A single node may open
-    /// its data directory before its state machine exists, and then cannot ask the machine whether it uses a
-    /// database. A replica without the file `identity`, such as one on a host, always starts with its state
-    /// machine, and so needs no such record.
+    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. A single node sometimes
+    /// opens its data directory before its state machine exists, and then cannot ask the state machine
+    /// whether it uses a database. A replica without the file `identity`, such as one on a host, always
+    /// starts with its state machine, and so needs no such record.
     pub(crate) fn mark_used(&self) -> Result<(), StorageError> {
         let path = self.path.with_file_name(USED);
         if self.clusters.is_some() || self.fs.len_bytes(&path).is_ok() {
@@ -72,8 +72,8 @@ impl StateFolder {
         }
     }
 
-    /// Returns whether the folder used to hold a database, but now has no files. If such a folder is missing
-    /// altogether, this function recreates it empty.
+    /// Returns whether the folder used to hold a database, but now has no files. If the file `.database`
+    /// exists but the folder is missing, this function first recreates the folder, empty.
     pub(crate) fn has_lost_database(&self) -> Result<bool, StorageError> {
         if self.fs.len_bytes(&self.path.with_file_name(USED)).is_ok() {
             self.create()?;
@@ -176,7 +176,7 @@ fn visible(dir: &Path, names: &[String]) -> Vec<PathBuf> {
     names.iter().filter(is_visible).map(|name| dir.join(name)).collect()
 }
 
-/// Durably removes these files and subfolders of `dir`.
+/// Durably removes `paths`, which are files and subfolders of `dir`.
 pub(super) fn remove_from(
     fs: &dyn FileSystem,
     dir: &Path,

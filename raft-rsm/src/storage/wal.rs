@@ -90,7 +90,7 @@ struct Writer {
     appended: Appended,
     next_sequence: u64,
     marker: MarkerFile,
-    /// Whether other threads may prepare the next segment and remove old ones.
+    /// Whether background threads are used to prepare the next segment and remove old ones.
     has_background_work: bool,
     /// Set while a write runs. The flag stays set if the write fails or panics, and every later write is
     /// refused. So it is safe to ignore the poisoning of the mutex `Wal::writer` after a panic.
@@ -395,7 +395,7 @@ impl Writer {
             return Ok(());
         };
         let all_fit = append::write_zeroes(&*self.file, zeroes, end, || &self.path)?;
-        // If only some of the zeroes fit on the disk, these still count as allocated. Otherwise the log would
+        // If the disk fills up midway, the zeroes already written count as allocated. Otherwise the log would
         // write them again after the next record. A copy-on-write file system needs new space for each such
         // overwrite, so the repeated zeroes would use up the reserve.
         self.allocated = if all_fit { end + bytes } else { self.file.len_bytes().unwrap_or(end) };

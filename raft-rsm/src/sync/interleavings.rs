@@ -1,4 +1,4 @@
-//! Runs a test in many orders of its threads, with `shuttle`.
+//! Runs a test under many interleavings of its threads, with `shuttle`.
 //!
 //! `shuttle` runs all threads of a test on one real thread, and may switch between them before each call of
 //! [`super::lock`]. It does not switch at atomics, or within the channels of `futures`.
@@ -12,14 +12,14 @@ use shuttle::{Config, FailurePersistence, Runner};
 
 use super::OnDrop;
 
-/// A round of a driver needs much stack in a build without optimisation.
+/// The stack size of each test thread. A driver round needs a large stack in an unoptimised build.
 const STACK_BYTES: usize = 1024 * 1024;
 
 thread_local! {
     static IS_EXPLORING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `test` in `orders` random orders, which are the same in each run. Panics if all threads wait.
+/// Runs `test` under `orders` random thread interleavings, drawn from a fixed seed. Panics on a deadlock.
 pub(crate) fn explore(orders: usize, test: impl Fn() + Send + Sync + 'static) {
     let mut config = Config::new();
     config.stack_size = STACK_BYTES;

@@ -16,7 +16,7 @@ pub(crate) struct Watch<T> {
 #[derive(Debug, Default)]
 struct Inner<T> {
     value: T,
-    /// Grows with each change of which the watchers are notified.
+    /// A counter that grows each time a change notifies the watchers.
     version: u64,
     closed: bool,
     next_watcher: u64,
@@ -69,7 +69,7 @@ fn wake_all<T>(mut inner: MutexGuard<'_, Inner<T>>) {
 pub(crate) struct Watcher<T> {
     watch: Arc<Watch<T>>,
     key: u64,
-    /// The version that this watcher has returned last.
+    /// The `Inner::version` of the value that this watcher returned most recently.
     seen: Option<u64>,
 }
 
@@ -80,8 +80,9 @@ impl<T: Clone> Watcher<T> {
         Watcher { watch: Arc::clone(watch), key: inner.next_watcher, seen: None }
     }
 
-    /// Waits until there is a value that this watcher has not seen, and returns the latest value.
-    /// The first call returns the current value. Returns `None` after the last value.
+    /// Waits until there is a value that this watcher has not seen, and returns the latest value. The first
+    /// call returns the current value. Returns `None` once the watch is closed and its last value has been
+    /// returned.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
         self.poll_part(cx, T::clone)
     }
@@ -104,7 +105,7 @@ impl<T: Clone> Watcher<T> {
         Poll::Pending
     }
 
-    /// Waits for a value that `is_wanted` accepts. Returns `None` if the watch ends before.
+    /// Waits for a value that `is_wanted` accepts. Returns `None` if the watch is closed first.
     pub(crate) async fn until(mut self, is_wanted: impl Fn(&T) -> bool) -> Option<T> {
         loop {
             let value = poll_fn(|cx| self.poll_next(cx)).await?;

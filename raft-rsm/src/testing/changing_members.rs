@@ -31,12 +31,12 @@ const PIECE_BYTES: usize = 4096;
 pub(super) trait Parts {
     fn runtime(&self) -> Arc<dyn Runtime>;
 
-    /// Returns a new transport for the node, whose previous one has been shut down. The returned member names
-    /// an incarnation if the transport works only with that incarnation.
+    /// Returns a new transport for the node, whose previous one has been shut down. If the transport works
+    /// only with one incarnation, the returned `Member` contains that incarnation.
     fn transport(&mut self, id: NodeId) -> (Member, Arc<dyn Transport>);
 
-    /// Returns the storage of node 3: at first a new one without members, and then the same after a crash.
-    /// `None` means a storage in memory.
+    /// Returns the storage of node 3: a new one without members if `_is_new` is set, and otherwise the same
+    /// storage, reopened after a crash. `None` means that the node uses a `MemoryStorage`.
     fn storage(&mut self, _is_new: bool) -> Option<Arc<dyn Storage>> {
         None
     }
@@ -113,7 +113,7 @@ impl Nodes<'_> {
         self.start_and_admit(member, storage, transport);
     }
 
-    /// Returns the disk of a stopped node, if it fits the incarnation of its transport.
+    /// Returns the disk of a stopped node, unless the node's new transport requires a different incarnation.
     fn disk_for(&self, member: &Member) -> Option<Arc<dyn Storage>> {
         let disk = self.disks.get(&member.id)?;
         let stored = block_on(disk.load()).ok()?.incarnation;
@@ -135,7 +135,7 @@ impl Nodes<'_> {
     fn start(&mut self, id: NodeId, storage: Arc<dyn Storage>, transport: Arc<dyn Transport>) {
         let mut options = Options::new(id);
         options.core.limits.kept_entries_max = 0;
-        // The transport may carry only short packets.
+        // Keep packets small, because the transport under test might have a low limit on their size.
         options.snapshot_chunk_bytes = PIECE_BYTES;
         options.core.limits.command_bytes_max = PIECE_BYTES;
         options.core.limits.message_bytes_max = PIECE_BYTES;
@@ -152,7 +152,8 @@ impl Nodes<'_> {
         stopped.unwrap_or_else(|| panic!("the shutdown of node {id} does not end"));
     }
 
-    /// Repeats `attempt` at a node that leads, or at one that does not, until it succeeds.
+    /// Repeats `attempt` until it succeeds: at the leader if `at_leader` is set, and otherwise at another
+    /// node.
     fn repeat<E: ToString, F: Future<Output = Result<(), E>> + Send + 'static>(
         &self,
         what: &str,
@@ -233,7 +234,8 @@ impl Nodes<'_> {
 }
 
 impl Drop for Nodes<'_> {
-    /// After a failure, the parts may hang in a shutdown, so this does not wait for it.
+    /// Aborts the nodes without waiting. After a failed check, a shutdown of the storage or transport under
+    /// test might hang.
     fn drop(&mut self) {
         self.running.values().for_each(Raft::abort);
     }

@@ -33,8 +33,8 @@ const CHECK_EACH: Duration = Duration::from_millis(2);
 /// # Ok::<(), raft_rsm::ClientError>(())
 /// ```
 ///
-/// The nodes run on their own threads and in real time. The methods block the calling thread, and also
-/// work inside an async test on any executor. A wait that does not end panics with the state of each
+/// The nodes run on their own threads and in real time. The methods block the calling thread, and also work
+/// inside an async test on any executor. A method that waits too long panics, and reports the state of each
 /// node. Dropping the cluster stops its nodes. For random faults in simulated time, use `raft-sim`.
 pub struct TestCluster<M: StateMachine> {
     runtime: Arc<dyn Runtime>,
@@ -53,8 +53,8 @@ struct Node<M: StateMachine> {
 }
 
 impl<M: StateMachine> TestCluster<M> {
-    /// Starts `count` voters with the ids 1 to `count`, and waits for a leader. `machine` returns the
-    /// initial state, at each start of a node.
+    /// Starts `count` voters with the ids 1 to `count`, and waits for a leader. `machine` is called each time
+    /// a node starts, and returns a state machine in its initial state.
     ///
     /// # Panics
     /// `count` is 0, or a node does not start.
@@ -124,7 +124,7 @@ impl<M: StateMachine> TestCluster<M> {
         raft
     }
 
-    /// Returns a new client with the default options. It also reaches nodes that are cut off.
+    /// Returns a new client with the default options. The client can reach even the nodes that are cut off.
     #[must_use]
     pub fn client(&self) -> Client<M> {
         Client::new(self.network.connector(), Arc::clone(&self.runtime), ClientOptions::default())
@@ -136,8 +136,8 @@ impl<M: StateMachine> TestCluster<M> {
         &self.network
     }
 
-    /// Stops a node as a crash does: it keeps only its durable data, and a leader names no successor.
-    /// Does nothing if the node is stopped.
+    /// Stops a node as a crash does: it keeps only its durable data, and a leader does not transfer its
+    /// leadership first. Does nothing if the node is stopped.
     ///
     /// # Panics
     /// The node does not exist, or does not stop.
@@ -190,8 +190,8 @@ impl<M: StateMachine> TestCluster<M> {
         self.network.heal();
     }
 
-    /// Waits for a leader that has applied all earlier entries, and returns its id. All members that run
-    /// and are not cut off know this leader.
+    /// Waits for a leader that has applied all earlier entries, and returns its id. Also waits until every
+    /// member that is running and not cut off knows this leader.
     ///
     /// # Panics
     /// There is no such leader in time, for example because a majority is stopped.
@@ -232,7 +232,8 @@ impl<M: StateMachine> TestCluster<M> {
     /// The future does not complete in time.
     #[track_caller]
     pub fn wait_for<F: Future>(&self, what: &str, future: F) -> F::Output {
-        // `block_on` has no time limit, and panics inside another `block_on`.
+        // The future is polled by hand, because `block_on` has no time limit, and panics inside another
+        // `block_on`.
         let mut future = pin!(future);
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         self.wait(what, || match future.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -301,7 +302,7 @@ impl<M: StateMachine> Drop for TestCluster<M> {
     fn drop(&mut self) {
         let running = || self.nodes.values().filter_map(|node| node.raft.as_ref());
         running().for_each(Raft::abort);
-        // A second panic would abort the process.
+        // Do not wait during a panic: the wait could panic too, which would abort the process.
         if !thread::panicking() {
             self.wait_for(
                 "the stop of all nodes",

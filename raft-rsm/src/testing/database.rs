@@ -12,19 +12,18 @@ use raft_core::{LogIndex, Term};
 use crate::versions::{FIRST, read_in, while_in_force, write_in};
 use crate::{Context, StateMachine, wire};
 
-/// Checks the rules of [`Database`](crate::Database), or else those of [`StateMachine::saved_bookmark`]
-/// and [`StateMachine::save_with_bookmark`].
+/// Checks that a state machine follows the rules of [`Database`](crate::Database). For a machine without a
+/// `Database`, checks the rules of [`StateMachine::saved_bookmark`] and [`StateMachine::save_with_bookmark`].
 ///
-/// `open` gets a path within the empty directory `dir`. A machine with a `Database` ignores it, because
-/// the check opens that database itself. Any other machine opens or creates its database there. Each
-/// command from `command(1)` to `command(30)` must change the answer to `query()`, and not back to an
-/// earlier one.
+/// `open` gets a path within the empty directory `dir`. A machine with a `Database` ignores the path, because
+/// the check opens that database itself. Any other machine opens or creates its database there. Each command
+/// from `command(1)` to `command(30)` must change the answer to `query()`, and no answer may occur twice.
 ///
-/// If the machine has several versions ([`StateMachine::version`]), the check also sends a snapshot
-/// while each earlier version is in force. The commands then lack their later fields.
+/// If the machine has several versions ([`StateMachine::version`]), the check also sends a snapshot while
+/// each earlier version is in force. The commands then lack the fields that later versions added.
 ///
-/// The check restarts a machine by dropping it. It also opens copies of the files of an open
-/// `Database`, as a killed process leaves them. It cannot show that a save survives a power failure.
+/// The check restarts a machine by dropping it. To simulate a killed process, the check also copies the files
+/// of an open `Database`, and opens the copy. The check cannot show that a save survives a power failure.
 ///
 /// # Panics
 /// The machine violates a rule.
@@ -108,7 +107,7 @@ impl<M: StateMachine> Check<'_, M> {
         let (mut leader, new) = self.create("leader", M::version());
         assert!(new.0 == Some(Vec::new()), "a new database must have an empty bookmark");
         self.apply(&mut leader, 1, 10);
-        // A bookmark with many sessions is long.
+        // Use a long bookmark, like that of a node with many client sessions.
         let saved = self.save(&mut leader, &vec![7; 1024 * 1024]);
         self.apply(&mut leader, 11, 20);
         let (mut leader, found) = self.restart(leader, "leader");
@@ -127,7 +126,7 @@ impl<M: StateMachine> Check<'_, M> {
         self.apply(&mut follower, 1, 25);
         let saved = self.save(&mut follower, b"before the snapshot");
         for length in [image.len() / 2, image.len()] {
-            // The machine may refuse half of an image.
+            // The result is ignored, because the machine is allowed to reject the truncated image.
             let _ = follower.restore(&mut &image[..length]);
             let found;
             (follower, found) = self.restart(follower, "follower");

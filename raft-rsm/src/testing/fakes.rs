@@ -126,7 +126,7 @@ type SpawnHook<T> = Box<dyn Fn(&str, T) -> Option<T> + Send + Sync>;
 type SleepHook = Box<dyn Fn(Duration) -> Task + Send + Sync>;
 type RandomHook = Box<dyn Fn() -> u64 + Send + Sync>;
 
-/// Wraps a runtime, and changes single methods of it. The optional methods of [`Runtime`] have their default
+/// Wraps a runtime, and overrides individual methods. The optional methods of [`Runtime`] have their default
 /// behaviour, and not that of the wrapped runtime.
 pub(crate) struct Hooked {
     inner: Arc<dyn Runtime>,
@@ -238,7 +238,7 @@ pub(crate) struct FnConnector {
 enum Target {
     /// The closure plays these nodes, and returns their answers.
     Played(Vec<NodeId>),
-    /// The closure returns the request that this connector sends.
+    /// The closure returns a request, which is then sent through the wrapped connector.
     Forwarded(Arc<dyn Connector>),
 }
 

@@ -1,4 +1,5 @@
-//! The parts that the conformance suites share: a failure names its rule, and no check hangs.
+//! Helpers that the conformance suites share. They make a failed check quote its rule, and keep a check from
+//! hanging.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -8,7 +9,8 @@ use std::time::{Duration, Instant};
 /// The default time after which a check gives up waiting. It is long enough for a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Defines a public function for each check. Its documentation is the rule, which a failure quotes.
+/// Defines a public function for each check. The function's doc comment states the rule, and the panic
+/// message of a failed check quotes that comment.
 macro_rules! rules {
     ($argument:ident: $type:ty; $($(#[doc = $rule:literal])+ $module:ident::$check:ident;)*) => {
         $(
@@ -42,7 +44,7 @@ pub(super) fn holds_within(patience: Duration, mut is_so: impl FnMut() -> bool) 
     true
 }
 
-/// Returns the result of `work`, or `None` after `patience`. Work that hangs keeps its thread.
+/// Returns the result of `work`, or `None` after `patience`. If `work` hangs, its thread is leaked.
 pub(super) fn ends_within<T: Send + 'static>(
     patience: Duration,
     work: impl FnOnce() -> T + Send + 'static,

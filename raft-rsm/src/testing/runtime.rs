@@ -118,7 +118,7 @@ pub fn a_task_that_waits_is_woken_from_any_thread(runtime: Arc<dyn Runtime>) {
 
 /// `spawn_blocking`: any number of calls run at the same time, and none waits for another.
 pub fn blocking_work_waits_for_no_other(runtime: Arc<dyn Runtime>) {
-    // Common thread pools allow fewer calls at the same time.
+    // More calls than common thread pools run at once, so that a runtime with such a pool fails the check.
     const WORKS: usize = 600;
     let all = Arc::new(Barrier::new(WORKS));
     let (sender, receiver) = channel();

@@ -231,7 +231,7 @@ impl Harness<'_> {
 
     /// Passes a valid write to the storage, and applies it to the expected contents.
     fn write(&mut self, change: Write) {
-        // As in a node, the snapshot is durable before the log begins after it.
+        // Like a real node, store the snapshot before the write that compacts or resets the log up to it.
         if let Some(start) = change.compact.as_ref().or(change.reset.as_ref())
             && self.snapshot.as_ref().is_none_or(|newest| newest.last.index < start.last.index)
         {
@@ -289,8 +289,8 @@ impl Harness<'_> {
     }
 }
 
-/// A snapshot that ends with the entry at `index` in `term`. Its configuration depends on `index`,
-/// so that a check notices the configuration of another snapshot.
+/// A snapshot that ends with the entry at `index` in `term`. Its configuration depends on `index`, so that a
+/// check fails if the storage returns another snapshot's configuration.
 fn meta(term: u64, index: u64) -> SnapshotMeta {
     let configuration = Configuration::joint(
         [1, 2, 100 + index].map(NodeId),

@@ -1,5 +1,5 @@
-//! The conformance suite for [`Streams`]: it checks your function that dials together with your code that
-//! accepts. A check panics with the text of its rule if they break it.
+//! The conformance suite for [`Streams`]: it tests your dial function together with the code that accepts
+//! your connections. If your code breaks a rule, the check panics with the text of that rule.
 //! [`streams_conformance!`](crate::streams_conformance) turns each check into a test.
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
@@ -18,8 +18,8 @@ pub trait StreamsUnderTest {
     /// Returns the runtime on which the streams are dialled, read and written.
     fn runtime(&self) -> Arc<dyn Runtime>;
 
-    /// Starts a server of your application at a new address. Returns the `Streams` to which it passes its
-    /// connections, and that address. The server must run until this value is dropped.
+    /// Starts a server of your application at a new address. Returns the `Streams` to which the server passes
+    /// its connections, and the address. The server must run until `self` is dropped.
     fn serve(&self) -> (Streams, String);
 
     /// Returns how long a check waits for each step before it fails. The default is 30 seconds.

@@ -3,8 +3,9 @@
 //! [`transport_conformance!`](crate::transport_conformance) turns each check into a test.
 //!
 //! A [`Network`] has one cluster, and one process for each node. So the suite cannot check the rules for
-//! [`Connector::stay_with`], or for several incarnations of a peer that run at once. It does not demand that
-//! connections to unlisted nodes close, because a transport that finds nodes by their id may keep them.
+//! [`Connector::stay_with`], or for several incarnations of a peer that run at once. The suite does not
+//! require a transport to close its connections to nodes that `set_peers` omits, because a transport that
+//! finds nodes by their id is allowed to keep such connections.
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 

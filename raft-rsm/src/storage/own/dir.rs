@@ -20,7 +20,8 @@ use crate::Identity;
 use crate::runtime::Job;
 
 pub(crate) const OWNER: &str = "own-storage";
-/// While this file exists without [`OWNER`], the storage is unfinished, and a start may replace its data.
+/// While this file exists without [`OWNER`], the storage is unfinished, and a starting node is allowed to
+/// replace the storage's data.
 const OWNER_TEMPORARY: &str = "own-storage.tmp";
 /// The temporary file through which [`OWNER`] is updated. [`OWNER_TEMPORARY`] is not used for this purpose,
 /// because that name marks the storage as unfinished.
@@ -187,7 +188,7 @@ impl OwnDir {
         Ok(OwnStorage::new(inner, owner, self))
     }
 
-    /// Changes the owner atomically.
+    /// Atomically replaces the file `own-storage` with one that records `owner`.
     pub(super) async fn write_owner(&self, owner: Owner) -> Result<(), StorageError> {
         let write = move |Env { fs, options, .. }: &Env| {
             write_owner(&**fs, &options.dir, OWNER_CHANGED, &owner)?;
@@ -217,7 +218,7 @@ async fn files_in_folder(env: &Env) -> Result<Vec<String>, StorageError> {
     env.run(Job::OpenStorage, list).await
 }
 
-/// Records that a later start may replace whatever the storage holds.
+/// Marks the storage as unfinished, which allows a later start to replace the storage's data.
 async fn mark_unfinished(env: &Env, owner: Owner) -> Result<(), StorageError> {
     let mark = move |Env { fs, options, .. }: &Env| {
         write_owner(&**fs, &options.dir, OWNER_TEMPORARY, &owner)?;
@@ -294,8 +295,9 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
     let names = names(env)?;
     let has_owner = names.iter().any(|name| name == OWNER);
     if !has_owner {
-        // Refuse all other files. They may belong to a `FileStorage` that has lost its file `identity`, and
-        // `tidy` would remove them as leftovers of an import.
+        // Without `own-storage`, the directory is refused if it has unknown files. They might belong to a
+        // `FileStorage` that has lost its file `identity`, and `tidy` would remove them as leftovers of an
+        // import.
         let is_ours = |name: &str| [FOLDER, STATE, OWNER_TEMPORARY].contains(&name);
         let others: Vec<_> = names.iter().filter(|name| !is_ours(name)).cloned().collect();
         refuse_unknown(path, &others, false)?;

@@ -16,7 +16,7 @@ use super::super::fs::{File, FileSystem, StdFileSystem};
 use super::JOIN_AGAIN;
 use crate::sync::lock;
 
-/// An upper bound on the size of redb's file header, in bytes. Each commit changes the header.
+/// An upper bound on the size of redb's file header, in bytes. Each redb commit changes the header.
 const HEADER_BYTES_MAX: usize = 512;
 
 /// Forwards redb's calls to its standard [`FileBackend`], and records header and length changes in `written`.
@@ -55,10 +55,10 @@ impl Backend {
         Ok(Backend { inner, written: Arc::new(written) })
     }
 
-    /// Returns the inner backend, unless a check has found that it was removed or replaced. Suppose that an
-    /// operator has overwritten the file with a copy, and redb could still use the file. redb commits when it
-    /// closes the database, and that commit would damage the copy. redb might also panic on reading the pages
-    /// of the copy.
+    /// Returns the inner backend, unless `Written::check` has found that the file was removed or replaced.
+    /// Suppose that an operator has overwritten the file with a copy, and redb could still use the file. redb
+    /// commits when it closes the database, and that commit would damage the copy. redb might also panic on
+    /// reading the pages of the copy.
     fn usable(&self) -> io::Result<&FileBackend> {
         match self.written.has_changed.load(Ordering::SeqCst) {
             true => Err(io::Error::other("the file was removed or replaced while the node ran")),

@@ -96,7 +96,8 @@ impl Writer {
             Some(older) => older.remove(&transaction)?,
             None => {}
         }
-        // Set the flag before the commit. Even a failed commit may have taken effect, so the chunks must stay.
+        // Set the flag before committing the transaction. Even a commit that returns an error may have taken
+        // effect. `Head` then refers to the chunks, so `drop` must not remove them.
         self.is_newest = true;
         head.commit(transaction)
     }

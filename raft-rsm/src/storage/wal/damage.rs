@@ -31,8 +31,8 @@ struct Evidence {
 
 impl Evidence {
     /// Skips the unreadable records up to and including the record `sequence`. They may have changed the term
-    /// and the last entry, so both become unknown, unless the sync marker points to exactly that record, and
-    /// so supplies both values.
+    /// and the last entry, so both become unknown. The exception is a sync marker that points to exactly the
+    /// record `sequence`, because the marker stores both values.
     fn skip_to(&mut self, sequence: u64, marker: Option<SyncMarker>) {
         if let Some(SyncMarker { end, .. }) = marker.filter(|marker| marker.sequence == sequence) {
             *self = Evidence { sequence, term: Some(end.term), last: Some(end.last) };
@@ -87,8 +87,8 @@ impl Replay {
                 evidence.skip_to(previous, self.marker);
                 evidence.add(record);
             } else if window.is_zero_from(offset)? {
-                // Only zeroes follow this bad record, so it may be torn. It proves only that the record
-                // before it was synced.
+                // Only zeroes follow this bad record, so it may be torn. Its header proves only that the
+                // previous record was synced.
                 synced = synced.max(previous);
                 break;
             }

@@ -45,8 +45,8 @@ pub(super) struct Extent {
 pub(super) struct Positions {
     extents: VecDeque<Extent>,
     bytes: u64,
-    /// Whether new records can be added to the last extent. After a truncation, they need a new
-    /// extent, because the last one can still contain removed entries.
+    /// Whether new records can be added to the last extent. After a truncation, the next record needs a new
+    /// extent, because the last extent's byte range may still include truncated entries.
     open: bool,
 }
 

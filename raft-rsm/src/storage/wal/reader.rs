@@ -33,7 +33,7 @@ pub(super) struct View {
 }
 
 impl LogReader {
-    /// Returns a reader for the intact entries of `replay`, and takes their positions from it.
+    /// Returns a reader for the intact entries of `replay`. Moves `replay.positions` into the reader.
     pub(in super::super) fn new(
         fs: Arc<dyn FileSystem>,
         dir: PathBuf,

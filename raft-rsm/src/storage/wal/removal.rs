@@ -70,8 +70,8 @@ impl Removal {
         lock(&self.error).take().map_or(Ok(()), Err)
     }
 
-    /// Cancels the pending removals, and waits for the one that is in progress. Afterwards another process
-    /// may use the directory.
+    /// Cancels the pending removals, and waits for the one that is in progress. Afterwards it is safe for
+    /// another process to use the directory.
     pub(super) fn stop(&self) {
         self.needed.store(0, Ordering::SeqCst);
         drop(lock(&self.oldest));

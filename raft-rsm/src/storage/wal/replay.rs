@@ -185,8 +185,8 @@ impl Replay {
         let damaged = |problem: &str| Err(StorageError::damaged(path, bad.offset, problem));
         let is_last = self.numbers.last() == Some(&header.number);
         let is_zero = window.is_zero_from(tail.last.end)?;
-        // Only the last segment can end with a torn record. The first record of a segment cannot be
-        // torn: it was durable before the segment got its name.
+        // Only the last segment can end with a torn record. The first record of a segment cannot be torn: it
+        // was synced before the segment's temporary file was renamed.
         let is_first_record = tail.last.end == RECORDS_OFFSET;
         if is_first_record || (!is_last && !is_zero) {
             return damaged(&bad.problem);

@@ -23,8 +23,8 @@ const ROOM_SEGMENTS_MIN: u64 = 8;
 /// A file of zeroes, with its path.
 pub(super) type Filled = (Arc<dyn File>, PathBuf);
 
-/// The prepared file of the next segment. The file has a temporary name, so each start of the node removes
-/// it. If the file is not ready in time, the log creates a new file instead.
+/// The prepared file of the next segment. The file has a temporary name, so a restarting node deletes it as
+/// unfinished. If the file is not ready when the next segment begins, the log creates a new file instead.
 #[derive(Default)]
 pub(in super::super) struct Spare(Mutex<Option<oneshot::Receiver<Filled>>>);
 
@@ -38,8 +38,9 @@ impl Spare {
         let (done, filled) = oneshot::channel();
         *spare = Some(filled);
         // The temporary name uses segment number 0, which no real segment has. The thread that fills the file
-        // may still run after this node has unlocked the directory. That is harmless, because the thread uses
-        // only the open file, and never its name, which the next process may reuse.
+        // might still be running after this node has unlocked the directory, and the next process might
+        // create a file with the same name. That is harmless, because the thread uses only its open handle,
+        // and never the path.
         let path = segment::temporary_path(dir, 0);
         let has_room =
             fs.available_bytes(dir).is_some_and(|room| room / ROOM_SEGMENTS_MIN >= bytes);

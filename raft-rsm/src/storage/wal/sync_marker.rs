@@ -1,7 +1,7 @@
 //! The sync marker: a small file next to the log that points to the last synced record.
 //!
-//! A torn record and a damaged last record look the same. A starting node may remove a torn record, but a
-//! damaged one may have been acknowledged. The marker is written after a record is synced, and before the
+//! A torn record and a damaged last record look the same. A torn record is safe to remove at startup, but a
+//! damaged one might have been acknowledged. The marker is written after a record is synced, and before the
 //! record is acknowledged. So if the marker points to a bad record, that record is damaged, and not torn. The
 //! marker also reveals a log whose end is missing.
 //!

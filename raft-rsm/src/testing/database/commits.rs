@@ -15,7 +15,8 @@ impl<M: StateMachine> Check<'_, M> {
                 postcard::to_stdvec(&answer).as_ref() == Ok(state)
             })
         };
-        // The save and the commits after it. A crash may return to any of them.
+        // The states at the latest save and at each database commit since. After a crash, the database is
+        // allowed to be in any of these states.
         let mut points = vec![self.save(&mut machine, b"first")];
         let mut view = None;
         for index in 1..=12_u8 {

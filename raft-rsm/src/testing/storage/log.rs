@@ -304,7 +304,7 @@ pub(super) fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
 fn read_overwritten(storage: &dyn Storage) {
     let last = load(storage).terms.last().index.0;
     let Some(found) = read(storage, last - 9, last, usize::MAX) else {
-        // Several writes and a compaction may have passed since the first call.
+        // Several writes and a compaction may have completed since the `load` above.
         let start = load(storage).start.last.index.0;
         return assert!(start >= last - 9, "entry {} is missing during a write", last - 9);
     };

@@ -28,7 +28,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 type Stream = Arc<dyn ByteStream>;
 
-/// A server, and the streams of another one that dial it.
+/// A listening server, and a second server's `Streams`, which dial the first.
 struct Harness<'t> {
     under_test: &'t dyn StreamsUnderTest,
     dialler: Streams,
@@ -122,7 +122,8 @@ impl<'t> Harness<'t> {
         written.value("the write");
     }
 
-    /// Writes until a write waits, or up to [`BUFFERS_BYTES_MAX`]. Returns the writer, and its bytes so far.
+    /// Writes until a write waits, or up to [`BUFFERS_BYTES_MAX`]. Returns the writing task, and the number
+    /// of bytes written so far.
     fn fill(&self, stream: &Stream) -> (Task<()>, usize) {
         let written = Arc::new(AtomicUsize::new(0));
         let stream = Arc::clone(stream);
@@ -238,7 +239,7 @@ pub(super) fn a_refusal_arrives_before_the_end(under_test: &dyn StreamsUnderTest
     let harness = Harness::new(under_test);
     let (dialled, accepted) = harness.connect();
     harness.spawn(async move { write_all(&*accepted, Bytes::from("no")).await }).value("the write");
-    // A stream that discards its buffers at the end gets the time to do so.
+    // Pause before reading, so that a faulty stream that discards its buffers on closing has time to do so.
     std::thread::sleep(STALL);
     assert_eq!(harness.read(&dialled, 2).value("the read"), "no");
 }
