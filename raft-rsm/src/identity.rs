@@ -73,9 +73,10 @@ impl FromStr for ClusterId {
 
 /// The members of a cluster with their addresses.
 ///
-/// The text form has TCP addresses. [`Cluster::new`] also takes the addresses of
-/// [`Streams`](crate::transport::Streams) or of your own transport, which may be any text. In a
-/// configuration file, a cluster is its text form, or a map from ids to any addresses.
+/// The text form, `ID=HOST:PORT,ID=HOST:PORT,...`, allows only TCP addresses. [`Cluster::new`] also takes the
+/// addresses of [`Streams`](crate::transport::Streams) or of your own transport, which may be any text. In a
+/// configuration file, write a cluster either in its text form, or as a map from ids to addresses of any
+/// form.
 ///
 /// ```
 /// use raft_rsm::{Cluster, NodeId};
@@ -116,7 +117,8 @@ impl fmt::Display for ParseClusterError {
 
 impl Cluster {
     /// Returns the cluster with these members. An address is any text of 1 to 512 bytes without control
-    /// characters. A node on the library's own port needs `HOST:PORT`, and checks this at its start.
+    /// characters. A node that uses the library's built-in TCP transport needs addresses of the form
+    /// `HOST:PORT`, and checks the form when it starts.
     ///
     /// # Errors
     /// The list is empty, an id is 0, an address is invalid, or an id or an address is given twice.
@@ -173,24 +175,24 @@ impl Cluster {
         self.addresses.get(&id).map(String::as_str)
     }
 
-    /// Returns the members as a list for [`crate::Transport::set_peers`]. The list names no
+    /// Returns the members as a list for [`crate::Transport::set_peers`]. The members in the list have no
     /// incarnations.
     #[must_use]
     pub fn to_members(&self) -> Vec<Member> {
         self.addresses().map(|(id, address)| Member::new(id, address)).collect()
     }
 
-    /// Returns a configuration in which all members are voters. The configuration names no
-    /// incarnations. The first leader adds the incarnation of each member that it hears from.
+    /// Returns a configuration in which all members are voters. The members have no incarnations yet. The
+    /// first leader adds the incarnation of each member that it hears from.
     #[must_use]
     pub fn configuration(&self) -> Configuration {
         Configuration::of_members(self.to_members(), [], [])
     }
 
-    /// Returns a cluster id that depends only on the members and their addresses. It is the FNV-1a
-    /// hash of the text form, which is sorted by id. If all nodes get the same members for the
-    /// first start of their cluster, they agree on this id. Later, members and addresses may
-    /// change, but the id in the data directories stays the same.
+    /// Returns a cluster id that depends only on the members and their addresses. It is the FNV-1a hash of
+    /// the text form, which is sorted by id. So all nodes compute the same id, provided that they are given
+    /// the same members when the cluster first starts. Later, members and addresses may change, but the id in
+    /// the data directories stays the same.
     #[must_use]
     pub fn default_id(&self) -> ClusterId {
         hash(&self.to_string())

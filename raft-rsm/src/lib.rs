@@ -74,13 +74,14 @@
 //!
 //! # The names that most programs need
 //!
-//! **Write a state machine.** Implement [`StateMachine`]. Each command comes with a [`Context`], which
-//! holds its index and its time. The node writes each snapshot from a [`SnapshotView`]. If your state has
-//! the traits of `serde`, [`snapshot_of`] creates this view, and [`restore_into`] reads the snapshot back.
+//! **Write a state machine.** Implement [`StateMachine`]. Each command comes with a [`Context`], which holds
+//! its index and its time. The node writes each snapshot from a [`SnapshotView`]. If your state implements
+//! serde's `Serialize` and `Deserialize`, [`snapshot_of`] creates this view, and [`restore_into`] reads the
+//! snapshot back.
 //!
 //! **Start a node** with [`ServeOptions::auto`] and [`ServeOptions::serve`]. A [`Cluster`] lists the
-//! [`NodeId`] and the address of each node. The same call serves the first start, a restart, and the
-//! start after the loss of a disk. It returns a [`Raft`], the handle of the node in its own process.
+//! [`NodeId`] and the address of each node. The same call handles the first start, a restart, and the start
+//! after the loss of a disk. It returns a [`Raft`], the handle of the node in its own process.
 //!
 //! **Connect to the cluster** with [`ConnectOptions::new`] and [`ConnectOptions::connect`]. The result
 //! is a [`Client`], which finds the leader. Send commands through a [`Session`], which repeats a command
@@ -194,7 +195,8 @@ pub use state_machine::{Context, SnapshotView, StateMachine};
 
 // The next three modules contain no code. They only group names for the user.
 
-/// Further parts of a [`StateMachine`]: checks of commands, a state in a database, and versions.
+/// Optional parts of a [`StateMachine`]: checking commands, keeping the state in a database, and versioning
+/// the state machine.
 ///
 /// | Task | Items |
 /// |---|---|
@@ -212,7 +214,7 @@ pub mod machine {
     pub use crate::versions::{Since, decode_row, encode_row};
 }
 
-/// The options, the identity and the status of a node, and the errors of its start and its stop.
+/// A node's options, identity and status, and the errors that explain why it failed to start or has stopped.
 ///
 /// A node is started with [`ServeOptions`], and its handle is a [`Raft`].
 ///
@@ -292,9 +294,9 @@ pub mod request {
 pub use codec::wire;
 pub use raft_core;
 
-// Released programs use these names at the root, so the paths must stay. With `no_inline`, the root page
-// shows one line for each `use`. They must not be `hidden`, because `cargo semver-checks` counts a hidden
-// item as removed.
+// Programs written for earlier releases import these names from the crate root, so these paths must stay.
+// With `no_inline`, the root page shows one line for each `use`. The re-exports must not be `hidden`, because
+// `cargo semver-checks` counts a hidden item as removed.
 #[doc(no_inline)]
 pub use machine::*;
 #[doc(no_inline)]

@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 /// A change of membership. Except for `To`, each change applies to the configuration that is in
 /// force when the leader begins to carry it out.
 ///
-/// If the change contains a member without its incarnation ([`crate::Incarnation`]), the leader
-/// finds out which incarnation of the node runs. So a node that has lost its disk and joins again
-/// replaces its former incarnation. If the node is already a member as requested, but does not
-/// answer the leader, the change fails with [`crate::MembershipError::NotHeard`].
+/// If the change contains a member without its incarnation ([`crate::Incarnation`]), the leader waits for a
+/// message from that node to learn its current incarnation. So a node that has lost its disk and joins again
+/// replaces its former incarnation. If the node is already a member as requested, but does not answer the
+/// leader, the change fails with [`crate::MembershipError::NotHeard`].
 ///
-/// A change whose result is in force already succeeds without an effect. So it can be repeated, and
-/// the removal of a node that is not a member succeeds too. The returned configuration shows the
-/// members.
+/// If the requested configuration is already in force, the change succeeds and has no effect. So a change is
+/// safe to repeat, and removing a node that is not a member succeeds too. The returned configuration shows
+/// the resulting members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MembershipChange {
@@ -30,9 +30,10 @@ pub enum MembershipChange {
 }
 
 impl MembershipChange {
-    /// Returns the change that puts `member` in the place of its former incarnation, with the same
-    /// role. The change has no effect if `configuration` lacks this id. Unless `may_move` is set, it also has no
-    /// effect if `configuration` has the id at another address.
+    /// Returns the change that puts `member` in the place of its former incarnation, so that a voter stays a
+    /// voter and a learner stays a learner. The change has no effect if `configuration` lacks the member's
+    /// id. Unless `may_move` is set, the change also has no effect if `configuration` has that id at another
+    /// address.
     pub(crate) fn rejoin(
         member: Member,
         configuration: &Configuration,
@@ -75,7 +76,7 @@ impl MembershipChange {
         }
     }
 
-    /// Returns the change with the result of `map` in place of each member that it contains.
+    /// Applies `map` to each member in this change, and returns the resulting change.
     pub(crate) fn map_members(self, map: impl Fn(Member) -> Member) -> MembershipChange {
         let all = |set: &[Member]| set.iter().cloned().map(&map).collect::<Vec<_>>();
         match self {

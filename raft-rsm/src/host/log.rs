@@ -112,7 +112,7 @@ pub(crate) struct SharedLog {
     index: Mutex<Index>,
     usage: Mutex<Usage>,
     room: Arc<SharedRoom>,
-    /// The total size of the backups that are being written to this disk at the moment.
+    /// The total size of the temporary replica copies that are being written for backups (`copies.rs`).
     exporting_bytes: AtomicU64,
     /// When the log's task began its current write or check. `None` while the task is idle.
     busy_since: Mutex<Option<Duration>>,
@@ -145,9 +145,10 @@ pub(crate) struct Usage {
 
 /// A replica's exclusive right to change the data of its group.
 ///
-/// The replica's storage and each of its queued changes hold the claim, and the group cannot restart until
-/// they have all been dropped. Otherwise a new replica could load the state of the group, and a late write of
-/// the old replica could then change the stored state without the new replica noticing.
+/// The replica's storage and each of its queued changes hold the claim, and the host cannot start another
+/// replica of the group until all these holders have been dropped. Otherwise a new replica could load the
+/// state of the group, and a late write of the old replica could then change the stored state without the new
+/// replica noticing.
 struct GroupClaim {
     group: GroupId,
     /// The value that [`crate::Storage::log_bytes`] returns. The writer keeps it up to date, so that the
@@ -238,8 +239,8 @@ impl SharedLog {
         let mut check_at = runtime.now() + CHECK_EACH;
         let mut has_written = false;
         loop {
-            // After a write, the log may have moves to do. The task then continues at once, even if no
-            // replica has a change.
+            // A write can leave enough dead data to make moves worthwhile. In that case the task starts the
+            // next record at once, without waiting for a replica to queue a change.
             let has_moves = has_written && self.may_free();
             if !has_moves {
                 let requests = poll_fn(|cx| self.poll_requests(cx));
@@ -271,9 +272,9 @@ impl SharedLog {
         }
     }
 
-    /// Returns whether the log has enough dead data to free its oldest segment. Freeing a segment means
-    /// writing its live data again, so the log normally waits until more than half of all data is dead. If
-    /// the disk is nearly full, it waits only until about a third is dead.
+    /// Returns whether the log has so much dead data that its oldest segment is worth freeing. Freeing a
+    /// segment means writing its live data again, so the log normally waits until more than half of all data
+    /// is dead. If the disk is nearly full, it waits only until about a third is dead.
     fn may_free(&self) -> bool {
         let usage @ Usage { bytes, live_bytes, .. } = self.usage();
         let segment_bytes = self.env.options.segment_bytes;
@@ -344,7 +345,8 @@ impl SharedLog {
         let closed = Queue { is_closed: true, ..Queue::default() };
         let Queue { requests, waker, .. } = mem::replace(&mut *lock(&self.queue), closed);
         *slot = None;
-        // Dropping a request makes its caller return the error from `SharedLog::stopped`.
+        // Dropping a request closes its reply channel, so the waiting `write` or `write_now` call fails with
+        // the error from `SharedLog::stopped`.
         drop(requests);
         self.failure.close();
         if let Some(waker) = waker {
@@ -546,7 +548,8 @@ fn read_log(
     })
 }
 
-/// Fails if `is_same` shows that an operator has changed a file of the log.
+/// Fails if an operator has removed, replaced or truncated the file at `path`. `is_same` is the result of the
+/// caller's check that the file is still as the log left it.
 fn unchanged(path: &Path, is_same: std::io::Result<bool>) -> Result<(), StorageError> {
     let Some(change) = file_check::change(is_same) else { return Ok(()) };
     let problem = format!("{change}; put it back, and restart the host; otherwise {DISK_IS_LOST}");

@@ -38,9 +38,9 @@ use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
 /// At startup, a host waits for its replicas to start before it accepts connections. The wait is limited to
-/// this duration times the number of stored replicas. Without the wait, the other hosts would get in contact
-/// at once and wake their leaders, and each of these leaders would stay awake until its follower on this host
-/// had started.
+/// this duration times the number of stored replicas. Without the wait, the other hosts would begin host
+/// sessions with this host at once and wake their leaders, and each of these leaders would stay awake until
+/// its follower on this host had started.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
@@ -75,8 +75,8 @@ pub struct HostOptions {
 }
 
 impl HostOptions {
-    /// Returns the default options for the host `id`, whose address is in `hosts`. The list need not include
-    /// hosts that were added later. The directory `dir` must exist.
+    /// Returns the default options for the host `id`, whose address is in `hosts`. `hosts` need not include
+    /// the hosts that were added to the cluster later. The directory `dir` must exist.
     ///
     /// All hosts that share groups need the same `cluster`, and refuse hosts with a different value. Choose a
     /// random number for each installation.
@@ -142,8 +142,8 @@ impl HostOptions {
 
     /// Changes the [`Options`] of each replica, except its id. Two defaults differ from those of a single
     /// node: [`Options::priority`] spreads the leaders over the hosts, and
-    /// [`Options::divergence_check_entries`] is 64, because many groups get few commands. The host refuses
-    /// a new group whose options are invalid.
+    /// [`Options::divergence_check_entries`] is 64, because a group on a host often receives only a few
+    /// commands. The host refuses a new group whose options are invalid.
     pub fn options(
         mut self,
         change: impl Fn(GroupId, &mut Options) + Send + Sync + 'static,
@@ -220,9 +220,9 @@ impl HostOptions {
     /// replica that fails to start, and [`Host::groups`] shows the reason.
     ///
     /// # Errors
-    /// A state machine has no unique name, or the port is in use. The directory is missing, in use or
-    /// damaged, belongs to another host, or is a copy whose original is running. If the disk is full, the
-    /// call waits for free space instead of failing.
+    /// Fails if a state machine has no unique `service_name`, or if the port is in use. Also fails if the
+    /// directory is missing, in use or damaged, belongs to another host, or is a copy whose original is
+    /// running. If the disk is full, the call waits for free space instead of failing.
     pub async fn serve(self) -> Result<Host, ServeError> {
         let connections = self.sockets.clone().prepare()?;
         if let Some(event_loop) = &connections.event_loop {
@@ -337,9 +337,9 @@ impl HostOptions {
         let groups = Arc::new(Groups::new(parts, groups_max));
         groups.parts.log.start();
         groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
-        // If the caller drops this future, it gets no handle with which it could stop the host. So the task
-        // `watch` shuts the host down in that case. Once startup has completed, the task watches for a
-        // failure of the shared log instead.
+        // A caller that cancels the startup by dropping this future never receives the `Host`, and so cannot
+        // stop it. In that case the task `watch` shuts the host down. Once startup has completed, the task
+        // watches for a failure of the shared log instead.
         let host = Host(Arc::clone(&groups));
         let (started, is_started) = oneshot::channel();
         let watched = Arc::downgrade(&groups);

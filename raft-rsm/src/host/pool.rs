@@ -43,9 +43,9 @@ impl Pool {
 
     /// Asks the runtime for another thread, if a job is queued and `running_max` allows it.
     ///
-    /// Only one thread starts at a time, so a burst of short jobs needs only a few threads. Each thread calls
-    /// this method again before it runs a job, so queued jobs do not wait behind a slow job as long as the
-    /// pool is below its limit.
+    /// The pool requests no further thread until the previous one has started, so a burst of short jobs uses
+    /// only a few threads. Each thread calls this method again before it runs a job, so queued jobs do not
+    /// wait behind a slow job as long as the pool is below its limit.
     fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let next = state.waiting.front().filter(|_| state.free > 0 && !state.is_starting);
         let Some(name) = next.map(|(name, _)| name.clone()) else { return };

@@ -18,7 +18,8 @@ use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::codec::budget::Budget;
 use crate::codec::refusal::IS_SINGLE_NODE;
 
-/// The first byte of each message. A single node's messages have the protocol version in this position.
+/// The first byte of each message. It tells a host's messages apart from a single node's, which begin with
+/// the protocol version.
 const MARK: u8 = b'H';
 
 /// The maximum number of groups in one answer to [`Request::List`].
@@ -56,7 +57,8 @@ pub(super) enum Upload {
 /// The steps of the operations in `client.rs`. Each step may arrive late or twice.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Change {
-    /// Asks for a [`Reservation`], and invalidates all earlier ones for the group.
+    /// The first phase of creating a group. Asks for a [`Reservation`], and invalidates all earlier ones for
+    /// the group.
     Reserve {
         machine: String,
         hosts: Vec<NodeId>,
@@ -67,13 +69,14 @@ pub(super) enum Change {
         first: Configuration,
         token: u64,
     },
-    /// Starts an empty replica, unless the host has one.
+    /// Starts an empty replica, unless the host already has a replica of the group.
     Join {
         machine: String,
         origin: u64,
     },
     /// Deletes a replica that is not a member in the configuration of the committed entry `at`. The host
-    /// refuses if the replica has later entries, or has restarted since it reported `run` in its status.
+    /// refuses if the replica has entries after `at`, or if it has restarted. `run` is the random number from
+    /// the replica's status, which changes with each start.
     Delete {
         run: u64,
         at: EntryId,
@@ -84,8 +87,8 @@ pub(super) enum Change {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
     Done,
-    /// This host has deleted its replica after a move. As an answer to `Reserve`, it can also mean that the
-    /// host has a replica that is not a founder.
+    /// This host has deleted its replica, because the group has moved to other hosts. As an answer to
+    /// `Reserve`, it can also mean that the host has a replica that is not a founder.
     Moved,
     Statuses(Vec<GroupStatus>),
     Reserved(Reservation),
@@ -95,11 +98,11 @@ pub(super) enum Answer {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Reservation {
-    /// The founder that the host would start.
+    /// The member that the host will start as a founder if [`Change::Bootstrap`] follows.
     pub(super) member: Member,
     /// The number that [`Change::Bootstrap`] must present.
     pub(super) token: u64,
-    /// The first configuration, if an earlier attempt has stored it on this host.
+    /// The first configuration, if an earlier attempt to create the group has stored it on this host.
     pub(super) first: Option<Configuration>,
 }
 

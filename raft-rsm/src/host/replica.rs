@@ -126,9 +126,11 @@ struct State {
     /// Why the replica is not running, or `None` while it is running.
     problem: Option<String>,
     need: Need,
-    /// Set if this replica is a sole voter, and the given host leads the same group without it.
+    /// Set if this replica is the only voter in its own configuration, while another host leads the same
+    /// group without this replica. The value is that host's id.
     other_leader: Option<NodeId>,
-    /// When a client last sent `Join` for this replica, in order to make it a member.
+    /// The time of the latest `Change::Join` for this replica. A client sends that request before it adds the
+    /// replica to the group.
     joined_at: Option<Duration>,
     /// Serves backup requests while the replica is not running.
     backups: Option<Arc<Backups>>,
@@ -238,7 +240,8 @@ impl Replica {
 
     /// Records whether an examination has found that other replicas need this one. Unlike `raise_need`, this
     /// method may also lower the [`Need`], because an examination has asked all hosts and not just one.
-    /// `Need::Unknown` stays as it is, because only the initial surveys after startup may replace it.
+    /// `Need::Unknown` stays as it is, because only the surveys that the host runs at startup are allowed to
+    /// replace that value.
     pub(super) fn set_needed(&self, is_needed: bool) {
         let mut state = lock(&self.state);
         state.need = match state.need {
@@ -401,9 +404,9 @@ pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
     })
 }
 
-/// Tries to start the replica until it is running or is told to stop. Drops the guard `end` when the replica
-/// has stopped, or when it is told to stop before it has started. A replica that later stops by itself is not
-/// started again, because its disk or its state machine has failed.
+/// Keeps trying to start the replica until a start succeeds or the replica is told to stop. Drops the guard
+/// `end` when the replica has stopped, or when it is told to stop before it has started. A replica that later
+/// stops by itself is not started again, because its disk or its state machine has failed.
 async fn start<M: StateMachine>(
     make: Make<M>,
     parts: Arc<Parts>,

@@ -28,8 +28,8 @@ const CHANGES_MAX: usize = 1024;
 /// The maximum number of `Status` requests that may be waiting for an answer.
 const STATUS_REQUESTS_MAX: usize = 1024;
 
-/// How often the host checks whether its disk hangs while a change is in progress. If it does, the client
-/// gets an error.
+/// While a change is in progress, the host checks at this interval whether its disk hangs. If the disk hangs,
+/// the client gets an error.
 const CHECK_DISK_EACH: Duration = Duration::from_secs(1);
 
 pub(super) struct Server {
@@ -95,8 +95,8 @@ impl Server {
                 Some(service) => return pass(&*service, rest, reply),
                 None => return self.serve_stopped(client, group, &rest, reply),
             },
-            // While the disk hangs, the replicas of this host send nothing. So the operations on groups must
-            // treat the host like one that is down.
+            // While the disk hangs, the replicas of this host send nothing. So answer with an error, which
+            // makes operations such as `place` treat this host as if it were down.
             Request::Describe(_) | Request::Change(..) if disk_hangs(groups) => {
                 answer(reply, &Err(hanging(groups)));
             }

@@ -30,8 +30,8 @@ const REUSE_PER_STEP: Duration = Duration::from_millis(5);
 
 /// Summary statistics for a host. The size of this value does not grow with the number of groups.
 ///
-/// On a host with 256 or more replicas, the replica statistics are cached, and may be out of date: by up to 2
-/// seconds with 100,000 replicas.
+/// On a host with 256 or more replicas, the replica statistics are cached, and can be out of date. With
+/// 100,000 replicas, for example, they are up to 2 seconds old.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HostStatus {
@@ -52,7 +52,7 @@ pub struct HostStatus {
     /// For each host, the number of local replicas whose leader is on that host. A local leader is counted
     /// under this host's id. Replicas that know no leader are not counted.
     pub leaders: BTreeMap<NodeId, usize>,
-    /// How many voters each host has in the groups that this host leads.
+    /// For each host, the number of voters that it has in the groups whose leader is on this host.
     pub voters: BTreeMap<NodeId, usize>,
     /// The hosts that have a voter in one of this host's groups, but are not exchanging beats with this host.
     pub without_contact: Vec<NodeId>,
@@ -99,7 +99,8 @@ pub struct HostStatus {
 /// The fields of [`HostStatus`] that release 0.1.2 lacks, in their order.
 type Additions = (Option<String>, usize, BTreeMap<NodeId, usize>, Vec<NodeId>, bool);
 
-/// The latest count. The mutex is held throughout a count, so concurrent callers share the result.
+/// The result of the latest count. The mutex is held throughout a count, so concurrent callers share the
+/// result.
 #[derive(Default)]
 pub(super) struct LatestCount(Mutex<Count>);
 

@@ -27,8 +27,8 @@ use crate::Runtime;
 use crate::host::link::beat::HostMessage;
 use crate::sync::lock;
 
-/// The capacity of the queue of [`Arrival`]s. The host drops further ones. This is harmless, because the
-/// replica that caused them keeps sending packets.
+/// The capacity of the queue of [`Arrival`]s. While the queue is full, the host drops new arrivals. This is
+/// harmless, because the replica that caused an arrival keeps sending packets, and so causes another one.
 const WAITING_MAX: usize = 1024;
 /// The maximum number of [`Arrival`]s that are handled concurrently.
 const DELETING_MAX: usize = 64;

@@ -1,4 +1,5 @@
-//! Reads a [`Cluster`] from a configuration file, with the checks of its other constructors.
+//! Reads a [`Cluster`] from a configuration file, with the same validation as `Cluster::new` or
+//! `Cluster::from_str`.
 
 use std::fmt;
 
@@ -19,7 +20,8 @@ impl<'de> Deserialize<'de> for Cluster {
 }
 
 struct Members {
-    /// Whether the ids may be texts, as all keys of JSON and TOML are.
+    /// Whether node ids are also accepted as strings. JSON and TOML need this, because their map keys are
+    /// always strings.
     has_text_keys: bool,
 }
 

@@ -1,5 +1,5 @@
-//! The ids and labels of groups. If a process runs many groups, its frames and backups name the group that
-//! they belong to. A single node has no group id.
+//! The ids and labels of groups. A host runs many groups, so its network frames and its backups carry the id
+//! of the group that they belong to. A single node has no group id.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,10 +15,12 @@ use super::ClusterId;
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId(pub u64);
 
-/// A map from group ids to values. Its hash has no random key, so that a simulated run can be repeated.
+/// A map from group ids to values. Its hasher is not randomly seeded, so that the iteration order is the same
+/// each time a simulated run is repeated.
 pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<GroupHasher>>;
 
-/// Hashes an id by one multiplication, because each write looks up its group many times.
+/// Hashes a group id with a single multiplication. The hash must be cheap, because each write looks up its
+/// group many times.
 #[derive(Default)]
 pub(crate) struct GroupHasher(u64);
 
@@ -51,7 +53,7 @@ pub struct GroupLabel {
     pub cluster: ClusterId,
     /// The group.
     pub id: GroupId,
-    /// The [`crate::StateMachine::service_name`] of its machine.
+    /// The [`crate::StateMachine::service_name`] of the group's state machine.
     pub machine: String,
 }
 

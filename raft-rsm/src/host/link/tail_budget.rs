@@ -1,8 +1,8 @@
 //! A host's memory budget for the *tails* of its replicas' logs, which are the entries that the replicas keep
 //! in memory.
 //!
-//! While the budget is exceeded, a follower drops incoming entries. When there is room again, the budget
-//! wakes the follower, which then asks its leader to resend the entries.
+//! While the budget is exceeded, a follower drops incoming entries. When enough memory is free again, the
+//! budget wakes the follower, which then asks its leader to resend the entries.
 //!
 //! Suppose that followers waited for the next heartbeat instead, and that many groups were catching up at
 //! once. After each heartbeat, the first entries to arrive would fill the budget, and the rest would be
@@ -21,7 +21,7 @@ pub(crate) struct TailBudget {
     /// The total size of all replicas' tails.
     bytes: AtomicUsize,
     bytes_max: usize,
-    /// The replicas that have dropped entries, and wait for room.
+    /// The replicas that have dropped entries, and are waiting for memory to be freed.
     waiting: Mutex<GroupMap<Weak<HostLink>>>,
 }
 
@@ -35,7 +35,7 @@ impl TailBudget {
     }
 
     /// Returns whether more than half of the budget is in use. A replica then evicts its durable entries from
-    /// memory, provided that it has passed them all to its applier.
+    /// memory, provided that it has passed all those entries to its applier.
     pub(crate) fn is_half_full(&self) -> bool {
         self.bytes() > self.bytes_max / 4 * 2
     }

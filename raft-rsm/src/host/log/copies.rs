@@ -79,8 +79,9 @@ impl ReplicaStorage {
     /// files. The base is written last, so a crash leaves either a complete replica or no replica.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
         // On a full disk, the writer writes changes with `Purpose::Deletion` before the others. `Clear` gets
-        // this purpose too, so that it keeps its place in the queue. Otherwise a later deletion of the group
-        // could be written first, and `Clear` would then erase the group label that the deletion has stored.
+        // this purpose too, so that no deletion can overtake it. Otherwise a deletion of the group that was
+        // queued later could be written first, and `Clear` would then erase the group label that the deletion
+        // has stored.
         let clear = || {
             Sections::default()
                 .with(self.claim.group, Change::Clear)
@@ -123,7 +124,7 @@ impl ReplicaStorage {
         self.log.write_now(sections, &self.claim)?;
         // On Windows, a folder with an open file may be impossible to remove.
         drop(found);
-        // The import is complete, so a failure to remove the rest of the backup only causes a warning.
+        // The import is complete, so a failure to remove the backup's leftover files only causes a warning.
         let remove = |name| empty_if_missing(fs.remove(&dir.join(name)));
         let removed = [IDENTITY, SYNC_MARKER, LOCK].into_iter().try_for_each(remove);
         if let Err(error) = removed.and_then(|()| fs.remove_all(&dir.join(LOG))) {

@@ -5,8 +5,8 @@
 //! repair records the id of the log's former last entry as `lost`, and begins a new term.
 //!
 //! `storage/repair.rs` does the same for a single node. The work is simpler here for two reasons. Damage to a
-//! piece leaves the lists intact, so the term and the last entry are known. And the whole repair is a single
-//! record, so a crash cannot leave it half done.
+//! piece leaves the record's list of changes intact, so the term and the last entry are known. And the whole
+//! repair is a single record, so a crash cannot leave it half done.
 
 use std::sync::atomic::Ordering;
 
@@ -71,9 +71,10 @@ impl ReplicaStorage {
         let of_snapshot = snapshot.iter().map(|it| &it.meta.configuration);
         let members = of_snapshot.chain([log.state.configuration()]).flat_map(|it| it.members());
         let members = members.map(|member| (member.id, member.address.clone())).collect();
-        // `last` is at least entry 1, even if the log was empty. An empty log still has a configuration,
-        // which the repair may remove. A replica without a configuration votes only if `lost` is set, and
-        // `lost` is set below only if `last` lies after the end of the repaired log.
+        // Raise `last` to at least entry 1, so that `lost` is set even if the log was empty. (The code below
+        // sets `lost` only if `last` lies after the end of the repaired log.) This matters because the repair
+        // may remove the configuration, which even an empty log has, and a replica without a configuration
+        // votes only if `lost` is set.
         let LogState { hard_state, terms, .. } = &log.state;
         let last = terms.last().max(log.lost.unwrap_or_default());
         let last = last.max(EntryId::new(Term(1), LogIndex(1)));

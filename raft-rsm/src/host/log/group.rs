@@ -36,7 +36,8 @@ pub(super) struct Flags {
     /// Set during a call of [`Storage::write`]. The flag stays set if that call fails or is cancelled. All
     /// later writes are then refused, because it is unknown whether the unfinished write is stored.
     is_writing: AtomicBool,
-    /// Whether the group has its own files, which an operator could remove.
+    /// Whether the group has a snapshot file or a database in its own folder. If so, `Storage::check`
+    /// verifies that no operator has removed these files.
     pub(super) has_files: AtomicBool,
     /// Whether an earlier check has found database files in the group's folder.
     has_seen_database: AtomicBool,

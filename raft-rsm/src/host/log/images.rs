@@ -143,8 +143,9 @@ impl SnapshotWriter for Writer {
             }
         };
         // A snapshot lets the replica compact its log. If the compaction can free at least as much space as
-        // the image takes in the shared log, the snapshot helps on a full disk. It then gets
-        // `Purpose::Upkeep`, which may use more of the reserve than `Purpose::Commands`.
+        // the image takes in the shared log, storing the snapshot helps to recover from a full disk. Such a
+        // snapshot gets `Purpose::Upkeep`, which is allowed to use more of the reserve than
+        // `Purpose::Commands`.
         let gains = self.small.len() as u64 <= claim.log_bytes.load(Ordering::Relaxed);
         let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
         let written = log.write_now(sections.with_purpose(purpose), claim);

@@ -4,11 +4,12 @@
 //! A running host and a starting host both build the index with [`Index::apply`], from the same sections in
 //! the same order. So a restart rebuilds the same state that the replicas saw before the restart.
 //!
-//! A group's base, its snapshot and its pieces of entries are moved independently of each other. So a moved
-//! base can end up after some of its group's entries in the log. Once the segment with the old base is
-//! removed, a starting host reads those entries before it has seen any base for the group. The index keeps
-//! such entries, and the moved base later says which of them are still valid. If the index rejected entries
-//! without a base, a restart after a move would lose them.
+//! When the log frees a segment, it moves the live data to the end of the log (`moves.rs`). A group's base
+//! (the section with its label and its log's state), its snapshot and its pieces of entries are moved
+//! independently of each other. So a moved base can end up after some of its group's entries in the log. Once
+//! the segment with the old base is removed, a starting host reads those entries before it has seen any base
+//! for the group. The index keeps such entries, and the moved base later says which of them are still valid.
+//! If the index rejected entries without a base, a restart after a move would lose them.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -56,7 +57,7 @@ pub(super) struct Base {
     pub(super) label: Box<[u8]>,
     /// The current state of the replica's log. `None` if the host has no replica of the group.
     pub(super) log: Option<Log>,
-    /// The segment that holds the most recently written version of this base.
+    /// The segment to which this base was most recently written.
     pub(super) segment: u64,
     /// The size of the base as it is stored in `segment`.
     written_bytes: u64,
@@ -67,7 +68,7 @@ pub(super) struct Base {
 #[derive(Clone)]
 pub(super) struct Log {
     pub(super) identity: Identity,
-    /// The identities that the data had before it was restored from a backup.
+    /// The identities of the nodes that owned this data before it was restored from a backup.
     pub(super) former: Vec<Identity>,
     pub(super) state: LogState,
     /// The last entry that the log had before it was damaged. Reset to `None` once the log has caught up to
@@ -313,10 +314,10 @@ pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
 }
 
 impl Written {
-    /// Returns whether the write does no more than append entries of the last term, and set a commit index
-    /// that lies within the log. [`Written::apply_to`] cannot fail for such a write, and changes neither the
-    /// term nor the vote. So `Request::check` can skip its usual test, which applies the write to a copy of
-    /// the state.
+    /// Returns whether the write does no more than append entries with the same term as the log's last entry,
+    /// and set a commit index that lies within the log. [`Written::apply_to`] cannot fail for such a write,
+    /// and changes neither the term nor the vote. So `Request::check` can skip its usual test, which applies
+    /// the write to a copy of the state.
     pub(super) fn only_extends(&self, state: &LogState) -> bool {
         let last = state.terms.last();
         let added = match self.terms[..] {

@@ -1,5 +1,5 @@
-//! Keeps a third copy of each record's header and list. Each segment has a separate *file of copies* for
-//! this.
+//! Keeps a third copy of each record's header and *list*, the part that describes the record's changes. Each
+//! segment has a separate *file of copies* for this.
 //!
 //! A record has its header and its list at both ends. But most records are shorter than a sector, so one lost
 //! sector destroys both ends of several records. Only the lists show which groups had terms, votes and
@@ -126,7 +126,8 @@ impl Lists {
         Ok(lists)
     }
 
-    /// Appends the copy of a synced record. The call is safe to retry after a disk-full error.
+    /// Appends the copy of a synced record's header and list. The call is safe to retry after a disk-full
+    /// error.
     pub(super) fn append(
         &mut self,
         segments: &Segments,

@@ -35,7 +35,7 @@ pub(super) struct Step {
     pub(super) sections: Sections,
     /// An estimate of the space that the moves take in the record.
     pub(super) bytes: u64,
-    /// Whether the segment is no longer needed after this step.
+    /// Whether this step moves the last live data out of the segment, which can then be removed.
     pub(super) is_last: bool,
     /// The pieces' old locations, from which [`Step::read`] reads their data.
     extents: Vec<Extent>,

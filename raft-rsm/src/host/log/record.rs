@@ -14,9 +14,10 @@
 //! data: the pieces of all sections, each with entries or with the image of a snapshot
 //! ```
 //!
-//! All terms, votes and indexes can be read from the list alone, and the list is stored at both ends of the
-//! record. So damage to one end loses nothing. Damage to a piece affects only one group's entries or image,
-//! and the list still shows what was lost. In case both ends are damaged, `lists.rs` keeps a third copy.
+//! All terms, votes and indexes can be read from the record's list alone, and the list is stored at both ends
+//! of the record. So damage to one end loses nothing. Damage to a piece affects only one group's entries or
+//! image, and the list still shows what was lost. In case both ends are damaged, `lists.rs` keeps a third
+//! copy.
 
 use bytes::{Buf, BufMut};
 use raft_core::{
@@ -54,8 +55,9 @@ pub(super) struct Section {
 pub(super) enum Change {
     /// A replica's [`Write`]. The section's pieces hold the entries.
     Write(Written),
-    /// Entries written by a move or a restore. The pieces hold consecutive entries, starting at this index.
-    /// Unlike a `Write`, this change leaves the state of the group's log as it is.
+    /// Entries that were moved out of an old segment, or restored from a backup. The pieces hold consecutive
+    /// entries, starting at this index. Unlike a `Write`, this change leaves the state of the group's log as
+    /// it is.
     Entries(LogIndex),
     /// A new snapshot. The section's only piece is the image. If the section has no piece, the image is in a
     /// file in the group's folder.

@@ -31,8 +31,8 @@ pub(super) struct Replay {
     /// The oldest segment that the log needs, according to the last record. If the oldest segment on the disk
     /// has a higher number, a file is missing.
     oldest: u64,
-    /// The header and the bytes of the last record, unless it is known to have been synced. Such a record
-    /// may exist only in the page cache, so the writer writes it again.
+    /// The header and the bytes of the last record, if there is no proof that it was synced. Such a record
+    /// might exist only in the page cache, so `Writer::open` writes it again.
     pub(super) unsynced: Option<(Header, Vec<u8>)>,
 }
 
@@ -65,7 +65,7 @@ impl Mending {
         let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
         // After an upgrade from an older release, a segment has no copies yet, and the reserve is not yet
         // large enough to move the segment's live data. Space for moves matters more than the copies do. So a
-        // segment's file of copies is first written only if the disk has space for both.
+        // missing file of copies is created only if the disk has space for both.
         let is_first = old_copies.bytes.is_empty();
         let needed_bytes = if is_first { copies.len() + 2 * contents.bytes.len() } else { 0 };
         Mending {
@@ -134,7 +134,8 @@ impl Replay {
     }
 
     /// Applies the records of one segment to the index. All records up to the sequence number `synced` are
-    /// known to have been synced. Only the last segment (`is_last`) may have further records after these.
+    /// known to have been synced. Only in the last segment (`is_last`) can records with higher sequence
+    /// numbers follow.
     fn read_segment(
         &mut self,
         segments: &Segments,

@@ -20,7 +20,7 @@ pub(super) enum IfFull {
 
 pub(super) struct Request {
     pub(super) sections: Sections,
-    /// Keeps the group from starting again while this change may still take effect.
+    /// Keeps the host from restarting the group's replica while this change can still take effect.
     pub(super) claim: Option<Arc<GroupClaim>>,
     pub(super) if_full: IfFull,
     pub(super) reply: oneshot::Sender<Result<(), StorageError>>,
@@ -28,13 +28,13 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn answer(self, result: Result<(), StorageError>) {
-        // The claim is released first, because the caller may start the group again as soon as it has the
-        // answer.
+        // The claim is released first, because the caller might restart the replica as soon as it has the
+        // answer, and that start would fail if the claim were still held.
         drop(self.claim);
         let _ = self.reply.send(result);
     }
 
-    /// Returns whether the change comes from a replica that has stopped without waiting for it.
+    /// Returns whether the change comes from a replica that has stopped without waiting for the answer.
     pub(super) fn is_abandoned(&self) -> bool {
         self.claim.is_some() && self.reply.is_canceled()
     }

@@ -93,9 +93,9 @@ impl Segments {
         lock(&self.state).salts.get(&segment).map_or(0, |salt| salt ^ self.incarnation.0)
     }
 
-    /// Creates an empty segment durably. A retry for the same segment ignores `salt`, and reuses the salt
-    /// from the first call. The salt is part of the file name, so a new salt could leave two files for one
-    /// segment.
+    /// Creates an empty segment, and syncs its directory entry. A retry for the same segment ignores `salt`,
+    /// and reuses the salt from the first call. The salt is part of the file name, so a new salt could leave
+    /// two files for one segment.
     pub(super) fn create(&self, segment: u64, salt: u64) -> Result<Arc<dyn File>, AppendError> {
         let salt = *lock(&self.state).salts.entry(segment).or_insert(salt);
         let path = self.dir.join(name(segment, salt));

@@ -57,10 +57,12 @@ pub(super) struct Space {
     peak: u64,
     /// The part of the reserve that is set aside for deleting all replicas.
     for_deletions: u64,
-    /// The part of the reserve that is set aside for moving the live data out of any one segment.
+    /// The part of the reserve that is set aside for moving the live data out of one segment. It is large
+    /// enough for the segment with the most live data.
     for_moves: u64,
-    /// The number of bytes moved out of the oldest segment so far. Moves use the space in `for_moves`, so the
-    /// reserve may be shorter by this amount until that segment is removed.
+    /// The number of bytes moved out of the oldest segment so far. The moved data takes up the space that
+    /// `for_moves` has set aside, so the reserve's planned size is lowered by this amount until that segment
+    /// is removed.
     moved: u64,
     /// Whether the latest attempt to extend the file to its planned size failed with a disk-full error. This
     /// is the only way to detect an exhausted disk quota, because the file system still reports free space.
@@ -189,8 +191,9 @@ impl Space {
     }
 
     /// Frees a part of the reserve, because a write has found the disk full. Returns `false` if nothing is
-    /// left for this purpose. The amount freed is about `bytes`, but normally at least `unit / 16`. No more
-    /// is freed at once, because another program may take the freed space before the log uses it.
+    /// left for this purpose. The amount freed is about `bytes`, but normally at least `unit / 16`. The
+    /// reserve is freed in such small steps because another program could take the freed space before the log
+    /// uses it.
     pub(super) fn release(&mut self, purpose: Purpose, bytes: u64) -> bool {
         let mut kept = self.held.saturating_sub(bytes.max(self.unit / 16));
         // The length is rounded down to whole blocks. Truncating within a block would rewrite that block,

@@ -40,8 +40,8 @@ use crate::sync::lock;
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// When a record extends the file, the log preallocates space for later records by writing zeroes after it
-/// (`storage/append.rs`). The log does so only if at least this many records of the same length fit into the
-/// zeroes. For fewer records, writing the zeroes takes more time than it saves.
+/// (`storage/append.rs`). The log does so only if the zeroed space would hold at least this many records of
+/// that record's length. For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 8;
 
 /// After this many periodic checks with no new record, the log rewrites and syncs its sync marker. Otherwise
@@ -149,7 +149,8 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Fails if an operator has removed or replaced a file. Otherwise measures the free space.
+    /// Fails if an operator has removed or replaced one of the log's files. Otherwise measures the free
+    /// space.
     pub(super) fn check(&mut self, log: &SharedLog) -> Result<(), StorageError> {
         self.check_files(log)?;
         self.lists.sync(&log.segments)?;
@@ -283,10 +284,10 @@ impl Writer {
         Ok(Flushed::Record)
     }
 
-    /// Writes only the urgent changes, after the whole batch did not fit on the disk. Urgent changes may use
-    /// more of the reserve, and may free the room that the other changes need. The function makes up to three
-    /// attempts: with all changes except commands, with only deletions, and with only moves. Returns whether
-    /// a record was written. If not, all changes are back in the queue.
+    /// Writes only the urgent changes, after the whole batch did not fit on the disk. Urgent changes are
+    /// allowed to use more of the reserve, and might free the room that the other changes need. The function
+    /// makes up to three attempts: with all changes except commands, with only deletions, and with only
+    /// moves. Returns whether a record was written. If not, all changes are back in the queue.
     ///
     /// Urgent changes thus overtake earlier ones. This is safe, because a replica has only one `Write` in
     /// progress at a time, so its `Write`s cannot overtake each other. Within one group, only a deletion or a
@@ -313,7 +314,7 @@ impl Writer {
         let mut queue = lock(&log.queue);
         let all = self.batch.drain(..).chain(mem::take(&mut queue.requests));
         // Drop the changes of replicas that have stopped. Each such change holds its group's `GroupClaim`. If
-        // the change stayed in the queue, the group could not start again as long as the disk is full.
+        // the change stayed in the queue, the replica could not restart until the disk has room again.
         let awaited = all.filter(|request| !request.is_abandoned());
         let (wanted, others): (Vec<_>, _) = awaited.partition(|it| is_wanted(it.sections.purpose));
         queue.requests = others.into();
