@@ -168,9 +168,9 @@ impl Inner {
     }
 }
 
-/// The kind of [`Event::Fault`] that reports an operator's mistake that the library has failed to
-/// notice. It counts as a violation, because the checkers would no longer see the harm after the
-/// faults have ended.
+/// The kind of [`Event::Fault`] that reports an operator's mistake that the library has failed to notice. The
+/// recorder reports it as a violation at once, because the harm would no longer be visible to the checkers
+/// once the faults have ended.
 pub(crate) const UNNOTICED: &str = "unnoticed mistake";
 
 impl Listener for Recorder {

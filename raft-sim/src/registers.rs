@@ -59,13 +59,13 @@ pub enum Written {
 impl StateMachine for Registers {
     type Command = Write;
     type Response = Written;
-    /// The register to read. A query of register 255 panics, unless it was written.
+    /// The register to read. A query of register 255 panics, unless that register has been written.
     type Query = u8;
     /// The version and value of the register, if it was ever written.
     type Answer = Option<(u64, Vec<u8>)>;
 
-    /// Version 2 changes no behaviour. It exists so that a node of version 1 can be too old for its
-    /// cluster.
+    /// Version 2 of this state machine behaves like version 1. It exists so that a node of version 1 can be
+    /// too old for its cluster.
     fn version() -> u32 {
         2
     }

@@ -105,7 +105,7 @@ impl Runtime for ProcessRuntime {
     }
 
     /// In an audit, the driver verifies that a light step has skipped no work of the duties. The duties then
-    /// run in more rounds than in production, which could hide a bug. So only every second process has
+    /// run in more driver rounds than in production, which could hide a bug. So only every second process has
     /// audits.
     fn audits_steps(&self) -> bool {
         self.process.is_odd()

@@ -50,9 +50,8 @@ use crate::workload::{Factory, Shared, Workload};
 /// The longest time that an operation of a client is allowed to take, whatever faults happen.
 const OPERATION_MAX: Duration = Duration::from_secs(12);
 
-/// The time within which the cluster must complete membership changes and add nodes that lost their
-/// disks as members again. This time starts some seconds after the last fault, so that the cluster
-/// can first elect a leader.
+/// The time within which the cluster must complete membership changes and re-add the nodes that lost their
+/// disks. This time starts some seconds after the last fault, so that the cluster can first elect a leader.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(40);
 
 /// How long a run can go on after its last fault, in virtual time. All other limits of a run

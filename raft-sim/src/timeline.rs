@@ -59,7 +59,8 @@ struct Recording {
     /// The number of events, including the dropped ones.
     events: usize,
     violation: Option<Violation>,
-    /// Whether the last event caused the violation. Other violations are found after the run.
+    /// Whether the last event caused the violation. False if the violation was found in another way, for
+    /// example by a check after the run.
     is_last_event_wrong: bool,
 }
 

@@ -140,7 +140,7 @@ impl<W: Workload> Session<W> {
         self.begun
     }
 
-    /// Returns the client itself, which knows all nodes.
+    /// Returns the underlying `Client`, which can send requests to all nodes.
     #[must_use]
     pub fn client(&self) -> Client<W::Machine> {
         self.client.clone()

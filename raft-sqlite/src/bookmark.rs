@@ -1,5 +1,6 @@
 //! The table `_raft_bookmark`, in which the node stores its bookmark: the last applied entry and the client
-//! sessions. Each commit adds a row with one *frame* of the bookmark, and each save replaces all rows.
+//! sessions. Each database commit adds a row with one *frame*, the bytes that the commit appends to the
+//! bookmark. Each save replaces all rows.
 //!
 //! The bookmark must change in the same transaction as the user's tables. Otherwise a crash could keep the
 //! changes of a command without its bookmark, and the restarted node would apply the command again.
@@ -11,8 +12,8 @@ use rusqlite::{Connection, OptionalExtension, params};
 use crate::SqlError;
 use crate::guard::{prepare_own, run_own};
 
-/// Identifies one commit of one database file. The stored checksums name it, so that they are never compared
-/// with another commit or another file.
+/// Identifies one commit of one database file. The page checksums are stored with this id, so that they are
+/// never compared with the pages of another commit or another file.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CommitId(pub(crate) u64);
 

@@ -119,7 +119,7 @@ impl Checkpoints {
         } else if has_grown && self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
             self.started_at_pages = pages;
             let shared = Arc::clone(&self.shared);
-            // Without a thread, the pages stay in the WAL until the next attempt.
+            // If the thread cannot be spawned, the pages stay in the WAL until the next attempt.
             self.thread = thread::Builder::new()
                 .name("raft-checkpoint".to_owned())
                 .spawn(move || shared.run())

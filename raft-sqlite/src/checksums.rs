@@ -2,8 +2,9 @@
 //!
 //! This file must never make an intact database look damaged, because the node would delete that database.
 //! But the file is written after a commit and never synced, so a crash can leave it behind the database or
-//! ahead of it. Therefore each record names its commit, and counts only if the database is at exactly that
-//! commit. Without such a record, the node computes all checksums anew. Numbers are little-endian.
+//! ahead of it. Therefore each record holds the id of its database commit, and is used only if the database
+//! is at exactly that commit. Without such a record, the node computes all checksums anew. Numbers are
+//! little-endian.
 //!
 //! ```text
 //! file    = record*
@@ -21,7 +22,8 @@ use crate::bookmark::CommitId;
 pub(crate) const CHECKSUMS: &str = "checksums";
 const TEMPORARY: &str = "checksums.tmp";
 
-/// A save writes the file anew once its changes exceed both its first record and this size.
+/// A save rewrites the file once its `changes` records exceed the size of the first record by about this many
+/// bytes.
 const CHANGES_BYTES_MIN: usize = 64 * 1024;
 
 /// The checksums of all pages at one commit.

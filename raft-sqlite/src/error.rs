@@ -121,7 +121,7 @@ pub(crate) fn wait_while<T>(
 
 /// Returns whether the error may mean that the process has no free descriptor. SQLite does not tell why it
 /// cannot open a file, so each `SQLITE_CANTOPEN` counts. [`crate::folder::Folder::open`] rules out other
-/// causes first, such as a missing right.
+/// causes first, such as a missing permission.
 #[cfg(unix)]
 pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
     use rustix::io::Errno;

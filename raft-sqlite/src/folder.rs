@@ -2,8 +2,8 @@
 //!
 //! A crash during a restore must leave either the old database or the whole new one. The new database must
 //! also never meet the old WAL, because SQLite would apply the old pages to it. So the rename to
-//! `restored.db` is the moment at which a restore counts. `Folder::recover` then deletes the old WAL, and
-//! syncs the folder, before it gives the file its final name.
+//! `restored.db` is the moment at which a restore takes effect. `Folder::recover` then deletes the old WAL,
+//! and syncs the folder, before it gives the file its final name.
 //!
 //! ```text
 //! state.db       the database, with state.db-wal and state.db-shm
@@ -82,9 +82,9 @@ impl Folder {
         Ok((writer, pages))
     }
 
-    /// Fails with the error of the operating system if the database cannot be opened, for example for lack of
-    /// a right. The function only asks for the rights. If it opened and closed the file, it could release the
-    /// locks of a view that still reads the database: see `raw.rs`.
+    /// Fails with the error of the operating system if the database cannot be opened, for example because a
+    /// permission is missing. The function only checks the permissions. If it opened and closed the file, it
+    /// could release the locks of a view that still reads the database: see `raw.rs`.
     fn check_access(&self) -> io::Result<()> {
         #[cfg(unix)]
         for path in [
@@ -135,8 +135,8 @@ impl Folder {
             None => writer.commit(&[], Some(bookmark::random_row()))?,
         };
         let Size { page_bytes, pages } = Size::of(&writer.connection)?;
-        // Asks for the length of the WAL. SQLite before 3.51 does not know `NOOP`, and runs a real
-        // checkpoint, which may fail.
+        // Asks for the length of the WAL. SQLite before 3.51 does not know `NOOP`, and runs a real checkpoint
+        // instead. That checkpoint can fail, so an error is ignored.
         let frames =
             writer.connection.query_one("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1)).ok();
         Ok((writer, Found { commit, page_bytes, pages, frames }))

@@ -76,7 +76,8 @@ impl DateFunctions {
     }
 }
 
-/// Returns why no command may call the function `name`. `is_with_zone` tells whether it gets a time zone.
+/// Returns why commands must not call the function `name`, or `None` if they can. `is_with_zone` tells
+/// whether the call converts to or from the node's time zone.
 pub(crate) fn refusal(name: &str, is_with_zone: bool) -> Option<String> {
     let differing = DIFFERING.into_iter().find(|(own, _)| own.eq_ignore_ascii_case(name));
     let zone = (is_with_zone && DATES.contains(&name)).then_some(ZONE);

@@ -62,7 +62,7 @@ pub(crate) fn prepare_own<'c>(
     connection.prepare_cached(&[&COMMENT, sql].concat())
 }
 
-/// After each this many steps of SQLite, a running query checks whether its caller still waits.
+/// The number of SQLite bytecode steps between two checks of whether a query's caller is still waiting.
 const STEPS_PER_CHECK: i32 = 10_000;
 
 pub(crate) const ROLLED_BACK: &str = "a statement has rolled the command back";
@@ -130,7 +130,7 @@ pub(crate) struct Seen {
     pub(crate) has_asked_date: bool,
     /// The date functions that were called for the current time, whether or not that was allowed.
     pub(crate) now_in: DateFunctions,
-    /// Why the call must fail, even if it has handled all errors.
+    /// Why the call must fail, even if the user's code has handled all errors and returns `Ok`.
     pub(crate) fault: Option<&'static str>,
     /// Why the latest statement was refused.
     refusal: Option<String>,
@@ -239,8 +239,8 @@ impl Guard {
     }
 
     /// Runs `work`. If `work` rolls the transaction back, each further statement fails before it reads the
-    /// database. Such a statement would otherwise see this node's latest commit, which differs between nodes.
-    /// Call this within [`Guard::run`].
+    /// database. Such a statement would otherwise see this node's latest database commit, which differs
+    /// between nodes. Call this within [`Guard::run`].
     pub(crate) fn until_rollback<T>(
         &self,
         connection: &Connection,
@@ -273,7 +273,7 @@ impl Guard {
         })?
     }
 
-    /// Returns whether `function` may get `'now'`.
+    /// Returns whether the running call is allowed to pass `'now'` to `function`.
     pub(crate) fn allows_now_in(&self, function: DateFunctions) -> bool {
         let allows = self.in_call(|call| {
             call.seen.now_in = call.seen.now_in.with(function);

@@ -115,9 +115,9 @@ pub trait SqlMachine: 'static {
     /// The SQL that leads to each [version](raft_rsm::StateMachine::version) of the service. The first
     /// item creates the schema. Append an item for each new version, and never change a released one.
     ///
-    /// All nodes run an item at the entry that puts its version in force. Until then, a new program
-    /// works on the old schema: see [`Context::version`], and `PRAGMA user_version` in queries. A new
-    /// cluster also has version 1 until all its members have started.
+    /// All nodes run an item at the entry that puts its version in force. Until then, a new program works on
+    /// the old schema: see [`Context::version`], and `PRAGMA user_version` in queries. Even a new cluster
+    /// stays at version 1 until all its members have started.
     ///
     /// A node does not start if a migration fails on an empty database, or calls a function that differs
     /// between nodes. If a migration fails on the real data, all nodes stop. Then correct the migration, and
@@ -150,7 +150,7 @@ pub trait SqlMachine: 'static {
 
     /// Answers a query. All statements see the same state, and cannot change it. Commands go on meanwhile.
     ///
-    /// A statement fails once no caller waits for the answer.
+    /// If all callers stop waiting for the answer, the query's statements fail.
     ///
     /// # Errors
     /// The client gets the error. The node stops only if a page of its database is damaged.

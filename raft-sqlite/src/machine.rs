@@ -148,8 +148,8 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
         };
         let written = self.store().with_writer(|writer| {
             match writer.query(Role::Command(Arc::default()), clock_of(context), write)? {
-                // An error that only this node has must stop it. If it returned no digest instead, the other
-                // nodes would conclude that its state has diverged.
+                // A local error, such as a disk failure, must stop the node. If this node returned no digest
+                // instead, the other nodes would conclude that its state has diverged.
                 Err(error) if error.is_local() && !error.is_full() => Err(error),
                 written => Ok(written),
             }
@@ -309,7 +309,8 @@ fn clock_of(context: &Context) -> Clock {
     Clock { log_time: context.time, date: context.date() }
 }
 
-/// Gives a new database the schema of version 1, unless that needs the date.
+/// Runs the first migration on a new database. If the migration needs an entry's date, it is postponed until
+/// an entry has one: see `ensure_schema`.
 fn initialize<M: SqlMachine>(store: &Arc<Store>) -> io::Result<()> {
     if store.with_writer(|writer| writer.version())? > 0 {
         return Ok(());

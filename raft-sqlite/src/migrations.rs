@@ -26,7 +26,8 @@ pub(crate) struct Findings {
     /// The calls that would fail for real rows, each with the version of its migration.
     refused: Vec<(u32, String)>,
     /// The versions whose migrations may need the date. If the first migration needs it, the set contains
-    /// version 2 instead: the first migration can wait for the date, but the second one cannot run before it.
+    /// version 2 instead: the first migration can wait for the date, but the second migration cannot run
+    /// before the first.
     pub(crate) dated: BTreeSet<u32>,
 }
 

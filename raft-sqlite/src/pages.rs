@@ -176,7 +176,7 @@ impl Pages {
 
     /// Runs `commit`, which returns its id and the length of the WAL. Then computes the checksums of the
     /// pages that it has written. The inner error is that of `commit`. The outer error means that the commit
-    /// has succeeded, but its pages could not be read or replace damaged ones.
+    /// has succeeded, but that its pages could not be read, or that a page which it replaced was damaged.
     pub(crate) fn committed<E>(
         &self,
         commit: impl FnOnce() -> Result<(CommitId, u32), E>,
@@ -278,7 +278,8 @@ impl Pages {
         Err(Damage::at(page))
     }
 
-    /// Passes all pages of `layout` to `take`, in blocks. A read transaction must keep them in place meanwhile.
+    /// Passes all pages of `layout` to `take`, in blocks. The caller must hold a read transaction meanwhile,
+    /// so that SQLite does not overwrite these versions of the pages.
     pub(crate) fn read_all(
         &self,
         layout: &Layout,

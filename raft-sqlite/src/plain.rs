@@ -22,7 +22,7 @@ use crate::schema::{Schema, check_tables};
 use crate::writer::{check_foreign_keys, deferred_key};
 use crate::{SqlError, SqlMachine, Sqlite, migrations, quoted};
 
-/// The temporary node of an export may take as long as its database needs.
+/// The timeout for an export's temporary node. It is a week, so that even a very large database can finish.
 const WAIT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The tables with their columns, and the names of all other objects.
@@ -39,8 +39,8 @@ const OUTLINE: &str = r"
 /// may have further objects. The cluster runs only the later migrations. If several versions have the same objects, the
 /// `user_version` of the file must name one of them.
 ///
-/// The call does not change the file, and other programs may use it meanwhile. It needs room for four copies
-/// beside `backup`.
+/// The call does not change the file, and other programs may use it meanwhile. The call needs free space for
+/// four copies of the database in the parent directory of `backup`.
 ///
 /// # Errors
 /// The file is no intact database, has no schema of `M`, or has a violated or a deferred foreign key. Or the backup
@@ -57,7 +57,7 @@ pub fn import<M: SqlMachine>(file: &Path, backup: &Path) -> io::Result<()> {
         .map_err(failure)
 }
 
-/// Returns the version of the copy, and its size.
+/// Copies `file` to `to`. Returns the version of the service whose schema the copy has, and the copy's size.
 fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size), SqlError> {
     let source =
         Connection::open_with_flags(Path::new(".").join(file), OpenFlags::SQLITE_OPEN_READ_ONLY)?;
@@ -128,11 +128,12 @@ fn version_of<M: SqlMachine>(file: &Connection) -> Result<u32, SqlError> {
     }
 }
 
-/// Writes the state in the directory `backup` to the absent `file`, as an SQLite database without a table of the node.
-/// The directory may also be that of a stopped node. A program of `raft_service::run` does this for `backup --plain`.
+/// Writes the state in the directory `backup` to the absent `file`, as an SQLite database without the node's
+/// bookmark table. The directory may also be that of a stopped node. A program of `raft_service::run` does
+/// this for `backup --plain`.
 ///
-/// The call replays the log of the backup in a temporary node, which opens no port. It
-/// needs room for four copies beside `file`.
+/// The call replays the log of the backup in a temporary node, which opens no port. The call needs free space
+/// for four copies of the database in the parent directory of `file`.
 ///
 /// # Errors
 /// The backup is damaged or belongs to another service, or `file` exists or cannot be written.

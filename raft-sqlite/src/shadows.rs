@@ -16,7 +16,8 @@ const SUFFIXES: [(&[&str], &[&str]); 3] = [
     (&["rtree", "rtree_i32"], &["node", "parent", "rowid"]),
 ];
 
-/// The keywords that precede the table which a statement changes. `FROM` also needs a `DELETE`.
+/// The keywords that precede the table which a statement changes. `FROM` is not listed, because it precedes
+/// such a table only in `DELETE FROM`.
 const BEFORE_TARGET: [&str; 11] = [
     "INTO", "UPDATE", "ABORT", "FAIL", "IGNORE", "REPLACE", "ROLLBACK", "TABLE", "EXISTS", "ON",
     "TO",

@@ -28,7 +28,7 @@ use crate::{AddFunctions, SqlError, lock, upkeep};
 /// An idle database keeps a WAL with up to this many pages, so that it can close without a sync.
 const KEPT_WAL_PAGES: u32 = 64;
 
-/// How much of its process a database may use.
+/// Whether a database has the process's resources to itself, or shares them with other databases.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(crate) enum Share {
     /// The database belongs to a single node, and stays open.
@@ -78,7 +78,8 @@ enum State {
     /// The writer has a database in memory, or a restored file that is not saved yet.
     Detached(Box<Writer>),
     Open(Box<Open>),
-    /// The files are closed at this commit. The changes were not committed, and are repeated at the next use.
+    /// The files are closed. Holds the id of the latest database commit, and the uncommitted changes, which
+    /// are repeated at the next use.
     Idle(CommitId, Vec<Change>),
     Ended,
 }
@@ -182,7 +183,7 @@ impl Store {
         wait_while(|error| error.kind() == io::ErrorKind::StorageFull, || self.wake(state))
     }
 
-    /// Runs `work`. Its error means that the database has failed.
+    /// Runs `work` with the writer. An error from `work` means that the database has failed.
     pub(crate) fn with_writer<T>(
         self: &Arc<Store>,
         work: impl FnOnce(&mut Writer) -> Result<T, SqlError>,
@@ -343,7 +344,7 @@ impl Store {
         }
     }
 
-    /// Returns whether queries read this file, and no later one.
+    /// Returns whether `file` is still the file that new queries read.
     pub(crate) fn uses(&self, file: &Arc<OpenFile>) -> bool {
         lock(&self.file).as_ref().is_some_and(|own| Arc::ptr_eq(own, file))
     }

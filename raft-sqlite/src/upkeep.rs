@@ -19,8 +19,8 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A database on a host closes after it was not used for this time.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// A host keeps at most one database open for each this many descriptors that the process may have. That
-/// leaves about half of the descriptors to the rest of the process.
+/// The maximum number of open databases on a host is the process's descriptor limit divided by this number.
+/// That leaves about half of the descriptors to the rest of the process.
 const DESCRIPTORS_PER_DATABASE: u64 = 16;
 const OPEN_MAX: usize = 1024;
 
@@ -62,7 +62,7 @@ pub(crate) fn watch(store: &Arc<Store>, file: &Arc<OpenFile>, is_checked: bool) 
     }
 }
 
-/// Closes the databases that were not used for longest, so that a host can open another one.
+/// Closes the least recently used databases, so that a host can open another one.
 pub(crate) fn make_room(share: Share) {
     if share == Share::Whole {
         return;
@@ -116,8 +116,8 @@ fn run() {
             store.rest(false);
         }
         let ends_at = Instant::now() + LOOK_AGAIN;
-        // The database that has waited longest comes first. Each checked block renews the time of its
-        // database, so that a large one cannot keep the others waiting.
+        // The database that has waited longest comes first. Checking a block resets that database's waiting
+        // time, so a large database cannot starve the others.
         open.sort_by_cached_key(|database| lock(&database.next).0);
         let mut block = Vec::new();
         for database in &open {
@@ -131,7 +131,7 @@ fn run() {
 }
 
 impl Database {
-    /// Checks the next block, if one is due. Returns whether it has.
+    /// Checks the next block, if one is due. Returns whether a block was checked.
     fn check_block(&self, block: &mut Vec<u8>) -> bool {
         let (at, page) = *lock(&self.next);
         let now = Instant::now();

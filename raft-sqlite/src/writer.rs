@@ -5,8 +5,8 @@
 //!
 //! - All commands between two commits share one transaction, and each has a savepoint. SQLite rolls back the whole
 //!   transaction if the disk is full, and for `OR ROLLBACK`. The writer then repeats the earlier commands.
-//! - After such a rollback, a command would see this node's latest commit. So it runs again, and all its statements
-//!   after the rollback fail.
+//! - After such a rollback, a command would see this node's latest database commit. So the command runs
+//!   again, and all its statements after the rollback fail.
 //! - A cached statement does not notice a new schema until it runs. So a command that turns out to change the schema
 //!   runs again, without a cache.
 //! - A failed `CREATE VIRTUAL TABLE` leaves its table in the connection, which must then read the schema again.
@@ -42,8 +42,8 @@ const CACHED_STATEMENTS: usize = 256;
 /// After a rollback of the whole transaction, the writer asks the node to commit often during this many
 /// commands. A further rollback then has few commands to repeat.
 const WARY_COMMANDS: u32 = 1000;
-/// The number of commands after which the writer then asks for a commit. To repeat this many commands costs
-/// about as much as a commit.
+/// While `Writer::wary_commands` is above 0, the writer asks for a database commit after this many commands.
+/// Repeating them costs about as much as one commit.
 const SHORT_COMMANDS: usize = 6;
 
 /// Makes the changes of a command or a migration.
@@ -171,7 +171,8 @@ impl Writer {
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
             let migrated = run(connection);
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
-            // A migration may set this, but a restart would forget it.
+            // A migration is allowed to turn `legacy_alter_table` on. It is turned off again here, because a
+            // restarted node would have it off, and all nodes must behave alike.
             connection.set_db_config(SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false)?;
             migrated.and_then(|()| check_foreign_keys(connection))
         });

@@ -14,8 +14,8 @@ use crate::{Error, Store};
 const DEADLINE: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A client of the store, with one operation at a time. Keep it: each shard remembers each clerk that has
-/// written to it.
+/// A client of the store, with one operation at a time. Reuse a clerk instead of creating new ones, because a
+/// shard keeps a row for each clerk that has written to the shard.
 pub struct Clerk {
     store: Store,
     runtime: Arc<dyn Runtime>,

@@ -32,7 +32,7 @@ pub(crate) struct Shards(BTreeMap<usize, Shard>);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Shard {
-    /// The latest assignment that has moved this shard to or from this group.
+    /// The number of the latest assignment that has moved this shard to or from this group.
     number: u64,
     phase: Phase,
     /// A snapshot shares the rows until the shard changes.
@@ -135,7 +135,8 @@ impl Shard {
         let phase = (number == self.number).then_some(self.phase);
         self.phase = match step {
             Step::Freeze if is_new => Phase::Frozen,
-            // Each mover sends all chunks in order, so the shard is complete after a last chunk.
+            // Each mover sends all chunks in order, so the shard is complete once any mover's last chunk
+            // arrives.
             Step::Install(Chunk { rows, next }) if is_new || phase == Some(Phase::Installing) => {
                 Arc::make_mut(&mut self.rows).extend(rows);
                 if next.is_some() { Phase::Installing } else { Phase::Serving }

@@ -16,7 +16,8 @@ pub fn of_manual(documented: &str, server: &str) -> String {
     let (_, rest) = manual.split_once("```nginx\n").expect("the manual has a configuration");
     let (configuration, _) = rest.split_once("```").unwrap();
     assert!(configuration.contains(documented), "{configuration}");
-    // A request for a server that the test has not started must not reach another program.
+    // The manual's configuration has two upstream servers, and the test starts only one. The other address is
+    // replaced by an unused Unix socket, so that no request reaches an unrelated program.
     let unused = ["127.0.0.1:8101", "127.0.0.1:8301"].into_iter().find(|at| *at != documented);
     configuration.replace(unused.unwrap(), "unix:unused:").replace(documented, server)
 }
@@ -43,7 +44,7 @@ impl Nginx {
             skip("nginx is not installed");
             return None;
         };
-        // Another process can take the port before nginx does.
+        // Tries several times, because another process can take the port before nginx binds it.
         let mut errors = String::new();
         for _ in 0..5 {
             let mut nginx = Nginx::spawn(program, http);

@@ -45,7 +45,8 @@ impl Reserved {
 
     fn reserve_block(&mut self) {
         let count = (PORTS.end - PORTS.start) / BLOCK_PORTS;
-        // Each process begins elsewhere, because nodes of an earlier process may still be running.
+        // The first block depends on the process id, because nodes of an earlier process may still be
+        // running.
         let first = match self.blocks.is_empty() {
             true => std::process::id() % count,
             false => (self.unused.end - PORTS.start) / BLOCK_PORTS,
@@ -64,8 +65,8 @@ impl Reserved {
     }
 }
 
-/// A process that another thread is starting holds a copy of each socket for a moment. The shutdown
-/// frees the port in spite of such a copy.
+/// Shuts the listener down instead of only dropping it. If another thread is spawning a child process, the
+/// child briefly holds a copy of each socket. The shutdown frees the port despite that copy.
 fn close(listener: TcpListener) {
     #[cfg(unix)]
     let _ = TcpStream::from(std::os::fd::OwnedFd::from(listener)).shutdown(Shutdown::Both);

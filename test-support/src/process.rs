@@ -111,7 +111,8 @@ impl Process {
         self.end_after(Duration::ZERO)
     }
 
-    /// Like [`Process::end`], for a process that was told to work for this time.
+    /// Like [`Process::end`], but extends the time limit by `work`, the time for which the process was told
+    /// to run.
     #[track_caller]
     pub fn end_after(mut self, work: Duration) -> Ran {
         drop(self.child.stdin.take());

@@ -23,7 +23,7 @@ const NAMES_REMEMBERED_MIN: Duration = Duration::from_secs(30);
 const RETRIES_WITHIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Draws whether `write` is forwarded, and carries it out if so.
+/// Decides at random whether to forward `write`. If so, sends the write and returns `true`.
 pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Write) -> bool {
     let mut random = session.random().fork("forwarding");
     // Over a slow link, a node may time out even though all faults have ended. So a write that must be
@@ -88,7 +88,7 @@ struct Attempts {
     random: Random,
     known: Deduplication,
     may_fail: bool,
-    /// The outcome of each attempt at a node that did not lead, as a name for the summary.
+    /// The outcome of each attempt at a node other than the leader, as the name of a counter in the summary.
     outcomes: Vec<&'static str>,
 }
 

@@ -1,4 +1,4 @@
-//! Queries at which the state machine panics. Each must end with an error, and its node must run on.
+//! Queries that make the state machine panic. Each must fail with an error, and the node must keep running.
 
 use std::panic::resume_unwind;
 

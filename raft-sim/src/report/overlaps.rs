@@ -10,7 +10,8 @@ use crate::checkers::round_number;
 /// The key of the count in [`super::Counts::workload`].
 pub(super) const KEY: &str = "overlapping read rounds";
 
-/// The shortest heartbeat interval of a plan. Within it, at most one round is periodic.
+/// The shortest heartbeat interval of a plan. Within this time, a leader starts at most one periodic
+/// heartbeat round.
 const RECENT: Duration = Duration::from_millis(15);
 
 /// For each leader: its recent rounds that no peer has answered, with their start times.

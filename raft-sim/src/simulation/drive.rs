@@ -46,7 +46,7 @@ impl<M: StateMachine> Run<M> {
         let executor = self.executor.clone();
         let recorder = Arc::clone(&self.recorder);
         let run = Run { executor, recorder, cluster: self.cluster.clone() };
-        // The thread logs to the same subscriber as the caller.
+        // The new thread logs to the same `tracing` subscriber as the calling thread.
         let logs = dispatcher::get_default(Clone::clone);
         let (alive, ended) = channel::<Infallible>();
         let thread = thread::spawn(move || {

@@ -70,7 +70,8 @@ impl Fencing {
         Random::new(seed).fork("work of the leader").chance(SHARE).then(Fencing::default)
     }
 
-    /// Runs the work in `cluster`. Its numbers must exceed those of the clusters of earlier calls.
+    /// Runs the leader's work in `cluster`. Its fencing numbers must exceed those of every cluster that was
+    /// passed to this method before.
     pub(super) fn begin<M: StateMachine>(&self, cluster: &Cluster<M>) {
         let mut numbers = self.numbers();
         numbers.inherited = numbers.greatest();

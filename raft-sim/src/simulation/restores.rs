@@ -102,7 +102,8 @@ impl<M: StateMachine> Restores<M> {
         Some(restores)
     }
 
-    /// Starts three tasks that back up random nodes at random times. The last one uses the network.
+    /// Starts three tasks that back up random nodes at random times. The third task downloads its backup over
+    /// the network.
     fn start_backups(&self, run: &Run<M>, plan: &Plan) {
         let place = self.lineages.len();
         for number in 0..3 {
@@ -277,7 +278,8 @@ impl<M: StateMachine> Restores<M> {
         plan.faults.sort_by_key(|planned| planned.at);
         for setup in &mut plan.setups {
             setup.is_spare = setup.options.core.id != node;
-            // Any version may be in force in the backup, so all nodes need the newest program.
+            // The backup may have any version of the state machine in force, so every node must support the
+            // newest version.
             setup.options.version_max = u32::MAX;
         }
         plan

@@ -18,8 +18,8 @@ use crate::random::Random;
 use crate::workload::subscribers::Subscribers;
 use crate::workload::{Session, Shared, Workload};
 
-/// The time within which all members must apply the whole log, after the last operation of the run.
-/// The time starts again as long as a slow state machine makes progress.
+/// The time within which all members must apply the whole log, after the last operation of the run. The wait
+/// is extended by this time whenever the slowest member has made progress.
 pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 /// How many operations each client does after all faults have ended. Each of them must be answered.

@@ -13,7 +13,7 @@ use crate::event::{CallOutcome, Digest, Event, FAILED, OWN_PROCESS, RequestKind,
 use crate::faults::Planned;
 use crate::trace;
 
-/// Longer descriptions of events are cut.
+/// An event's description is truncated to this many characters.
 const TEXT_CHARS_MAX: usize = 400;
 
 pub(super) struct Record {

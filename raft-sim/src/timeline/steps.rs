@@ -267,8 +267,8 @@ impl<'r> Selection<'r> {
         self.add(self.rows[..before].iter().rposition(leads), "A leader is elected.");
     }
 
-    /// Adds the events in which `nodes` applied the entry with this index, and the origins of their
-    /// states.
+    /// Adds the events in which `nodes` applied the entry with this index, and the restarts and snapshots
+    /// from which these nodes got their states.
     fn applications(&mut self, index: LogIndex, nodes: &BTreeSet<Option<Site>>) {
         let mut first = None;
         for (at, lane, fact) in self.facts() {

@@ -59,7 +59,7 @@ struct Record {
 
 /// How a subscriber behaves.
 struct Habits {
-    /// The client whose network it uses. `None`: it runs in the process of a node.
+    /// The number of the client that the subscriber uses. `None`: the subscriber runs in a node's process.
     client: Option<u64>,
     /// The longest pause after an item.
     pause_max: Duration,
@@ -120,8 +120,8 @@ impl<M: StateMachine> Subscribers<M> {
         }
     }
 
-    /// Reads a stream until it ends, or until the subscriber drops it. `node` is the node in whose
-    /// process it runs.
+    /// Reads a stream until it ends, or until the subscriber drops it. `node` is the node in whose process
+    /// the subscriber runs, or `None` for a subscriber on a client.
     async fn read(
         &self,
         number: usize,
@@ -262,8 +262,8 @@ fn summary<A: serde::Serialize>(update: Update<A>) -> (LogIndex, Digest) {
     (update.index, Digest::of_value(&update.answer))
 }
 
-/// Returns whether `machine` gives this answer. A client gets it in the form of the version in force, and
-/// the process of a node gets it complete.
+/// Returns whether `machine` gives this answer. Two forms are accepted: a subscriber on a client gets the
+/// answer as serialized for the version in force, whereas a subscriber on a node gets it unchanged.
 fn gives<M: StateMachine>(machine: &M, version: u32, query: M::Query, answer: Digest) -> bool {
     let own = machine.query(query);
     Digest::of_value(&own) == answer

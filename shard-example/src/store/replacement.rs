@@ -29,7 +29,8 @@ impl Store {
         found.pop_first().filter(|_| found.is_empty())
     }
 
-    /// Returns the group from whose backup `new` was restored, or `None` if `new` has no shards of another one.
+    /// Returns the group from whose backup `new` was restored, or `None` if `new` serves no shard that is
+    /// assigned to another group.
     pub(super) async fn original_of(
         &self,
         new: GroupId,

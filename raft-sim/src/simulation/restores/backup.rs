@@ -46,7 +46,7 @@ pub(super) struct Backup {
     pub(super) commit: LogIndex,
     /// A byte of the log that is damaged before the recovery: the file, and the offset.
     damage: Option<(PathBuf, usize)>,
-    /// How often the operator runs the recovery before the node starts.
+    /// How many times the operator runs the recovery before the node starts.
     recoveries: u32,
 }
 
@@ -116,7 +116,8 @@ impl Backup {
         }
     }
 
-    /// Checks that the `copy` on `target` has the entries of the node's `status` from before the copy.
+    /// Checks that the backup `copy`, which is on the disk `target`, contains all entries that were committed
+    /// and durable according to `status`. `status` is the node's status from before the backup.
     fn checked<M: StateMachine>(
         cluster: &Cluster<M>,
         node: NodeId,
@@ -152,8 +153,8 @@ impl Backup {
         self.snapshot.min(self.last.index)
     }
 
-    /// Returns this backup with damage in its log, whose loss the operator accepts. Returns `None` if
-    /// the library finds no usable data then.
+    /// Returns a copy of this backup with one damaged byte in its log. The operator accepts the resulting
+    /// loss of entries. Returns `None` if the library finds no usable data in the damaged copy.
     pub(super) fn with_damaged_log(&self, random: &mut Random) -> Option<Backup> {
         let log = Path::new(DATA).join("log");
         let segments: Vec<_> = self.files.iter().filter(|(it, _)| it.starts_with(&log)).collect();

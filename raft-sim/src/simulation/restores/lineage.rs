@@ -30,7 +30,7 @@ struct Entry {
     /// The index in the log. A recovery can cut entries off the log while a database keeps their effects. All
     /// such entries get the last index that the log had at that recovery.
     at: LogIndex,
-    /// The index to which this entry jumps ahead, if it begins a restored cluster.
+    /// If this entry begins a restored cluster: the value to which `Context::index` jumps at this entry.
     skips_to: Option<LogIndex>,
 }
 
