@@ -173,8 +173,8 @@ pub trait TransportFactory: Send + Sync + 'static {
     /// Returns a transport for the node with this identity, which [`Connector::identify`] then finds at the
     /// node's address. The transport must exchange packets only within the cluster of the identity.
     ///
-    /// An automatic start calls this method twice. The first identity has a placeholder for the cluster. The node
-    /// shuts that transport down when it has found its cluster.
+    /// An automatic start calls this method twice. In the first call, the identity has a placeholder as its
+    /// cluster id. The node shuts the first transport down once it has found its cluster.
     ///
     /// # Errors
     /// The node cannot accept connections. It then does not start.
@@ -242,9 +242,9 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// Returns what the node is waiting for, if it has no data yet. The transport then accepts only connections
-    /// that ask for the node's placeholder cluster id. It refuses all others, and gives this text as the
-    /// reason.
+    /// If the node has no data yet, returns a text that says what the node is waiting for. The transport then
+    /// accepts only connections that ask for the node's placeholder cluster id. It refuses all others, and
+    /// gives this text as the reason.
     #[doc(hidden)]
     fn waits_for(&self) -> Option<String> {
         None

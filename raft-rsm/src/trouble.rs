@@ -5,7 +5,8 @@ use std::fmt;
 
 use crate::Status;
 
-/// A reason why a replica needs attention. Its text lacks a subject, as in "knows no leader".
+/// A reason why a replica needs attention. Its `Display` text is a phrase without a subject, such as "knows
+/// no leader", to be printed after the name of the replica.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Trouble {
     /// The replica is stopping, or has stopped.
@@ -46,7 +47,8 @@ impl Trouble {
         all.into_iter().flatten()
     }
 
-    /// Returns the code with which a readiness probe fails, or `None` if the replica still serves.
+    /// Returns the code with which a readiness probe fails, or `None` if the replica can serve requests
+    /// despite this trouble.
     #[must_use]
     pub fn unready_code(self) -> Option<&'static str> {
         match self {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 const PROGRAM_FILES: usize = 32;
 /// The number of descriptors that are reserved for each node, for its storage and its peers.
 const NODE_FILES: usize = 48;
-/// The number of connections that each port may always have.
+/// The number of connections that each port is allowed even when the budget is used up.
 pub(super) const CONNECTIONS_MIN: usize = 8;
 /// The lowest limit on open files with which a node starts.
 pub(crate) const OPEN_FILES_MIN: usize = 64;

@@ -136,8 +136,9 @@ impl MemoryNetwork {
         lock(&self.shared.state).faults = faults;
     }
 
-    /// Splits the nodes into groups. A node reaches only the nodes of its own group. A node that is
-    /// in no group reaches no other node. The new groups replace all earlier partitions and cuts.
+    /// Partitions the network. Each item of `groups` lists the nodes on one side of the partition. A node
+    /// reaches only the nodes of its own group. A node that is in no group reaches no other node. The new
+    /// groups replace all earlier partitions and cuts.
     pub fn partition(&self, groups: &[&[NodeId]]) {
         let mut state = lock(&self.shared.state);
         let group_of = |id: &NodeId| groups.iter().position(|group| group.contains(id));

@@ -96,16 +96,16 @@ pub struct TcpLimits {
     /// the server stops reading from the connection. A client applies the limit to requests that
     /// are not written yet. One request is always allowed, whatever its length.
     pub requests_inflight_bytes_max: usize,
-    /// The maximum total size of the answers that wait for one client to read them, in bytes.
-    /// Beyond it, the client's requests end without an answer.
+    /// The maximum total size of the answers that wait for one client to read them, in bytes. An answer that
+    /// would exceed this limit is dropped, and its request ends without an answer.
     pub answers_bytes_max: usize,
-    /// How long a connection attempt may take. The attempt also waits up to this time for the look-up
-    /// of a host name. If the look-up takes longer, a later attempt uses its result. A shutdown
-    /// waits up to this time for clients to receive their pending answers.
+    /// The timeout for a connection attempt. The attempt also waits up to this time for the look-up of a host
+    /// name. If the look-up takes longer, a later attempt uses its result. A shutdown waits up to this time
+    /// for clients to receive their pending answers.
     pub connect_timeout: Duration,
-    /// How long a handshake may take.
+    /// The timeout for a handshake.
     pub handshake_timeout: Duration,
-    /// How long a write may make no progress before the connection is closed. Keep-alive frames from the
+    /// The connection is closed if a write makes no progress for this long. Keep-alive frames from the
     /// receiving peer count as progress.
     pub write_timeout: Duration,
     /// The interval at which each side of a connection sends a keep-alive frame. Between a client and a node, a

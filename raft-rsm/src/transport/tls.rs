@@ -175,7 +175,7 @@ impl Tls {
         Tls { roles: Arc::new(roles), ..self }
     }
 
-    /// Reads the files at once, for example after a signal.
+    /// Reads the files immediately, for example when the process receives a Unix signal.
     ///
     /// # Errors
     /// As for [`Tls::open`], or a changed file fails a test handshake that this side performs with itself. The
@@ -197,7 +197,7 @@ impl Tls {
     /// [`Tls::server_config`]. Repeat the call on long connections, to notice a revocation.
     ///
     /// # Errors
-    /// The certificate is not valid now, belongs to another cluster, or has no role.
+    /// The certificate is not currently valid, belongs to another cluster, or has no role.
     pub fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Result<Principal, TlsError> {
         let current = self.current();
         let client = current

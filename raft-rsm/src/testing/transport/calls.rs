@@ -13,7 +13,8 @@ use super::{Network, ONE, THREE, TWO};
 use crate::ClusterId;
 use crate::transport::CallError;
 
-/// The deadline of calls that cannot succeed. A connector may try until then.
+/// The deadline for calls that cannot succeed. It is short, because a connector is allowed to keep trying
+/// until the deadline.
 pub(super) const SHORT: Duration = Duration::from_millis(50);
 
 pub(super) fn a_request_is_answered(network: &dyn Network) {

@@ -160,11 +160,11 @@ pub(super) fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
         }
         let before = harness.disconnected(TWO).len();
         one.set_peers(&others);
-        // A transport without connections has none to report.
+        // Ignore a timeout here, because a transport without connections reports no disconnection.
         holds_within(network.patience() / 10, || harness.disconnected(TWO).len() > before);
         let late = ways.map(|(from, to)| harness.send(vote(from, to, 100 + round)));
-        // These packets leave later and travel equally long. Once node 3 has them, the late ones would
-        // have arrived too.
+        // The packets to node 3 are sent after those in `late`, and take equally long. So once node 3 has
+        // received its packets, those in `late` would have arrived too, unless they were dropped.
         [ONE, TWO].into_iter().for_each(|from| harness.deliver(vote(from, THREE, round)));
         for packet in late {
             let from = packet.from();

@@ -21,7 +21,7 @@ pub(super) struct Harness {
     peers: Vec<Member>,
     pub(super) connector: Arc<dyn Connector>,
     tasks: Tasks,
-    /// Each packet that was sent, once. Any of them may arrive late, or several times.
+    /// All packets that were sent, without duplicates. Any of them may arrive late, or several times.
     sent: Mutex<Vec<Packet>>,
 }
 
@@ -241,7 +241,7 @@ impl Harness {
         self.wait_until(&format!("no packet of node {from} reaches node {to}"), || {
             let arrived = self.state(to).packets[seen..].to_vec();
             seen += arrived.len();
-            // The packets may have megabytes, so the message does not show them.
+            // A packet can be megabytes long, so the panic message does not print it.
             let was_sent = |packet| lock(&self.sent).contains(packet);
             assert!(arrived.iter().all(was_sent), "a packet has changed on its way to node {to}");
             looks += 1;

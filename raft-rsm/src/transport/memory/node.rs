@@ -107,7 +107,8 @@ impl Transport for MemoryTransport {
         let Some(node) = lock(&self.running).take() else { return };
         *lock(&node.is_open) = false;
         let mut state = lock(&self.shared.state);
-        // The node may have been started again, with another transport. Its new entry must stay.
+        // The node may have been started again, with another transport. In that case, the entry in
+        // `state.nodes` belongs to the new transport, and must stay.
         if state.nodes.get(&self.id).is_none_or(|current| current.start != node.start) {
             return;
         }

@@ -35,8 +35,8 @@ const HANDSHAKES_PART: usize = 8;
 /// How long a [`PacedListener`] waits before each accept while descriptors are scarce.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 
-/// The open connections that this node has accepted. Each one has a serial number, in the order in
-/// which the node has accepted or admitted them.
+/// The open connections that this node has accepted. A connection gets a serial number when its handshake
+/// begins, and a new one when [`admit`] admits it as a client or peer.
 pub(crate) struct Accepted {
     /// Counts the handshakes and the clients. It does not count the peers, because they use the descriptors
     /// that the budget reserves for the node itself.
@@ -137,7 +137,8 @@ impl Accepted {
     }
 
     /// Groups the pending handshakes by IP address and by how far they have got, and closes the oldest one in
-    /// the largest group. So a source that floods the node with stalled handshakes evicts only its own.
+    /// the largest group. So a machine that floods the node with stalled handshakes evicts only its own
+    /// handshakes.
     fn close_stalled_handshake(&mut self, spared: &Arc<Connection>, context: &Context) {
         let mut groups = BTreeMap::new();
         let others = self.handshakes.iter().filter(|(_, (other, _))| !Arc::ptr_eq(other, spared));

@@ -128,8 +128,9 @@ impl AddressBook {
         self.nodes().into_iter().find(|id| self.addresses(*id).first() == Some(&address))
     }
 
-    /// Returns the addresses to try for a node: first the learned one, then the given one. The order
-    /// is reversed if all given addresses differ from the learned ones: see `moved.rs`.
+    /// Returns the addresses to try for a node: first the learned one, then the given one. The order is
+    /// reversed if the whole cluster seems to have moved, that is, if the two addresses differ for every node
+    /// that has both: see `moved.rs`.
     pub(crate) fn addresses(&self, id: NodeId) -> Vec<&str> {
         let learned = self.learned.get(&id).map(String::as_str);
         let given = self.given.address(id).filter(|given| learned != Some(given));

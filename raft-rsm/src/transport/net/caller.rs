@@ -275,7 +275,8 @@ impl Caller {
         Err(self.refused(Some(to), denied, reason))
     }
 
-    /// Dials an address that may lead to another node each time, until the node `to` answers.
+    /// Dials `address` repeatedly until the node `to` answers. The address may belong to a load balancer, so
+    /// each dial can reach a different node.
     async fn dial_until_found(&self, to: NodeId, address: &str) -> Option<Dialled> {
         // The text of each refusal names the node that has answered. So the size of this set is the number of
         // different nodes that the dials have reached.

@@ -217,7 +217,8 @@ impl Calls {
         OnDrop(move || calls.close("the connection was closed"))
     }
 
-    /// Queues a request. The caller must poll [`Call::outcome`] at once.
+    /// Queues a request. The caller must poll [`Call::outcome`] at once, because that poll may have to start
+    /// the shared alarm.
     pub(crate) fn begin(self: &Arc<Self>, request: Bytes) -> Result<Call, BeginError> {
         let bytes = request.len();
         // The frame also contains the id of the call.
@@ -253,7 +254,8 @@ impl Calls {
         let woken = self.waiting.add();
         drop(state);
         // A woken caller may give up without sending a request, and the callers behind it would then go on
-        // waiting. So each caller that stops waiting wakes the next one, if there is room for both.
+        // waiting. So each caller that stops waiting wakes the next caller, if the connection has room for a
+        // request from each of the two.
         let wake_next = OnDrop(move || self.offer_room(1));
         Some(Box::pin(async move {
             let has_room = woken.await.is_ok();
@@ -337,8 +339,8 @@ impl Calls {
         state.open == 0
     }
 
-    /// Refuses later calls if no call is open and none began since the last check. Returns whether
-    /// it did so. The writer then ends the connection.
+    /// Marks the connection as closed and returns true if it is unused: no call is open, and none has begun
+    /// since this method last ran. The writer then ends the connection.
     fn close_if_unused(&self) -> bool {
         let mut state = self.state();
         let is_unused = !std::mem::take(&mut state.used) && state.open == 0;

@@ -81,9 +81,9 @@ impl Connection {
         self.is_outdated.load(Ordering::Relaxed)
     }
 
-    /// Checks that the other side is `node`. Both its certificate and the principal passed to
-    /// `Streams::accept_as` must say so, as far as they exist. Call this only after the first frame has
-    /// arrived, because only then is the TLS handshake complete.
+    /// Checks that the other side is `node`. Its certificate, if any, must identify `node`, and so must the
+    /// principal passed to `Streams::accept_as`, if any. Call this only after the first frame has arrived,
+    /// because only then is the TLS handshake complete.
     pub(crate) fn authenticate_node(&self, node: NodeId) -> Result<(), Denial> {
         if let Some(named) = self.socket.stream.principal().filter(|it| it.node != Some(node)) {
             let name = Quoted(&named.name);

@@ -139,7 +139,7 @@ impl Context {
         running.connections.iter().filter_map(Weak::upgrade).for_each(|open| open.close());
     }
 
-    /// Logs that a connection or a request was denied, unless the same was logged recently.
+    /// Logs that a connection or a request was denied, unless a similar denial was logged recently.
     pub(crate) fn report(&self, denial: &Denial, from: Option<SocketAddr>) {
         match &self.tls {
             Some(tls) => tls.report(denial, from),

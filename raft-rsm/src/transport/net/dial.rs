@@ -113,7 +113,8 @@ async fn dial_with(
     let Some(streams) = context.network.streams() else {
         return dial_host(tls, context, address, hello).await;
     };
-    // The application may need a handshake of its own to open a stream, so it gets time for that too.
+    // The application may need a handshake of its own to open a stream, so the timeout also includes
+    // `handshake_timeout`.
     let timeout = context.limits.connect_timeout.saturating_add(context.limits.handshake_timeout);
     let socket = context.connect(timeout, streams.dial(address)).await;
     let socket = socket.map_err(|error| DialError::unreachable(address, &error))?;

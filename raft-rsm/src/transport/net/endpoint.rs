@@ -142,8 +142,8 @@ impl Endpoint {
 
     /// Closes all connections, and waits for their tasks.
     ///
-    /// The clients are first asked to leave, and get a moment to do so. If the node closed their
-    /// connections at once, they could not know whether their last requests have arrived.
+    /// The clients are first asked to leave, and get a moment to do so. If the node closed the connections at
+    /// once, a client could not know whether its last requests had arrived.
     pub(crate) async fn shutdown(&self) {
         let Context { runtime, limits, tasks_ended, .. } = &*self.context;
         // The tasks that write to the peers may run on this thread. The yield lets them send the node's last
@@ -274,7 +274,8 @@ impl Endpoint {
         self.context.spawn("net-out", Arc::clone(link).run(Arc::clone(self)));
     }
 
-    /// Removes a link that is no longer needed. If it is needed again, keeps it and returns false.
+    /// Removes a link that is no longer needed. If the link has become needed again since the caller checked,
+    /// keeps it and returns false.
     pub(crate) fn remove_link(&self, link: &Arc<Link>) -> bool {
         let mut links = self.write_links();
         if link.is_wanted() {

@@ -21,7 +21,7 @@ pub(crate) const HOST_PROTOCOL_VERSION: u16 = 1001;
 /// The maximum length of a frame's body before the handshake is complete, in bytes.
 pub(crate) const HANDSHAKE_BODY_BYTES_MAX: usize = 1 << 10;
 
-/// The length of a hello without its version and address, in bytes.
+/// The length of a hello without its protocol version and address, in bytes.
 const HELLO_BYTES: usize = 35;
 
 /// The length of an answer without its text, in bytes.
@@ -225,7 +225,7 @@ impl HelloAnswer {
         out.put_slice(&reason.as_bytes()[..reason.len().min(REASON_BYTES_MAX)]);
     }
 
-    /// Decodes an answer. Its format is the same in all versions.
+    /// Decodes an answer. Its format is the same in all protocol versions.
     pub(crate) fn decode(mut body: Bytes) -> Result<HelloAnswer, NoHandshake> {
         if body.len() < ANSWER_BYTES || body.len() > ANSWER_BYTES + REASON_BYTES_MAX {
             return Err(NoHandshake);

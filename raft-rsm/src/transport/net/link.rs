@@ -64,7 +64,7 @@ impl State {
 
 impl Link {
     /// Creates a link. `given` is the peer's address in `TcpOptions::peers`. If it is `None`, the caller must
-    /// set another address before [`Link::run`] starts.
+    /// provide an address through `list` or `accepted` before [`Link::run`] starts.
     pub(crate) fn new(peer: NodeId, given: Option<&str>, context: Arc<Context>) -> Arc<Link> {
         let limits = &context.limits;
         let queue = BatchQueue::new(limits.queue_packets_max, limits.queue_bytes_max);

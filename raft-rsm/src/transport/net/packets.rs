@@ -17,7 +17,7 @@ use crate::identity::GroupId;
 use crate::transport::Packet;
 
 /// If this many bytes arrive without completing a frame, the frame contains entries or a chunk of a snapshot.
-/// Only a leader sends such frames.
+/// Only a leader sends such frames, so the peer's last heartbeat can be delivered again.
 const LONG_FRAME_BYTES: usize = 1024;
 
 /// The shortest time between two deliveries of the same heartbeat. It equals the default heartbeat interval.

@@ -265,9 +265,9 @@ impl Requests {
         let bytes = ANSWER_OVERHEAD_BYTES + answer.as_ref().map_or(0, Bytes::len);
         if push(answer, bytes) == Err(PushError::Full) {
             self.context.counters.dropped_answers.add(1);
-            // The queue has no room for the answer, so tell the client that this request has none. That short
-            // frame almost always fits, so the connection stays open for the client's other requests. If the
-            // client reads no answers at all, the write timeout closes its connection.
+            // The queue has no room for the answer, so tell the client that this request ends without an
+            // answer. That short frame almost always fits, so the connection stays open for the client's
+            // other requests. If the client reads no answers at all, the write timeout closes its connection.
             if push(None, 0) == Err(PushError::Full) {
                 self.close();
             }

@@ -35,7 +35,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 /// not have noticed yet that the connected process is dead, and that the refused one is its successor.
 const REFUSALS_MIN: u32 = 6;
 
-/// The maximum length of the list of known clones, and of each peer's list of refused runs.
+/// The maximum number of run ids in `State::clones`, and in each `Holder::refused`.
 const RUNS_MAX: usize = 64;
 
 /// The first byte of a keep-alive frame that carries a run id.

@@ -27,13 +27,13 @@ pub(crate) trait Security: Send + Sync {
     /// connection.
     fn cipher(&self, dialled: Option<&str>) -> io::Result<Box<dyn Cipher>>;
 
-    /// Fails if peers would refuse this certificate, no matter which authorities they trust.
+    /// Fails if peers would refuse this side's own certificate, no matter which authorities they trust.
     fn check_for_peers(&self) -> Result<(), String>;
 
     /// Fails if the host in `address` is not a name or an IP address that a certificate could contain.
     fn check_address(&self, address: &str) -> Result<(), Denial>;
 
-    /// Records that `node` uses this certificate at `address`. Fails if its peers will refuse it.
+    /// Records that this side is `node`, at `address`. Fails if the node's peers will refuse its certificate.
     fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial>;
 
     /// Counts a denial without logging it.

@@ -62,7 +62,7 @@ pub(crate) trait ByteStream: Send + Sync {
         None
     }
 
-    /// Returns the other side, if the application has authenticated it.
+    /// Returns the client or node on the other side, if the application has authenticated it.
     fn principal(&self) -> Option<&Principal> {
         None
     }

@@ -63,10 +63,10 @@ impl Target {
 
     /// Handles a new peer list that contains this peer. Returns whether to dial the peer again.
     ///
-    /// If `address` is empty, the address from the previous list stays. If `address` differs from
-    /// that one, it counts as more recent than the address that the peer has reported, and is
-    /// dialled first. If the list contains an `incarnation`, an address that another incarnation
-    /// has reported is forgotten.
+    /// If `address` is empty, the address from the previous list stays. If `address` differs from the
+    /// previous address, it counts as more recent than the address that the peer has reported, and is dialled
+    /// first. If the list contains an `incarnation`, an address that another incarnation has reported is
+    /// forgotten.
     pub(crate) fn list(&mut self, address: &str, incarnation: Option<Incarnation>) -> bool {
         self.change(|target| {
             target.is_listed = true;

@@ -23,8 +23,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 #[derive(PartialEq)]
 pub(crate) enum KeepAlive {
     /// At every interval, even if the connection is busy. On a link to a peer, the peer sends nothing but
-    /// replies to keep-alive frames. Without these frames, this side would receive nothing, and its read would
-    /// time out.
+    /// replies to keep-alive frames. If this side sent no keep-alive frames, it would receive nothing, and
+    /// its read would time out.
     Always,
     /// Only if the writer has sent nothing else for the interval `TcpLimits::keep_alive`.
     WhenIdle,

@@ -67,7 +67,8 @@ impl TlsConnection {
 
     /// Moves data from `plain` into new records, and returns its length.
     fn take_plain(&mut self, plain: &mut impl Buf) -> io::Result<usize> {
-        // rustls takes at most 64 KiB at once. After an error, it refuses even an empty write.
+        // Return early if there is no data, because after an error rustls refuses even an empty write. The
+        // write below takes at most 64 KiB at once.
         if !plain.has_remaining() {
             return Ok(0);
         }
@@ -99,8 +100,8 @@ impl TlsConnection {
         self.credentials.verify(self.chain(), self.dialled.as_ref())
     }
 
-    /// Verifies the certificate again: rustls skips this for a resumed session, and the files may have
-    /// changed during the handshake.
+    /// Verifies the certificate again: rustls skips the verification for a resumed TLS session, and the files
+    /// may have changed during the handshake.
     fn end_handshake(&mut self) -> Result<(), Denial> {
         if self.rustls.handshake_kind() == Some(HandshakeKind::Resumed) {
             lock(&self.tls.shared.status).resumed += 1;

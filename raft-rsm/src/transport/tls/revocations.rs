@@ -17,10 +17,12 @@ pub(super) struct Issuers {
     pub(super) known: BTreeSet<Vec<u8>>,
     /// Other authorities. They may be the intermediate authorities of other nodes or of clients.
     pub(super) unknown: BTreeSet<Vec<u8>>,
-    /// Names that are shared by several known authorities, of which only some have signed the list.
+    /// Names that several known authorities share, where the revocation list issued under that name verifies
+    /// with only some of their keys.
     pub(super) ambiguous: BTreeSet<Vec<u8>>,
-    /// The unknown or unusable authorities whose lists cannot be verified because of an unsupported key or
-    /// signature algorithm, each with the reason.
+    /// The authorities whose revocation lists cannot be verified, each with the reason. Either the
+    /// authority's key is unsupported, or the authority is unknown and its list has an unsupported signature
+    /// algorithm.
     pub(super) unverifiable: BTreeMap<Vec<u8>, String>,
 }
 
@@ -97,8 +99,8 @@ impl Issuers {
             ));
         }
         // Refuse a new list if it cannot be verified and its authority is unknown. That authority may be an
-        // intermediate one, whose clients can connect now. With such a list, webpki would refuse all their
-        // certificates.
+        // intermediate one that has issued the certificates of current clients. If the list took effect,
+        // webpki would refuse all those certificates.
         let is_new = |name| self.unknown.contains(name) && !earlier.unverifiable.contains_key(name);
         if let Some((_, problem)) = self.unverifiable.iter().find(|(name, _)| is_new(*name)) {
             return Err(problem.clone());

@@ -81,8 +81,9 @@ impl Credentials {
     ) -> Result<(), Denial> {
         self.compare(old, Side::Dialling)?;
         let Some(Owner { node, host }) = owner else { return Ok(()) };
-        // The new certificate must match the node's host name only if the old one does. Others may dial the
-        // node by a different name than the one in its own list of nodes.
+        // The new certificate must match the node's host name only if the old one does. Requiring a match in
+        // all cases could refuse a working certificate, because peers might dial the node by a different host
+        // name than the one in the node's own options.
         self.compare(old, Side::Accepting(host.as_ref().filter(|host| old.names(host))))?;
         if certificate::check_node(&old.chain, &old.clusters, *node).is_err() {
             return Ok(());
@@ -91,7 +92,8 @@ impl Credentials {
         certificate::check_node(&self.chain, clusters, *node)
     }
 
-    /// Fails if these credentials fail the trial on `side`, unless that is no worse than with the `old` ones.
+    /// Fails if these credentials fail the trial on `side`, unless the failure is no worse than the result
+    /// for `old`, for example because `old` fails for the same cause.
     fn compare(&self, old: &Credentials, side: Side<'_>) -> Result<(), Denial> {
         let Err(Failure { denial, .. }) = self.trial(side) else { return Ok(()) };
         let is_renewed = self.chain != old.chain;
@@ -101,8 +103,8 @@ impl Credentials {
             (_, Cause::Revoked) if !is_renewed => true,
             // The old certificate has expired, and its replacement has an authority that is not in `ca.crt`.
             // Accept the replacement, because a client's `ca.crt` need not contain the client's own
-            // authority. The old certificate may have had the same error, hidden because rustls reports an
-            // expiry first.
+            // authority. The old certificate's authority may have been missing from `ca.crt` too. The trial
+            // cannot show that, because rustls reports an expiry first.
             (Some(Cause::Expired), Cause::Authority) => is_renewed,
             (before, now) => before == Some(now),
         };

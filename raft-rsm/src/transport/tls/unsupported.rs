@@ -155,7 +155,7 @@ pub(super) fn in_chain(
         if authorities.iter().any(|other| is_issuer(&other)) {
             return None;
         }
-        // The signature and the extensions of a root do not matter.
+        // Stop at a self-signed root certificate, because its signature and extensions are never verified.
         certificate = issuers().find(|issuer| issuer.subject != issuer.issuer)?;
         name = format!("the intermediate certificate {authority}");
     }

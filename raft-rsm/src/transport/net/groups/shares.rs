@@ -24,7 +24,7 @@ pub(in crate::transport::net) struct Shares {
 
 impl Shares {
     /// Counts a request of `bytes`. Returns false, and does not count it, if it exceeds the share of its
-    /// group. A group without any request in progress always gets one.
+    /// group. A request is always accepted if its group has no other request in progress.
     pub(in crate::transport::net) fn take(
         &mut self,
         group: GroupId,

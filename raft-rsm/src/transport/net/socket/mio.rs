@@ -18,8 +18,8 @@ const TURN_BYTES: usize = 256 << 10;
 /// Each read or write counts as at least this many bytes, to account for the cost of the system call.
 const CALL_BYTES: usize = 8 << 10;
 
-/// With epoll, a short read shows that no data is left. Other systems may report further data only
-/// after a read that would block.
+/// With epoll, a short read shows that no data is left. On other systems, the next readiness event might not
+/// come until a read has returned `WouldBlock`.
 const SHORT_READ_DRAINS: bool = cfg!(any(target_os = "linux", target_os = "android"));
 
 pub(super) fn listen(

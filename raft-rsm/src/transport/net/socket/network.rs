@@ -26,7 +26,7 @@ pub(crate) enum Network {
 
 /// An event loop that is created at its first use. Its creation needs descriptors and can fail, but the
 /// constructor of a connector cannot return an error. So the connector's first request creates the loop, and
-/// reports a failure.
+/// returns the error if the creation fails.
 pub(crate) struct LazyLoop {
     threads: Arc<dyn Runtime>,
     created: Mutex<Option<EventLoop>>,

@@ -28,12 +28,12 @@ const DIAL_PANICKED: &str = "the function that dials has panicked; if it uses to
 /// Lets the library use the connections of your application, instead of a TCP port of its own. The
 /// [guide](crate::guide::embedding) has examples for axum and tonic.
 ///
-/// You provide a function that dials, and pass each connection that you have accepted to
-/// [`Streams::accept`]. The library does everything else as on its own port. Give a clone to
+/// You provide a function that dials, and pass each connection that you have accepted to [`Streams::accept`].
+/// The library does everything else as on its own port. Give a clone to
 /// [`ServeOptions::streams`](crate::ServeOptions::streams),
 /// [`HostOptions::streams`](crate::host::HostOptions::streams) or
-/// [`ConnectOptions::streams`](crate::ConnectOptions::streams). One value serves one node or host at a
-/// time, and any number of clients.
+/// [`ConnectOptions::streams`](crate::ConnectOptions::streams). A `Streams` and its clones serve one node or
+/// host at a time, and any number of clients.
 ///
 /// A stream implements [`AsyncRead`] and [`AsyncWrite`] from the `futures` crate. To adapt a tokio stream, use
 /// `compat` from `tokio-util`. The suite [`crate::testing::streams`] checks these rules:
