@@ -20,7 +20,7 @@ use crate::{Database, Principal, versions};
 /// Commands, responses, queries and answers are serialized by postcard, which is not
 /// self-describing. A new version of the machine may add fields that are marked with
 /// [`Since`](crate::Since), and enum variants at the end. It must not remove, reorder or retype
-/// anything. It declares its number in [`StateMachine::version`].
+/// anything. The machine declares its version number in [`StateMachine::version`].
 ///
 /// Only four methods are required. Each of the others has a default.
 ///
@@ -44,10 +44,10 @@ pub trait StateMachine: Send + 'static {
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The command result: the value that [`StateMachine::apply`] returns.
     ///
-    /// The nodes compare serialized responses ([`crate::Options::divergence_check_entries`]), so
-    /// these must be the same on all nodes. A response must not contain a `HashMap`. Nodes that
-    /// serialize the response to the same command differently count as diverged. Fields that are
-    /// marked with [`Since`](crate::Since) count only once their version is in force.
+    /// The nodes compare serialized responses ([`crate::Options::divergence_check_entries`]), so the bytes
+    /// must be the same on all nodes. A response must not contain a `HashMap`. Nodes that serialize the
+    /// response to the same command differently count as diverged. Fields that are marked with
+    /// [`Since`](crate::Since) are compared only after their version has come into force.
     #[doc(alias = "command result")]
     type Response: Serialize + DeserializeOwned + Send + 'static;
     /// A question about the state.
@@ -107,8 +107,9 @@ pub trait StateMachine: Send + 'static {
     /// also writes such entries while it waits: one every 1 to 5 seconds, and up to ten per second
     /// after a change of leader or the return of a follower.
     ///
-    /// A deadline never passes early. It passes late by the time without a leader. If all nodes
-    /// restart, or the new leader was down or cut off, the time since the last entry is lost too.
+    /// A deadline never passes early. Log time stands still while the cluster has no leader, so each such
+    /// period delays the deadline. If all nodes restart, or the new leader was down or cut off, the time
+    /// since the last entry is not counted either.
     fn due(&self) -> Option<Duration> {
         None
     }
@@ -119,7 +120,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// `time` is this node's estimate of the current log time. It is at least the [`Context::time`]
     /// of the last entry, and advances between entries. It differs between nodes and can go back. So
-    /// use it only to show times, and leave it to [`StateMachine::advance`] to end things.
+    /// use it only to show times, and leave it to [`StateMachine::advance`] to remove expired items.
     fn query_with_time(&self, query: Self::Query, time: Duration) -> Self::Answer {
         let _ = time;
         self.query(query)
@@ -129,9 +130,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns the name of the service, such as `"inventory"`. Default: `None`. Never change the name.
     ///
-    /// A client names its service in each command and query. A node of a service with another name
-    /// refuses them with [`crate::ClientError::Refused`]. If one side has no name, or runs release 0.1.1
-    /// or older, the node applies every command whose bytes it can decode. The requests of operators
+    /// A client sends its service name with each command and query. A node with a different service name
+    /// refuses these requests with [`crate::ClientError::Refused`]. If one side has no name, or runs release
+    /// 0.1.1 or older, the node applies every command whose bytes it can decode. The requests of operators
     /// work with any service.
     #[must_use]
     fn service_name() -> Option<&'static str>
@@ -160,9 +161,10 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The node calls the function after it has checked the client's role, and before
     /// [`StateMachine::admission`], whose rules apply here too. Commands from the node's own process
-    /// ([`crate::Raft::propose`]) have no client and skip this check. For a command that a node
-    /// [forwards](crate::Forwarding::for_client), the function gets the original client, on that node
-    /// and on the leader. By default, the function accepts every command, so only the role is checked.
+    /// ([`crate::Raft::propose`]) have no client and skip this check. If a node
+    /// [forwards](crate::Forwarding::for_client) a command, the function gets the original client, both on
+    /// the forwarding node and on the leader. By default, the function accepts every command, so only the
+    /// role is checked.
     fn authorization(&self) -> Authorization<Self::Command> {
         Arc::new(|_, _| Ok(()))
     }
@@ -207,8 +209,9 @@ pub trait StateMachine: Send + 'static {
     ///
     /// Every node calls this method at the entry that puts the version in force, before
     /// [`StateMachine::advance`]. It does so once for each version from 2 on, in ascending order, and
-    /// [`Context::version`] returns that version. A new cluster also begins with version 1. The method
-    /// must be as deterministic as [`StateMachine::apply`], and commands wait until it returns.
+    /// [`Context::version`] returns that version. A new cluster begins with version 1 too, so it runs all
+    /// migrations. The method must be as deterministic as [`StateMachine::apply`], and commands wait until it
+    /// returns.
     fn migrate(&mut self, context: &Context) {
         let _ = context;
     }
@@ -229,8 +232,8 @@ pub trait StateMachine: Send + 'static {
     /// memory.
     ///
     /// [`StateMachine::database`] supersedes both methods. They remain for a machine that opens a database
-    /// by itself, outside of the data directory. The node never asks such a machine to commit between two
-    /// saves.
+    /// by itself, outside of the data directory. The node never asks such a machine for a database commit
+    /// between two saves.
     ///
     /// A *bookmark* names the last entry that the saved state contains, and holds the sessions at
     /// that entry. The node calls this method once, when it starts. It then applies only the entries
@@ -242,14 +245,15 @@ pub trait StateMachine: Send + 'static {
 
     /// For a machine with a database of its own: makes the state durable, in one atomic step with
     /// `bookmark`. After a restart, the database must have exactly the state of the last save,
-    /// without any later change. Only if [`StateMachine::restore`] was called since, the database may
-    /// be new instead. [`StateMachine::database`] supersedes this method.
+    /// without any later change. There is one exception: if [`StateMachine::restore`] was called after that
+    /// save, the database is allowed to be new (empty) instead. [`StateMachine::database`] supersedes this
+    /// method.
     ///
     /// The node calls this method instead of taking a snapshot
     /// ([`crate::Options::snapshot_log_bytes`]), and then compacts its log. It takes a snapshot only
     /// for a follower, for [`crate::Raft::snapshot`], or during the upgrade that adds the database.
-    /// It always does so directly after a save, so a read transaction of the database can serve as
-    /// the [`SnapshotView`]. Further saves may happen while the node writes the view.
+    /// A snapshot always directly follows a save, so a read transaction of the database can serve as the
+    /// [`SnapshotView`]. Further saves may happen while the node writes the view.
     ///
     /// # Errors
     /// The database has failed. The node stops. The default implementation always fails.
@@ -292,8 +296,8 @@ pub trait StateMachine: Send + 'static {
     /// responses ([`crate::Options::divergence_check_entries`]), and so find a difference that no response
     /// shows. Default: `None`.
     ///
-    /// Commands wait until this method returns. So keep a running sum, or choose a part by
-    /// [`Context::index`]. If you add or change a digest, use the new one only once a new
+    /// Commands wait until this method returns. So keep a running checksum, or digest only a part of the
+    /// state, selected by [`Context::index`]. If you add or change a digest, use the new one only once a new
     /// [version](Context::version) is in force. Otherwise the nodes differ during the upgrade, and one of
     /// them stops.
     fn digest(&self, context: &Context) -> Option<u64> {
@@ -386,8 +390,9 @@ impl Context {
     ///
     /// A machine that applies an existing command in a new way must do so only from the new version
     /// on. Otherwise old and new nodes diverge during an upgrade. Outside of a node, for example in
-    /// a test that creates a `Context`, the result is `u32::MAX`. This is also the case on other
-    /// threads than the one on which the node calls the machine, so ask before you start a thread.
+    /// a test that creates a `Context`, the result is `u32::MAX`. It is also `u32::MAX` on any thread except
+    /// the one on which the node calls the machine. So if a thread of your own needs the version, read the
+    /// version first and pass it to that thread.
     #[must_use]
     #[doc(alias = "active version")]
     pub fn version(&self) -> u32 {
@@ -399,9 +404,10 @@ impl Context {
     /// The date can go back, because each new leader takes it from its own clock. A wrong clock therefore
     /// affects the date only while its node leads. For deadlines, use [`Context::time`], which never goes back.
     ///
-    /// The result is `None` until version 2 of the library is in force ([`crate::Status::library_version`]). This is
-    /// the case in a new cluster until all members have started, and during an upgrade from release 0.1.2. Outside
-    /// of a node, and on other threads, the result is the beginning of 2025 plus [`Context::time`].
+    /// The result is `None` until version 2 of the library is in force ([`crate::Status::library_version`]).
+    /// So it is `None` in a new cluster until all members have started, and during an upgrade from release
+    /// 0.1.2. Outside of a node, and on other threads, the result is the beginning of 2025 plus
+    /// [`Context::time`].
     #[must_use]
     #[doc(alias = "wall clock", alias = "now")]
     pub fn date(&self) -> Option<SystemTime> {

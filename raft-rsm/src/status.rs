@@ -65,7 +65,8 @@ pub struct Status {
     /// cluster, all of these counts stay zero.
     pub counters: Counters,
     /// The active version of the state machine (the version *in force*) at [`Status::applied`]: see
-    /// [`crate::StateMachine::version`]. It is 0 while some member's program knows no versions.
+    /// [`crate::StateMachine::version`]. It is 0 while any member runs a program that does not support
+    /// versioning.
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "active version")]
     pub version: u32,
@@ -77,7 +78,7 @@ pub struct Status {
     /// They have an earlier version, or do not answer.
     #[serde(with = "crate::Since::<2>")]
     pub version_waits_for: Vec<NodeId>,
-    /// The last entry that the log had before the node lost entries, or `None`. The node cannot lead
+    /// If the node has lost entries: the last entry that its log had before the loss. The node cannot lead
     /// until a leader has replaced the lost entries, which resets this field.
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
@@ -94,9 +95,9 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     pub tls: Option<TlsStatus>,
     /// The reason why the node takes no part in its cluster, or cannot vote, as a text for people: see
-    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if there is no such reason, or
-    /// if it only waits for a moment after its start. The field is not serialized, so it is also `None` in a
-    /// status that has come over the network.
+    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if there is no such
+    /// reason, or if the node is only waiting briefly after its start. The field is not serialized, so it is
+    /// also `None` in a status that has come over the network.
     #[serde(skip)]
     pub waits_for: Option<String>,
     /// The nodes that receive a snapshot, or that lag by more than two election timeouts and at least
@@ -109,8 +110,8 @@ pub struct Status {
     #[serde(default, with = "crate::Since::<3>")]
     pub priority: u32,
     /// The version of this library's own formats and rules that is in force at [`Status::applied`]. It is 0
-    /// until all members offer a later version. Once it has risen, no member can return to a program that
-    /// lacks this version.
+    /// until all members offer a later version. Once a later version is in force, no member can be downgraded
+    /// to a program that lacks it.
     #[serde(default, with = "crate::Since::<4>")]
     pub library_version: u32,
     /// The version of the library that this node offers. It is 0 for releases up to 0.1.2, and for a node that
@@ -179,9 +180,10 @@ pub struct TlsStatus {
     pub expires_at_seconds: u64,
     /// How often the node has loaded changed TLS files.
     pub reloads: u64,
-    /// Why a changed file has no effect. The node continues with the earlier contents of this file.
+    /// Why the node could not load a changed TLS file. The node continues with the earlier contents of this
+    /// file.
     pub reload_error: Option<String>,
-    /// The number of handshakes that have resumed an earlier session.
+    /// The number of handshakes that have resumed an earlier TLS session.
     pub resumed: u64,
     /// The number of refused connections and requests, by reason. `docs/tls.md` lists the reasons.
     pub refused: BTreeMap<String, u64>,
@@ -232,8 +234,8 @@ pub struct Remembered {
     pub oldest_name_ends_in: Option<Duration>,
 }
 
-/// The size of the table of sessions or of names, and its limits. The limits shown are the options
-/// of this node. The cluster applies the options of the leader.
+/// The size of the table of sessions or of names, and its limits. The limits shown come from this node's
+/// options, but the cluster enforces the limits in the leader's options.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TableStatus {
@@ -284,7 +286,8 @@ pub struct Divergence {
 pub struct Refused {
     /// Packets that were dropped because too many were waiting for the node's event loop
     /// ([`crate::Options::packets_pending_max`]).
-    /// On a host, they may also exceed [`crate::host::HostOptions::tail_bytes_max`].
+    /// On a host, the count also includes packets that were dropped to stay within
+    /// [`crate::host::HostOptions::tail_bytes_max`].
     pub packets: u64,
     /// Misrouted packets: they were meant for another node, or did not come from another member.
     #[doc(alias = "misrouted packets")]

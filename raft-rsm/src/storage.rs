@@ -100,8 +100,8 @@ pub trait Storage: Send + Sync + 'static {
     /// them several times at its start, and again for each backup, perhaps during a write.
     async fn load(&self) -> Result<Restored, StorageError>;
 
-    /// Like [`Storage::load`], but also succeeds if the storage has removed damaged entries. It
-    /// then returns the last entry that the log had before, and must follow the rules of
+    /// Like [`Storage::load`], but also succeeds if the storage has removed damaged entries. It then also
+    /// returns the last entry that the log had before the damage, and must follow the rules of
     /// [`raft_core::Node::set_lost`]. `load` must fail in this state.
     ///
     /// The node loads its state through this method. The default implementation calls `load`. A
@@ -150,8 +150,8 @@ pub trait Storage: Send + Sync + 'static {
     }
 
     /// Returns an error if the stored data is no longer where a restart would look for it, for
-    /// example because an operator has deleted or replaced a file. A write does not show this,
-    /// because an open file outlives its name. Errors that may pass by themselves are not reported.
+    /// example because an operator has deleted or replaced a file. Writes do not reveal this, because an open
+    /// file stays writable after it is deleted. Errors that may be transient are not reported.
     ///
     /// The node calls this method about once a second, also during other calls, and stops after an
     /// error. The default implementation checks nothing. A storage that wraps another one should

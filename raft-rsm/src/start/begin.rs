@@ -65,8 +65,8 @@ impl Begin {
     /// check for a copy dials the node's own address, so call this method before the node starts to listen.
     ///
     /// If the files of a [`crate::Database`] are missing, the node rebuilds the database in the same way. This
-    /// method cannot detect a damaged database, because that needs the state machine. [`crate::ServeOptions`]
-    /// can.
+    /// method cannot detect a damaged database, because that needs the state machine. A start through
+    /// [`crate::ServeOptions`] does detect one.
     ///
     /// # Errors
     /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
@@ -150,10 +150,10 @@ impl Begin {
     }
 }
 
-/// Returns the cluster that a majority of the listed nodes belong to, so that the caller can refuse a data
-/// directory from a different cluster.
+/// Returns the cluster that a majority of the nodes listed in `cluster` belong to, so that the caller can
+/// refuse a data directory from a different cluster.
 ///
-/// `stored` is the cluster id in the directory. If it equals the id that is derived from the list, the
+/// `stored` is the cluster id in the directory. If it equals the id that is derived from `cluster`, the
 /// directory is the right one, and the result is `None` without asking any node. Otherwise either the members
 /// have changed since the first start, or this is the wrong directory.
 pub(super) async fn cluster_of_others(

@@ -26,12 +26,13 @@ use crate::{Addresses, Client, ClientOptions, Cluster, ClusterId, Runtime, State
 /// # }
 /// ```
 ///
-/// The list does not have to contain all members, or their ids. Before its first request, the client asks the
-/// listed nodes for the full membership. So it is enough that one listed node is up.
+/// The address list does not have to contain all members, or their ids. Before its first request, the client
+/// asks the listed nodes for the full membership. So it is enough that one listed node is up.
 ///
 /// An address without a node id may also belong to a TCP load balancer, or be a name with several IP addresses.
-/// If the client cannot reach the members at their own addresses, it dials that address repeatedly until the
-/// right node answers. With TLS, the nodes' certificates must also be valid for the listed host name.
+/// If the client cannot reach the members at their own addresses, it dials the shared address repeatedly
+/// until the node that it needs answers. With TLS, the nodes' certificates must also be valid for the listed
+/// host name.
 #[derive(Clone)]
 pub struct ConnectOptions {
     addresses: Addresses,

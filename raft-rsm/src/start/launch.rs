@@ -158,7 +158,7 @@ impl Start {
         let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
         starting.launch(machine, storage, transport, Arc::clone(runtime), others).await?;
         // After an automatic start, `waits_for` stays set until `keep_place` sees that the node is a member.
-        // But a wait for disk space is over in any case.
+        // The exception is a wait for disk space, which is over now that the replica is running.
         let has_waited_for_room = raft.wait_kind() == Some(WaitKind::Room);
         if self.begin.is_some() || has_waited_for_room {
             raft.set_waits_for(None);

@@ -29,7 +29,7 @@ pub struct OwnStart<'a> {
     pub runtime: Arc<dyn Runtime>,
     /// Opens and creates the storage.
     pub factory: Arc<dyn StorageFactory>,
-    /// The listed nodes.
+    /// The nodes that the user has listed, with their addresses.
     pub cluster: &'a Cluster,
     /// The connector for requests to the listed nodes.
     pub others: &'a dyn Connector,

@@ -116,7 +116,7 @@ impl ServeOptions {
     /// Sets [`raft_core::Options::election_timeout`]. Default: 500 ms. The options
     /// [`raft_core::Options::write_stall_max`] and [`TcpLimits::place_held`] must be at least as long as this
     /// timeout, and [`TcpLimits::connect_timeout`] must be at least a fifth of it. [`ServeOptions::serve`]
-    /// raises them if necessary.
+    /// raises these three options if necessary.
     #[must_use]
     pub fn election_timeout(mut self, timeout: Duration) -> ServeOptions {
         self.options.core.election_timeout = timeout;
@@ -203,8 +203,8 @@ impl ServeOptions {
         self
     }
 
-    /// Starts the replica. It serves clients when this method returns, unless the start has to
-    /// wait: for the other nodes of an [automatic](ServeOptions::auto) start, or for room on a full
+    /// Starts the replica. The replica is ready to serve clients when this method returns, unless the start
+    /// has to wait: for the other nodes of an [automatic](ServeOptions::auto) start, or for room on a full
     /// disk. [`crate::Status::waits_for`] then says why, and [`Raft::stopped`] reports a later failure.
     ///
     /// If another process holds the directory or the port, the start waits for up to a second,

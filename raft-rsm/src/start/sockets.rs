@@ -98,8 +98,8 @@ impl Sockets {
     pub(crate) fn fit_to(&mut self, election_timeout: Duration) {
         let limits = &mut self.limits;
         limits.place_held = limits.place_held.max(election_timeout);
-        // Opening a connection takes one round trip. The election timeout should be about ten round trips, so a
-        // fifth of it leaves time for two.
+        // Opening a connection takes one round trip. The election timeout should be about ten round trips, so
+        // a fifth of it leaves time for two round trips.
         limits.connect_timeout = limits.connect_timeout.max(election_timeout / 5);
     }
 

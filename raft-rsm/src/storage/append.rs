@@ -24,9 +24,9 @@
 //! succeeds even if they do not fit on the disk. Long records get no preallocation, because writing each byte
 //! twice would take longer than the journal commit.
 //!
-//! The two logs write zeroes under different conditions. A single node requires that four more records of the
-//! same length fit into the zeroes, and that its records are short on average. A host requires room for eight
-//! such records, and writes no zeroes when its disk is nearly full.
+//! The two logs write zeroes under different conditions. A single node requires that four more records as
+//! long as the current one fit into the zeroes, and that its records are short on average. A host requires
+//! room for eight such records, and writes no zeroes when its disk is nearly full.
 //!
 //! # A start makes the last record durable, or removes it
 //!

@@ -3,9 +3,9 @@
 //!
 //! Two rules keep a backup from doing harm:
 //!
-//! - No node may start from it. A backup lacks the votes that its node has cast since, so a node that started
-//!   from it could vote twice in one term. The copy's `identity` file therefore has the flag
-//!   `Owner::is_unfinished`, which makes a node refuse to start.
+//! - No node may start from it. A backup lacks the votes that its node has cast since the backup was taken,
+//!   so a node that started from it could vote twice in one term. The copy's `identity` file therefore has
+//!   the flag `Owner::is_unfinished`, which makes a node refuse to start.
 //! - An interrupted copy must not look like a backup, or a restore would silently lose entries. The directory
 //!   is therefore marked as incomplete (`incomplete.rs`) until the copy has been read back and verified.
 //!

@@ -56,7 +56,8 @@ const HAS_FILE_LIST: &str = "backup with a list of files";
 const LOST: &str = "lost";
 const REPAIR_TERM: &str = "repair in term";
 /// The format version of a directory that never went through a disaster recovery (see
-/// `disaster_recovery.rs`). This version is still written, because older releases can read no other.
+/// `disaster_recovery.rs`). This version is still written, because older releases cannot read any other
+/// format version.
 const FORMAT_VERSION_PLAIN: u32 = 1;
 /// The format version of a directory that went through at least one disaster recovery.
 const FORMAT_VERSION_RECOVERED: u32 = 2;
@@ -111,7 +112,7 @@ pub(crate) struct Owner {
     pub(crate) has_file_list: bool,
     /// The last entry that the log had before it was damaged. `None` unless a repair is in progress.
     pub(crate) lost: Option<EntryId>,
-    /// The term in which the node starts after a repair. It is set until the damaged data is
+    /// The term in which the node starts after a repair. The field stays `Some` until the damaged data is
     /// removed and the log holds this term.
     pub(crate) repair_term: Option<Term>,
 }

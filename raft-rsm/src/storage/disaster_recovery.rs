@@ -97,9 +97,10 @@ impl Recovery {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
         // A directory left by an interrupted recovery looks like a backup from an older release: it is marked
         // as unfinished, and has no file list. It may also lack the sync marker, which `file_list::damage`
-        // reports as damage, so that result must be ignored for such a directory. The former identities tell
-        // the two cases apart, because a recovery always adds one. Without a file list, a directory therefore
-        // counts as a backup only if it has no former identity.
+        // reports as damage, so that result must be ignored for such a directory. `Owner::former`, the
+        // directory's former identities, tells the two cases apart, because a recovery always adds an
+        // identity to it. Without a file list, a directory therefore counts as a backup only if it has no
+        // former identity.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
         let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {

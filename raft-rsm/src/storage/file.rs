@@ -36,9 +36,9 @@ pub struct FileStorageOptions {
     /// The id of the node.
     pub node: NodeId,
     /// The size in bytes at which the log starts a new file. The default is 16 MiB. A compaction removes only
-    /// whole files, and a node with enough room prepares the next file in advance. So the log may take up to
-    /// three more files than its entries need. A node also keeps a sixteenth of this length, at most 4 MiB,
-    /// as a reserve for a full disk.
+    /// whole files, and a node with enough room prepares the next file in advance. So the log may occupy up
+    /// to three more files than its entries need. A node also keeps a sixteenth of `segment_bytes`, at most 4
+    /// MiB, as a reserve for a full disk.
     pub segment_bytes: u64,
     /// The number of zero bytes by which the log extends its file ahead of time. The default is 256 KiB. This
     /// saves time, because a write that extends the file takes longer to sync. With 0, each write extends the
@@ -162,7 +162,7 @@ impl Inner {
 }
 
 /// Returns the first write of a node that founds a cluster automatically. It stores the configuration as
-/// entry 1 of term 1. All founders make this same write, and an election leads to a later term, so no
+/// entry 1 of term 1. All founders make this same write, and every elected leader has a term above 1, so no
 /// leader can create a different entry with the same id.
 pub(crate) fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));

@@ -283,7 +283,7 @@ impl FileSystem for StdFileSystem {
 
     #[cfg(unix)]
     fn available_bytes(&self, dir: &Path) -> Option<u64> {
-        // Some virtual file systems report a size of zero.
+        // Some virtual file systems report a total size of zero. Their free space counts as unknown.
         let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
         Some(disk.f_bavail.saturating_mul(disk.f_frsize))
     }

@@ -1,6 +1,6 @@
 //! Decides where [`crate::Context::index`] continues in a recovered cluster.
 //!
-//! The indexes after the end of the survivor's log may be in use already, for example as session ids,
+//! The indexes after the end of the survivor's log may be in use already, for example as client session ids,
 //! revisions or fencing tokens. They may have been handed out by the lost nodes, or by a cluster that was
 //! restored earlier from the same data. The survivor's data does not show how many were used. So each
 //! recovered cluster continues at the number of microseconds since 1970. No earlier cluster has reached this
