@@ -1,5 +1,5 @@
 //! The state of hosts and of their groups. The page `hosts.html`, the routes and the commands of
-//! `raft-service` share it. No question in this module wakes a group.
+//! `raft-service` all use this module. None of its requests wakes a sleeping group.
 
 mod group;
 mod samples;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 pub use self::group::{Group, replica_json, trouble};
 use crate::labels::warnings_of_tls;
 
-/// A host gets a warning if its disk has less room.
+/// A host gets a warning if the room on its disk falls below this number of bytes.
 const ROOM_WARNING_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Calls [`Host::status`] on a thread that may block.
@@ -42,7 +42,8 @@ pub fn need_attention(status: &HostStatus) -> usize {
     sum([status.problems, status.warnings])
 }
 
-/// Returns why a host is not ready: the code for its probe, and a text without a subject.
+/// Returns why a host is not ready: an error code for its readiness probe, and a text that lacks its subject,
+/// such as "knows no leader for most of its replicas".
 #[must_use]
 pub fn unready(status: &HostStatus) -> Option<(&'static str, String)> {
     if let Some(failure) = &status.failure {
@@ -99,7 +100,7 @@ pub fn host_json(status: &HostStatus) -> Value {
     })
 }
 
-/// The answers of all hosts to a question for their totals.
+/// Each host's answer to a status request.
 #[derive(Debug)]
 pub struct Survey(pub BTreeMap<NodeId, Result<HostStatus, GroupError>>);
 
@@ -132,7 +133,7 @@ impl Survey {
         ))
     }
 
-    /// Returns the troubles of whole hosts.
+    /// Returns the warnings that concern a whole host rather than a single group.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.mixed_clusters());
@@ -177,8 +178,8 @@ impl Survey {
     }
 
     /// Returns the advice for a host that does not answer. A drain needs the groups' leaders, so it is not
-    /// advised during an outage. It also needs every host that it does not drain, so the advice names all
-    /// silent hosts.
+    /// advised during an outage. A drain also needs an answer from every host that is not being drained, so
+    /// the suggested command drains all silent hosts together.
     fn remedy_for_silence(&self) -> String {
         if self.has_outage() {
             return "start it, because groups have no majority; if it is lost for ever, start it with an empty \

@@ -49,8 +49,8 @@ pub fn role(status: &Status) -> &'static str {
     }
 }
 
-/// Returns the progress of node `id`, if it catches up. The report of the latest leader among
-/// `statuses` comes before the node's own, because the leader knows more.
+/// Returns the progress of node `id`, if it is catching up. Prefers the report of the latest leader among
+/// `statuses` to the node's own report, because the leader knows more.
 pub fn catch_up_of<'s>(
     id: NodeId,
     statuses: impl IntoIterator<Item = &'s Status>,

@@ -121,7 +121,7 @@ impl Page {
         }
     }
 
-    /// Returns whether a stream is open.
+    /// Returns whether at least one browser has an event stream open.
     #[must_use]
     pub fn is_watched(&self) -> bool {
         self.samples.receiver_count() > 0

@@ -9,9 +9,9 @@ pub struct Bounds {
     pub name: &'static str,
     /// A short description for `--list`.
     pub about: &'static str,
-    /// The first voters. Servers are numbered from 1.
+    /// The voters of the initial configuration. Servers are numbered from 1.
     pub voters: &'static [u64],
-    /// The first learners.
+    /// The learners of the initial configuration.
     pub learners: &'static [u64],
     /// If set, a leader can change the configuration once, to these voters and learners.
     pub change_to: Option<(&'static [u64], &'static [u64])>,
@@ -39,8 +39,8 @@ pub struct Bounds {
     /// How many linearizable reads the leaders can begin. If there are any, the check starts after
     /// server 1 is elected.
     pub reads: u8,
-    /// How many rounds of heartbeats the leaders can start by a timer. This includes the rounds for
-    /// reads that overlap an unanswered one.
+    /// How many rounds of heartbeats the leaders can start by a timer. This includes a round that a leader
+    /// starts for waiting reads while its previous round is still unanswered.
     pub heartbeats: u8,
     /// Whether candidates ask for pre-votes before they raise the term (diss. §9.6).
     pub pre_vote: bool,
@@ -59,8 +59,8 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Elections in up to two terms, with slow disks. No commands, heartbeats or crashes happen.
-    /// The other bounds are based on these.
+    /// Elections in up to two terms, with slow disks. No commands, heartbeats or crashes happen. All other
+    /// named bounds are variations of this constant.
     pub const SMALL: Bounds = Bounds {
         name: "small",
         about: "two terms, slow disks",

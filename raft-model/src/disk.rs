@@ -15,7 +15,7 @@ pub(crate) struct Disk {
     pub(crate) snapshot: Vec<Entry>,
     /// The snapshot that the server has taken of its own state machine.
     pub(crate) taken: Option<SnapshotMeta>,
-    /// The start of the compacted log. A restarted node does not get the entries up to there.
+    /// The start of the compacted log. A restarted node gets only the entries after this point.
     start: Option<SnapshotMeta>,
 }
 

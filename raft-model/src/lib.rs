@@ -27,13 +27,13 @@
 //!   would replace its leader, and a leader can find that it hears from no other node. So deadlines
 //!   do not order events, and it only matters whether a deadline has passed. After each step, the
 //!   node's clock is set to a fixed time, and its deadlines are set as after a fresh start.
-//! - **Random numbers.** A node draws its election timeouts at random, but here the checker decides
-//!   when a node times out. After an unfinished membership change, a learner may have to lead for a
-//!   short time. Such a learner decides at random whether it campaigns when it times out, but here
-//!   it always does. A leader numbers its rounds of heartbeats from a random number on, but here it
-//!   always starts with the same number. This changes nothing, because rounds are compared only
-//!   within a term. At worst, a leader could confuse an answer of an earlier term with one of its
-//!   own term. The check would then cover more behaviour than a real cluster has, which is safe.
+//! - **Random numbers.** A node draws its election timeouts at random, but here the checker decides when a
+//!   node times out. After an unfinished membership change, a learner may have to lead for a short time. Such
+//!   a learner decides at random whether it campaigns when it times out, but here it always does. A leader
+//!   gives its first heartbeat round a random number, but here it always starts with the same number. This
+//!   changes nothing, because rounds are compared only within a term. At worst, a leader could confuse an
+//!   answer of an earlier term with one of its own term. The check would then cover more behaviour than a
+//!   real cluster has, which is safe.
 //! - **Ids of writes and fetches**, because at most one write and one fetch are pending at a time.
 //! - **Counters**, because no node reads them.
 //! - **Limits.** The logs are shorter than any window or buffer, so values that are only compared

@@ -37,7 +37,8 @@ pub enum Action {
     /// A node has not heard from its leader for the shortest election timeout, so it no longer
     /// refuses to vote for another candidate.
     Silence(NodeId),
-    /// A leader sends a round of heartbeats: a periodic one, or an overlapping one for waiting reads.
+    /// A leader sends a round of heartbeats: either a periodic round, or a round for waiting reads that
+    /// starts while the previous round is still unanswered.
     Heartbeat(NodeId),
     /// A leader has heard from no other node for an election timeout, and steps down.
     Isolate(NodeId),

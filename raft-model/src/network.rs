@@ -116,8 +116,8 @@ fn relevance(envelope: &Envelope, servers: &[Arc<Server>], bounds: &Bounds) -> R
     }
 }
 
-/// Returns the effect that a request can still have. If its term is lower than the durable term of
-/// the receiver, the only possible effect is a refusal, which tells the sender the current term.
+/// Returns the effect that a request can still have. If the request's term is lower than the receiver's
+/// durable term, the only possible effect is a refusal, which tells the sender the current term.
 fn request(envelope: &Envelope, to: &Server, from: &Server, bounds: &Bounds) -> Relevance {
     let term = envelope.term;
     let durable = to.disk.term();

@@ -31,8 +31,9 @@ pub enum Claim {
     /// For each vote or acknowledgement in flight, the disk of the sender holds the vote or the
     /// entries.
     Promise,
-    /// A write never reverts a term, a vote or a commit index, and never leaves a gap in the log.
-    /// Only a leader applies entries that are not on its own disk, and its snapshot never has them.
+    /// A write never reverts a term, a vote or a commit index, and never leaves a gap in the log. Only a
+    /// leader applies entries that are not on its own disk, and a stored snapshot never includes such
+    /// entries.
     Disk,
     /// A node never panics, and can always restart from its disk.
     NoPanic,
@@ -160,7 +161,7 @@ fn judge_leader(state: &mut State, server: &Server, before: &Server, broken: &mu
     broken.expect(Claim::LeaderAppendOnly, grew || !before.leads_in(term));
 }
 
-/// Records the entries that this server considers committed before any other server does.
+/// Records each entry that this server is the first to consider committed.
 fn commit_to(
     state: &mut State,
     server: &Server,
@@ -214,7 +215,8 @@ fn match_up(a: &[Term], b: &[Term]) -> bool {
 /// Returns whether a quorum has this entry on its disks. A joint configuration needs a majority of
 /// both sets of voters.
 fn quorum_holds(state: &State, configuration: &Configuration, entry: EntryId) -> bool {
-    // An acknowledgement from before the restart from an old copy can still arrive.
+    // An entry that the rolled-back server has lost still counts for that server, because an acknowledgement
+    // that it sent before the rollback can still reach the leader.
     let was_held = state.past.forgotten.as_ref().is_some_and(|terms| contains(terms, entry));
     let holds = |voter: &&Member| {
         state.server(voter.id).is_some_and(|server| server.disk.holds(entry))

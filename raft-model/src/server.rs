@@ -165,8 +165,9 @@ impl Server {
         Some(())
     }
 
-    /// Offers the node a snapshot of all applied entries. The disk stores it if the node accepts it,
-    /// or if `is_careless`. That is the fault [`crate::Fault::SnapshotsEarly`].
+    /// Offers the node a snapshot of all applied entries. The disk stores the snapshot if the node accepts
+    /// it. With `is_careless`, the disk stores even a rejected snapshot, which is the fault
+    /// [`crate::Fault::SnapshotsEarly`].
     pub(crate) fn take_snapshot(&mut self, is_careless: bool) -> Option<()> {
         let index = self.node.handed_out();
         let last = EntryId::new(self.node.terms().term(index)?, index);

@@ -5,9 +5,9 @@
 //! order in which they were sent, and within the same interval. Before each packet, the checker tries
 //! each disturbance ([`Action`]), up to [`Hosts::disturbances`] in one run.
 //!
-//! A crash, a stop, a partition and a delay last until [`Action::Heal`], which can happen after any
-//! interval, or never. A run ends [`DEADLINE`] intervals after the last disturbance or healing, or
-//! earlier if nothing happens any more. The properties of liveness must hold at each end.
+//! A crash, a stop, a partition and a delay last until [`Action::Heal`], which can happen after any interval,
+//! or never. A run ends [`DEADLINE`] intervals after the last disturbance or `Heal`, or earlier if nothing
+//! happens any more. The properties of liveness must hold at each end.
 //!
 //! | topic | file |
 //! |---|---|
@@ -48,8 +48,8 @@ const LINKS: [(NodeId, NodeId); 3] = [(IDS[0], IDS[1]), (IDS[0], IDS[2]), (IDS[1
 pub struct Hosts {
     /// The most disturbances in one run.
     pub disturbances: u8,
-    /// A disturbance happens within this many heartbeat intervals after the start, the previous
-    /// disturbance or a healing, or else at the end of the run. The default, [`DEADLINE`], is no limit.
+    /// A disturbance happens within this many heartbeat intervals after the start, the previous disturbance
+    /// or a `Heal`, or else at the end of the run. The default, [`DEADLINE`], imposes no limit.
     pub window: u8,
     /// Whether the runs start before the first election. By default they start with a sleeping group.
     pub is_new: bool,
@@ -65,17 +65,17 @@ pub struct Hosts {
 pub enum Fault {
     /// A host drops the withdrawal notices of its replica, and does not count them.
     DropsNotices,
-    /// A host does not wake its replica when a session ends.
+    /// A host does not wake its replica when a host session ends.
     IgnoresEnd,
-    /// A host does not wake its replica when a session opens.
+    /// A host does not wake its replica when a host session opens.
     IgnoresOpening,
-    /// A host does not wake its replica when one beat ends a session and opens the next.
+    /// A host does not wake its replica when one beat ends a host session and opens the next.
     IgnoresRenewal,
     /// A host announces reminders, but its replica sends none.
     NeverReminds,
 }
 
-/// A step of a run. All but the first three are disturbances.
+/// A step of a run. All variants except `Deliver`, `Wait` and `Heal` are disturbances.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {

@@ -52,8 +52,9 @@ pub struct ParseAddressesError {
 }
 
 impl Addresses {
-    /// Returns a list of plain addresses. Like [`Cluster::new`], it accepts any text as an address,
-    /// because the addresses of [`Streams`](crate::transport::Streams) need not be `HOST:PORT`.
+    /// Returns a list of plain addresses, which are addresses without node ids. Like [`Cluster::new`], it
+    /// accepts any text as an address, because the addresses of [`Streams`](crate::transport::Streams) need
+    /// not be `HOST:PORT`.
     ///
     /// # Errors
     /// The list is empty, or an address is invalid.

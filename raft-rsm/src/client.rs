@@ -1,7 +1,7 @@
 //! The client of a cluster. It finds the leader, and repeats a failed request if this is safe.
 //!
-//! `Router::execute` in `router.rs` finds the leader. It calls the nodes in turn, follows their
-//! hints to the leader, and pauses after each round without success.
+//! `Router::execute` in `router.rs` finds the leader. It calls the nodes in turn, follows their hints about
+//! the leader, and pauses after each unsuccessful round of calls.
 //!
 //! | file | contents |
 //! |---|---|
@@ -88,9 +88,9 @@ impl Default for ClientOptions {
 
 /// Sends commands and queries to a replicated state machine, and finds its leader.
 ///
-/// The client uses only one cluster. Unless its connector has a cluster id, the client first asks
-/// all its addresses, and takes the cluster of their majority. If no cluster has a majority, the
-/// nodes that answer must agree.
+/// The client uses only one cluster. Unless its connector has a cluster id, the client first asks all its
+/// addresses, and chooses the cluster to which most of them belong. If no cluster has such a majority, all
+/// nodes that answer must belong to the same cluster.
 ///
 /// A clone is cheap and shares what the client has learned about the cluster. Any number of
 /// operations may run at once.
@@ -111,7 +111,7 @@ pub struct Answered<T> {
 
 /// Why an operation failed.
 ///
-/// The documentation of a variant can begin with one of these markers:
+/// The documentation of a variant can begin with one of these two phrases:
 ///
 /// - *Definitely not*: the operation had no effect, and will not have one later. It can be sent
 ///   again without harm.
@@ -499,8 +499,8 @@ impl<M: StateMachine> Client<M> {
     /// Asks the listed nodes once for their ids and for the members, and returns [`Client::nodes`]. It
     /// needs one running node, and no leader. The result includes the members that are down.
     ///
-    /// Call this method before you go through all nodes, for example to show their status. Other
-    /// operations ask by themselves.
+    /// Call this method before you go through all nodes, for example to show their status. Other operations
+    /// discover the nodes automatically.
     ///
     /// # Errors
     /// No node has answered within [`ClientOptions::call_timeout`], or the nodes belong to different

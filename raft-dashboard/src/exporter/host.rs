@@ -7,7 +7,7 @@ use super::replica::{of_tls, of_transport};
 use crate::hosts::{leads, own_status, unready, without_leader};
 
 impl Exporter {
-    /// Returns the totals of a host. The number of metrics does not depend on the groups.
+    /// Returns the totals of a host. The number of metrics does not depend on the number of groups.
     ///
     /// # Panics
     /// The caller is not on a tokio runtime.

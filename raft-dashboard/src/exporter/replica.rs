@@ -132,7 +132,7 @@ fn of_refusals(text: &mut Exporter, status: &Status) {
     text.family("raft_refused_total", "counter", help, reasons);
 }
 
-/// Adds the TLS metrics. Without TLS, only the first of them has a value.
+/// Adds the TLS metrics. Without TLS, only `raft_tls_required` has a value.
 pub(super) fn of_tls(text: &mut Exporter, tls: Option<&TlsStatus>) {
     let is_required = tls.is_some_and(|tls| !tls.accepts_plain);
     text.single(

@@ -41,7 +41,7 @@ impl Group {
         })
     }
 
-    /// Answers `GET /v1/groups/{id}`. An error has the status, the code and the message.
+    /// Answers `GET /v1/groups/{id}`. An error consists of the HTTP status, an error code and a message.
     pub async fn get(
         client: &HostClient,
         id: &str,
@@ -68,7 +68,8 @@ impl Group {
         self.freshest.configuration.voters().iter().map(|voter| voter.id).collect()
     }
 
-    /// Returns what to do, if the voters that have answered are no majority.
+    /// Returns advice for the operator if no leader has answered, and the voters that have answered do not
+    /// form a majority.
     #[must_use]
     pub fn lack_of_majority(&self) -> Option<String> {
         let id = self.freshest.id;

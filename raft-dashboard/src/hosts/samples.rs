@@ -29,7 +29,7 @@ async fn sample(host: Host, page: Page) {
         has_stopped = timeout(Page::SAMPLE_EACH, host.stopped()).await.is_ok();
         if !page.is_watched() && !has_stopped {
             if previous.take().is_some() {
-                // This point leaves a gap in the charts.
+                // Sampling pauses now. Publish an empty point, so that the charts show the pause as a gap.
                 page.publish(&Value::Null, &json!({}), false);
             }
             continue;

@@ -1,11 +1,11 @@
-//! The properties that must hold at the end of each run, also if a fault still lasts.
+//! The properties that must hold at the end of each run, even if a crash or a partition has not been healed.
 
 use raft_core::{NodeId, Role};
 
 use super::{IDS, LINKS, State};
 
-/// Whether the properties must hold now: the run has ended, and no round of a replica is still delayed. A
-/// delayed round may hold up an election, which is no violation.
+/// Whether the properties must hold now: the run has ended, and no driver round is still delayed. A delayed
+/// driver round can hold up an election, and that must not count as a violation.
 pub(super) fn is_due(state: &State) -> bool {
     state.is_at_end() && state.delayed.iter().all(|event| event.link().is_some())
 }

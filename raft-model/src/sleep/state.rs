@@ -1,5 +1,6 @@
 //! Three hosts with one replica each, and the packets between them. The code follows the driver of
-//! `raft-rsm`: a replica gets a round only for an input, after a change of a session, or at its deadline.
+//! `raft-rsm`: a replica gets a driver round only for an input, after a host session changes, or at its
+//! deadline.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -36,9 +37,9 @@ pub struct State {
     /// For each host, whether the link between the two other hosts is cut.
     cut: [bool; 3],
     pub(super) disturbances: u8,
-    /// The intervals since the last disturbance or healing.
+    /// The intervals since the last disturbance or `Action::Heal`.
     pub(super) calm: u8,
-    /// The intervals since the last disturbance, healing or round of a replica.
+    /// The intervals since the last disturbance, `Action::Heal` or driver round.
     pub(super) idle: u8,
     pub(super) fault: Option<Fault>,
     old_host: Option<NodeId>,
@@ -53,15 +54,16 @@ struct Host {
     contacts: [Contact; 3],
     /// `None` while the replica does not run.
     sleeper: Option<Sleeper>,
-    /// The latest signal of each host that waits for a round, with the number of its session.
+    /// For each sending host: its latest signal, with the number of the host session in which the signal
+    /// arrived. The replica takes these signals in its next driver round.
     signals: [Option<(u64, Signal)>; 3],
 }
 
-/// A packet arrives, or a host gives its replica a round.
+/// A packet arrives, or a host gives its replica a driver round.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Event {
     to: NodeId,
-    /// `None` for a round.
+    /// The sender and the packet, or `None` for a driver round.
     packet: Option<(NodeId, Packet)>,
 }
 
@@ -374,7 +376,7 @@ impl State {
         self.round(id, Done::default(), |raft| act(&mut server(raft, id).node));
     }
 
-    /// Runs a round of the replica, in which `act` gives it an input or a request.
+    /// Runs a driver round, in which `act` gives the replica an input or a request.
     fn round(&mut self, id: NodeId, mut done: Done, act: impl FnOnce(&mut crate::State)) {
         let Host { contacts, sleeper: Some(sleeper), signals, .. } = &mut self.hosts[place(id)]
         else {

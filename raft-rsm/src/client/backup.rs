@@ -26,9 +26,9 @@ use crate::storage::fs::FileSystem;
 use crate::storage::{Inspection, StorageError};
 use crate::sync::OnDrop;
 
-/// How long a node may take to verify all of its files, or to take a snapshot.
+/// How long the client waits for a node to verify all of its files, or to take a snapshot.
 const BEGIN_WITHIN: Duration = Duration::from_secs(10 * 60);
-/// How long a chunk may take. This suffices for a link of about 100 kbit/s.
+/// How long the client waits for one chunk. This suffices for a link of about 100 kbit/s.
 const CHUNK_WITHIN: Duration = Duration::from_secs(2 * 60);
 /// How many chunks the client requests at the same time.
 const CHUNKS_IN_FLIGHT: usize = 4;
@@ -55,14 +55,14 @@ impl<M: StateMachine> Client<M> {
     /// Writes a backup of `node` into the directory `to` on this machine, which must be empty or
     /// absent. The client needs the role [operator](crate::Access::Operator).
     ///
-    /// The backup and the result are the same as those of [`Inspection::back_up`] on the node's machine.
-    /// The backup has all entries that were durable at the node when the call began. The leader is the best
-    /// source, because it first waits until its disk has all commands that it has answered, for at most
+    /// The backup and the result are the same as those of [`Inspection::back_up`] on the node's machine. The
+    /// backup has all entries that were durable at the node when the call began. The leader is the best
+    /// source, because it first waits until all answered commands are on its own disk, for at most
     /// [`raft_core::Options::write_stall_max`].
     ///
     /// On Unix, only the backup's owner can read it. If the state is only in the state machine's
-    /// [own database](StateMachine::database), the node takes a snapshot first. The backup of a group
-    /// names the group and its machine, and can also be taken from a replica that has stopped.
+    /// [own database](StateMachine::database), the node takes a snapshot first. The backup of a group names
+    /// the group and its state machine, and can also be taken from a replica that has stopped.
     ///
     /// `progress` gets the number of bytes that have arrived, and the total. The copy needs a few megabytes
     /// of memory, and continues after a lost connection. Until the copy ends, the node cannot free the disk

@@ -34,8 +34,8 @@ pub(super) enum Outcome {
         reason: String,
         is_answer: bool,
     },
-    /// The call had no effect, because the node cannot read the request. Perhaps another node can: the client's
-    /// state machine is newer than version 1, so an upgrade may be in progress.
+    /// The call had no effect, because the node cannot read the request. The client's state machine is newer
+    /// than version 1, so an upgrade may be in progress, and another node may be able to read the request.
     Incompatible(ClientError),
     /// The operation ends with this error, because no repetition can succeed.
     Fatal(ClientError),

@@ -6,7 +6,7 @@
 //!
 //! So the client first asks all addresses for their cluster, and then restricts its connector to one cluster.
 //! [`Tally`] holds the rules of this choice. A *plain* address is one without a node id. If the client has
-//! plain addresses, it also asks the nodes that have answered for the members.
+//! plain addresses, it also requests the list of members from the nodes that have answered.
 
 mod tally;
 
@@ -35,8 +35,8 @@ use crate::{ClusterId, Status};
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The client waits a limited time for all addresses to report their cluster. After a tenth of this time, it
-/// also asks the first node that has answered for the members. The request is delayed because it is usually
-/// needless: in a healthy cluster, a majority has answered by then.
+/// also requests the list of members from the node that answered first. The request is delayed because it is
+/// usually needless: in a healthy cluster, a majority has answered by then.
 const ASK_MEMBERS_PART: u32 = 10;
 
 /// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses
@@ -49,7 +49,7 @@ pub(super) struct Rounds {
     undecided: futures::lock::Mutex<Option<Tally>>,
     /// The number of rounds that have ended.
     ended: AtomicU64,
-    /// Whether the client has asked for the members since a round chose its cluster.
+    /// Whether the client has asked for the members since it last chose a cluster.
     has_asked_members: AtomicBool,
 }
 
@@ -261,7 +261,7 @@ impl Router {
         };
         let mut answers: FuturesUnordered<_> = tally.addresses().enumerate().map(ask).collect();
         // The first answer starts two futures, which stay pending until then. `waited` ends the wait for the
-        // other addresses, and `members` asks the node that has answered for its members.
+        // other addresses, and `members` requests the list of members from the node that answered first.
         let mut waited = pin!(future::pending().left_future());
         let mut first = None;
         let mut members = pin!(future::pending().left_future());

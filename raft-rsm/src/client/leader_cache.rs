@@ -11,8 +11,8 @@ use crate::status::Status;
 /// nodes had been replaced, the client would have no node left to call.
 const LEARN_EACH: Duration = Duration::from_secs(30);
 
-/// The shortest interval at which the client asks for the members while operations succeed. It also
-/// applies after a failed request for the members.
+/// The shortest interval at which the client asks for the members while operations succeed. The client also
+/// waits this long before it repeats a failed request for the members.
 const LEARN_AGAIN: Duration = Duration::from_secs(1);
 
 /// Which node can carry out a request.
@@ -49,8 +49,8 @@ pub(super) struct LeaderCache {
     /// Whether the client has restricted the connector to one cluster
     /// ([`crate::transport::Connector::stay_with`]).
     pub(super) stays: bool,
-    /// Set if the client must compare the clusters of its nodes again. It holds the number of
-    /// members that the client knew last.
+    /// `Some` if the client must ask its nodes again which cluster they belong to. The value is the last
+    /// known number of members.
     pub(super) recheck: Option<usize>,
     /// If the client last found its addresses in several clusters: a text that lists each address with its
     /// cluster.

@@ -21,10 +21,9 @@ pub(super) struct Route {
     /// The latest node that has answered since the last pause. It has not carried out the request,
     /// but the client can ask it for the members.
     responder: Option<NodeId>,
-    /// Whether a node has tried to carry out the request, or was too busy to try. A node that only
-    /// answers that it is not the leader does not count. If this is `false` at the deadline,
-    /// another cluster may have replaced the client's cluster. So the next operation accepts nodes
-    /// of any cluster.
+    /// Whether a node has tried to carry out the request, or was too busy to try. A node that only answers
+    /// that it is not the leader does not count. If this is `false` at the deadline, another cluster may have
+    /// replaced the client's cluster. In that case, the next operation chooses its cluster again.
     pub(super) was_attempted: bool,
     /// The number of pauses so far, which is also the number of finished rounds.
     pauses: u32,
@@ -101,9 +100,9 @@ impl Route {
         Some(pause)
     }
 
-    /// Returns the pause before the next try if the table of sessions or names is full. This pause is long for
-    /// two reasons: space is freed only when sessions end or expire, which takes seconds, and each try may add
-    /// an entry to the log.
+    /// Returns the pause before the next try if the table of client sessions or of command names is full.
+    /// This pause is long for two reasons: space is freed only when sessions end or expire, which takes
+    /// seconds, and each try may add an entry to the log.
     pub(super) fn pause_for_room(&mut self) -> Option<Duration> {
         const PAUSES: u32 = 32;
         self.pause().map(|pause| pause.saturating_mul(PAUSES))

@@ -76,7 +76,7 @@ pub(super) struct Router {
     pub(super) options: ClientOptions,
     pub(super) cache: Arc<Mutex<LeaderCache>>,
     pub(super) rounds: Rounds,
-    /// Whether the connector got its addresses without ids, so that it knows no nodes at first.
+    /// Whether the connector got its addresses without ids, in which case it knows no nodes at first.
     pub(super) has_plain_addresses: bool,
     calls: ServiceCalls,
 }
@@ -170,8 +170,8 @@ impl Router {
         // another node. Otherwise a caller that gives up earlier than the client would call the
         // same hung node each time.
         let on_cancel = OnDrop(|| {
-            // If this call may take longer than usual, the client also waits that much longer before
-            // it suspects that the node hangs.
+            // Some calls, such as `query_when_ready`, have a longer timeout than usual. The extra time is
+            // added to the time after which the client suspects that the node hangs.
             let usual = self.options.call_timeout;
             let silent_max = usual / SILENT_PART + plan.call_timeout.saturating_sub(usual);
             if self.runtime.now() >= now.saturating_add(silent_max) {

@@ -31,7 +31,7 @@ impl ServiceCalls {
         ServiceCalls { connector, service, old_nodes: Mutex::default() }
     }
 
-    /// Forgets which nodes run an earlier release, because other processes may have their ids now.
+    /// Forgets which nodes run an earlier release, because their node ids may now belong to other processes.
     pub(super) fn start_over(&self) {
         lock(&self.old_nodes).clear();
     }

@@ -87,8 +87,8 @@ impl State {
     }
 }
 
-/// A command in flight. When this value is dropped, the client no longer needs the response. Later
-/// requests of the session tell this to the nodes, which then refuse copies of the command that
+/// A command in flight. When this value is dropped, the client no longer needs the response. Later requests
+/// of the session report this in `answered_below`, and the nodes then refuse copies of the command that
 /// arrive late.
 struct InFlight<'s> {
     session: &'s Commands,

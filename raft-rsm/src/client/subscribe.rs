@@ -64,8 +64,8 @@ impl Router {
     }
 
     /// Polls with requests that all releases support. The answer to such a query contains no index, so the
-    /// client first asks for the commit index, and uses that. This is safe, because a linearizable query
-    /// reflects at least the entries that were committed before it began.
+    /// client first asks for the commit index, and uses it as the answer's index. This is safe, because a
+    /// linearizable query reflects at least the entries that were committed before it began.
     async fn poll_earlier_release<A: DeserializeOwned>(
         &self,
         requests: &Requests,
@@ -100,11 +100,11 @@ impl Router {
 
     /// Returns whether the state machine was ready for a query whose answer `took` this long.
     ///
-    /// A node of an older release does not report this: at the end of the wait, it answers even if the machine
-    /// is not ready. So an answer before the end of the wait means that the machine was ready. A later answer
-    /// is ambiguous, because the query itself may be slow. The client then sends the query without a wait, and
-    /// the machine counts as ready only if that takes about as long. The client measures twice, because one
-    /// query may be slow by chance.
+    /// A node of an older release does not report this: at the end of the wait, it answers even if the
+    /// machine is not ready. So an answer before the end of the wait means that the machine was ready. A
+    /// later answer is ambiguous, because the query itself may be slow. The client then sends the query
+    /// without a wait, and the machine counts as ready only if this second query takes about as long as the
+    /// first. The client measures twice, because one query may be slow by chance.
     async fn was_ready(&self, requests: &Requests, took: Duration) -> Result<bool, ClientError> {
         let wait = self.ready_wait();
         if took >= wait {

@@ -76,8 +76,8 @@ pub struct Budget {
     /// Holds the lock on [`TURN`] once the value has exceeded [`LARGE_BYTES`].
     turn: OnceCell<MutexGuard<'static, ()>>,
     depth: Cell<usize>,
-    /// The size of the field or item that is being decoded. If a larger value is decoded within it, that value
-    /// must be in a box, so its size counts as an allocation.
+    /// The size of the field or item that is being decoded. A value that is larger than its field or item can
+    /// only be stored behind a pointer such as a `Box`, so its size counts as an allocation.
     place_bytes: Cell<usize>,
     /// The position of the stack when the budget was created.
     stack_start: usize,

@@ -1,6 +1,5 @@
 //! The binary format of a configuration, in entries and on the network.
 //!
-//! A configuration has three lists: voters, outgoing voters, learners. During a joint
 //! A configuration has three lists: voters, outgoing voters, learners. In a joint configuration, the outgoing
 //! voters are the voters of the old configuration. Otherwise their list is empty. Each list starts with its
 //! member count (4 bytes). A member is an id (8), a byte that is 1 if the incarnation is known (1), the
@@ -25,7 +24,7 @@ pub(crate) fn encoded_configuration_len(configuration: &Configuration) -> usize 
 
 pub(crate) fn encode_configuration(configuration: &Configuration, out: &mut impl BufMut) {
     for set in [configuration.voters(), configuration.outgoing(), configuration.learners()] {
-        // A list with more than `u32::MAX` members is never sent, because it is also too long for a
+        // A list with more than `u32::MAX` members is never sent, because it is also too long for a TCP
         // frame.
         out.put_u32_le(u32::try_from(set.len()).unwrap_or(u32::MAX));
         for member in set {

@@ -30,7 +30,7 @@ pub enum DecodeEntryError {
         /// The number of available bytes.
         left: usize,
     },
-    /// The entry has a kind that this version does not know.
+    /// The entry has a kind that this release of the library does not know.
     #[error("entry {id} has the unknown kind {kind}")]
     UnknownKind {
         /// The id of the entry.

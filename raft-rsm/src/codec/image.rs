@@ -4,8 +4,9 @@
 //! [6: u8][version of the state machine: u32 LE][skipped indexes: u64 LE][log time: u64 LE, nanoseconds][has a checksum: u8][running checksum: u32 LE]
 //! ```
 //!
-//! The first byte is the format number. Format 5 lacks the version and the skipped indexes. It is written as
-//! long as both are 0, so that older releases, which know only format 5, can still read the image.
+//! The first byte is the format number. Format 5 lacks the state machine version and the skipped indexes.
+//! That format is written as long as both are 0, so that older releases, which know only format 5, can still
+//! read the image.
 //!
 //! Once a library version is in force, the image has format 7, in which the library version (u32 LE) follows
 //! the first byte. From library version 2 on, the date offset (u64 LE, nanoseconds) comes next.
@@ -72,15 +73,15 @@ impl ImageHeader {
     }
 
     /// # Errors
-    /// The image cannot be read, or this version does not know its format.
+    /// The image cannot be read, or this release of the library does not know its format.
     pub(crate) fn read_from(image: &mut dyn Read) -> io::Result<ImageHeader> {
         let invalid = |problem: &str| Err(io::Error::new(io::ErrorKind::InvalidData, problem));
         let format = read_array(image)?;
         let has_library = format == [FORMAT_WITH_LIBRARY];
         let library = if has_library { u32::from_le_bytes(read_array(image)?) } else { 0 };
         // If the image has a newer library version than this program, its layout is unknown, and the values
-        // read below are meaningless. This is harmless, because the caller checks the version and rejects such
-        // an image.
+        // read below are meaningless. This is harmless, because the caller checks the library version and
+        // rejects such an image.
         let has_date = (versions::LIBRARY_WITH_DATES..=versions::LIBRARY).contains(&library);
         let date_offset = if has_date { read_number(image)? } else { 0 };
         let (version, skipped) = match format {

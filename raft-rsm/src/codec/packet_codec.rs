@@ -28,7 +28,7 @@ pub enum DecodePacketError {
     /// This number of extra bytes follows the packet.
     #[error("the packet is followed by {0} extra bytes")]
     Trailing(usize),
-    /// The packet contains a value that this version does not know.
+    /// The packet contains a value that this release of the library does not know.
     #[error("{kind} is not a known value for a {what}")]
     Kind {
         /// The type of the value, such as `read outcome`.

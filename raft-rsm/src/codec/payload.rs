@@ -109,8 +109,8 @@ impl Draft {
         draft
     }
 
-    /// Creates the payload for a command that is already encoded. `version` is the version that it was encoded
-    /// in.
+    /// Creates the payload for a command that is already encoded. `version` is the state machine version that
+    /// the command was encoded in.
     pub(crate) fn encoded_command(known: Deduplicated<'_>, version: u32, command: &[u8]) -> Draft {
         let mut draft = Draft::before_command(known, version, command.len());
         draft.bytes.extend_from_slice(command);
@@ -124,7 +124,8 @@ impl Draft {
                 (IN_SESSION, [session.0, sequence, answered_below].map(u64::to_le_bytes).concat())
             }
             Deduplicated::ByName(name, limits) => {
-                // The callers refuse longer names.
+                // This never truncates a name, because the callers refuse names longer than
+                // `ONCE_KEY_BYTES_MAX`.
                 let name = name.get(..ONCE_KEY_BYTES_MAX).unwrap_or(name);
                 let len = u8::try_from(name.len()).unwrap_or(u8::MAX);
                 (NAMED, [&[len], name, limits.to_bytes().as_flattened()].concat())
@@ -314,8 +315,8 @@ impl Skip {
     }
 }
 
-/// Why a payload cannot be read. A newer version may have written it, or the types of the state
-/// machine have changed.
+/// Why a payload cannot be read. A newer program may have written it, or the types of the state machine have
+/// changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PayloadError {
     #[error("the payload of {0} bytes is too short")]

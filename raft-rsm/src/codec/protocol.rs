@@ -11,8 +11,8 @@
 //! [protocol version][kind + 128][version that the client can read: u32 LE][version of the body: u32 LE][body]
 //! ```
 //!
-//! If an answer is encoded in version 2 or later, its kind is 3, and its version (u32 LE) comes before the
-//! body.
+//! If an answer is encoded in version 2 or later of the state machine, its kind is 3, and that version (u32
+//! LE) comes before the body.
 //!
 //! **Invariant: a client of every release must be able to decode each refusal that it can receive.** A client
 //! that cannot decode an answer must assume the worst about its command. If a full disk were a new variant of
@@ -56,15 +56,15 @@ const ANSWERED_IN_VERSION: u8 = 3;
 /// The two versions of the state machine that a client sends with a request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestVersions {
-    /// The latest version of an answer that the client can read.
+    /// The latest state machine version in which the client can read an answer.
     pub(crate) client: u32,
     /// The version with which the body was serialized.
     pub(crate) body: u32,
 }
 
-/// The version that a client sends in a [`crate::Status`] request, so that the answer includes the fields
-/// marked with `Since`. The node answers in the latest version that both sides know. This number is unrelated
-/// to the version of the state machine.
+/// The version of the status format that a client sends in a [`crate::Status`] request, so that the answer
+/// includes the fields marked with `Since`. The node answers in the latest version that both sides know. This
+/// number is unrelated to the version of the state machine.
 pub(crate) const STATUS_WITH_VERSIONS: u32 = 4;
 
 /// The incarnation and the address of a node that starts on a copied data directory. That node sends
@@ -93,7 +93,7 @@ pub(crate) enum Kind {
     CloseSession,
     /// The body is a [`crate::SessionRequest`] and a command.
     ProposeInSession,
-    /// The body is a name and a command.
+    /// The body is a command name (idempotency key) and a command.
     ProposeOnce,
     /// The body is the maximum time that the node may wait, followed by a query.
     QueryWhenReady,
@@ -134,8 +134,8 @@ impl Kind {
             | Kind::OpenSession
             | Kind::CloseSession => Access::Write,
             Kind::Change | Kind::Transfer | Kind::Snapshot | Kind::Backup => Access::Operator,
-            // The sender is a node, and every node has this role. The server separately checks the role of the
-            // client that made the proposal.
+            // The sender is a node, and every node has the role `Read`. The server separately checks the role
+            // of the client that made the proposal.
             Kind::Forward => Access::Read,
         }
     }
@@ -412,7 +412,7 @@ impl SessionCommand {
     }
 }
 
-/// Encodes `value` in the lowest possible version. `before` gets this version, and returns the
+/// Encodes `value` in the lowest possible state machine version. `before` gets this version, and returns the
 /// bytes that precede the value.
 fn encode_after<T: Serialize + ?Sized>(
     client: u32,
@@ -446,14 +446,15 @@ fn new_buffer() -> Vec<u8> {
     buffer
 }
 
-/// Returns the versions in a request's header, if it has any.
+/// Returns the state machine versions in a request's header, if it has any.
 pub(crate) fn versions_of(request: &[u8]) -> Option<RequestVersions> {
     let (_, versions, _) = decode_versioned(request).ok()?;
     (versions.client > FIRST).then_some(versions)
 }
 
-/// Removes the versions from a request's header, for an older node that does not support them. Returns `None`
-/// if the request has no versions, or if its body is encoded in a version that such a node cannot read.
+/// Removes the state machine versions from a request's header, for an older node that does not support them.
+/// Returns `None` if the request has no versions, or if its body is encoded in a version that such a node
+/// cannot read.
 pub(crate) fn without_versions(request: &[u8]) -> Option<Bytes> {
     let (kind, RequestVersions { client, body: version }, body) = decode_versioned(request).ok()?;
     let can_read = client > FIRST && version <= FIRST;
@@ -477,7 +478,7 @@ pub(crate) fn decode_versioned(
     Ok((Kind::of_byte(kind & !(HAS_VERSIONS | HAS_SERVICE))?, versions, body))
 }
 
-/// Encodes an answer in version 1: see [`encode_response_in`].
+/// Encodes an answer in version 1 of the state machine: see [`encode_response_in`].
 pub(crate) fn encode_response<T: Encode>(result: Result<&T, Failure>) -> Bytes {
     encode_response_in(FIRST, result)
 }

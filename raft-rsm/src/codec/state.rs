@@ -23,8 +23,8 @@ const BLOCK_BYTES: usize = 64 * 1024;
 /// is never in memory as a whole.
 ///
 /// The state must follow the same rules as a command. Attributes such as `flatten`, `untagged` and
-/// `skip_serializing_if` do not work, and a later version marks a new field with
-/// [`Since`](crate::Since).
+/// `skip_serializing_if` do not work, and a field that is added in a later version of the state machine must
+/// be marked with [`Since`](crate::Since).
 ///
 /// ```
 /// # use std::collections::BTreeMap;

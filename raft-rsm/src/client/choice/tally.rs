@@ -147,7 +147,8 @@ impl Tally {
         ))
     }
 
-    /// Says why the answers allow no choice. If `node` has not answered, names only its failure.
+    /// Says why the answers allow no choice. If the reason is missing answers, and `node` is among the nodes
+    /// that have not answered, describes only the failure of `node`.
     pub(super) fn problem(&self, node: Option<NodeId>) -> String {
         self.disagreement().unwrap_or_else(|| {
             let failed = || self.asked.iter().filter(|asked| asked.cluster().is_none());
@@ -165,7 +166,7 @@ impl Tally {
         self.found().map(|identity| identity.cluster).collect()
     }
 
-    /// Returns the cluster of all nodes that have answered, if they agree.
+    /// Returns the cluster of the nodes that have answered, if they all belong to the same one.
     fn only(&self) -> Option<ClusterId> {
         let clusters = self.clusters();
         clusters.first().copied().filter(|_| clusters.len() == 1)
