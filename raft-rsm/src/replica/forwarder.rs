@@ -4,11 +4,12 @@
 //! **Invariant: after an attempt that may have taken effect, the node sends a proposal again only if a second
 //! copy does no harm, and it never reports a definite failure.** Suppose that the leader commits a forwarded
 //! command, and crashes before it answers. If this node sent a plain command to the next leader, the cluster
-//! would apply it twice. If it returned `NotLeader`, the caller would send the command again, with the same result.
+//! would apply it twice. If it returned `NotLeader`, the caller would send the command again, and the cluster
+//! would also apply it twice.
 //!
-//! After each attempt, the node knows whether the proposal may take effect: a connector sends a request at most
-//! once, and reports if it has not sent the request. The receiver never forwards a proposal again, so there are
-//! no loops. All work happens in the caller's future, and none in the driver.
+//! After each attempt, the node knows whether the proposal can still take effect: a connector sends a request
+//! at most once, and reports if it has not sent the request. The receiver never forwards a proposal again, so
+//! there are no loops. All work happens in the caller's future, and none in the driver.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -135,7 +136,7 @@ pub(crate) struct Forward<'f, T> {
     /// Whether a second copy does no harm, even if the first one has taken effect.
     pub(crate) is_repeatable: bool,
     pub(crate) proposer: fn(Responder<T, ProposeError>) -> Proposer,
-    /// Decodes the body of the leader's answer, which has the form of the given version.
+    /// Decodes the body of the leader's answer, which is in the format of the given state machine version.
     pub(crate) decode: fn(u32, &[u8]) -> Result<T, String>,
 }
 
@@ -144,7 +145,7 @@ enum Miss {
     /// The attempt had no effect, and a later one may reach a leader.
     Retry,
     Failed(ProposeError),
-    /// The leader has answered in a form that this node cannot read. It would do so again.
+    /// The leader has answered in a form that this node cannot read. A retry would get the same answer.
     Unreadable,
 }
 
@@ -202,7 +203,8 @@ impl<T> Forward<'_, T> {
         })
     }
 
-    /// Makes attempts until one has a result. Sets `uncertain` if an earlier one may take effect.
+    /// Makes attempts until one has a result. Sets `uncertain` if it retries after an attempt whose outcome
+    /// is unknown.
     async fn repeat(
         &self,
         runtime: &dyn Runtime,

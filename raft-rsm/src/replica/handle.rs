@@ -43,8 +43,8 @@ pub(crate) struct Handle {
     wait_kind: AtomicWaitKind,
     pub(crate) forwarder: Forwarder,
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
-    /// After an automatic start, the transport, the address and the cluster are set only once the node has
-    /// data.
+    /// After an automatic start, the transport, the address and the cluster are not set until the node has a
+    /// data directory.
     pub(crate) transport: OnceLock<Weak<dyn Transport>>,
     pub(crate) listens: OnceLock<(Option<SocketAddr>, ClusterId)>,
 }
@@ -190,7 +190,8 @@ impl Drop for StopGuard {
 #[derive(Debug)]
 pub struct StatusChanges {
     watcher: Watcher<Status>,
-    /// The stream only reads from the transport, so it stays `UnwindSafe`.
+    /// `AssertUnwindSafe` keeps the stream `UnwindSafe`. That is correct, because the stream uses the handle
+    /// only to read the transport's TLS status.
     handle: AssertUnwindSafe<Arc<Handle>>,
 }
 

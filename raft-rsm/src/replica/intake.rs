@@ -27,7 +27,8 @@ pub(crate) enum Completion {
     SnapshotReceived { meta: SnapshotMeta, image_bytes: u64 },
     /// A snapshot transfer to a follower has ended.
     SnapshotSent { to: NodeId, transfer: u64, result: Result<TransferResult, StopReason> },
-    /// The host now allows a snapshot transfer, which needs a read view of the database.
+    /// A snapshot transfer has got the host's permission to start, and now requests a read view of the
+    /// database from the applier.
     MayFreeze(oneshot::Sender<Frozen>),
     /// Storage has read entries that the core no longer keeps in memory.
     Fetched { id: FetchId, result: Result<Fetched, StorageError> },
@@ -234,7 +235,7 @@ impl Intake {
         slot.notify();
     }
 
-    /// Returns the limits for proposals and operations.
+    /// Returns the limits for proposals, which also cover all other requests except queries.
     pub(crate) fn proposals_max(&self) -> Load {
         self.limits.others
     }
@@ -253,8 +254,8 @@ impl Intake {
         }
     }
 
-    /// Swaps the queued inputs for `empty`, while the replica has no driver yet. The caller must refuse the
-    /// requests among them.
+    /// Swaps the queued inputs for `empty`. Call this only while the replica has no driver yet, and refuse
+    /// the requests among these inputs.
     pub(crate) fn poll_take(&self, cx: &mut Context<'_>, empty: &mut Box<Batch>) -> Poll<()> {
         let mut slot = self.lock();
         ready!(slot.poll_ready(cx));
@@ -263,7 +264,7 @@ impl Intake {
         Poll::Ready(())
     }
 
-    /// Returns `Ready` if an input is queued, while the replica has no driver yet.
+    /// Returns `Ready` if an input is queued. Call this only while the replica has no driver yet.
     pub(crate) fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.lock().poll_ready(cx)
     }

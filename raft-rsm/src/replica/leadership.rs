@@ -15,7 +15,7 @@ use crate::replica::request::Request;
 use crate::sync::Watcher;
 
 /// One period in which a node leads: see [`crate::Raft::while_leading`]. Holding this value does not keep the
-/// node the leader, so the leadership may have ended at any time.
+/// node the leader, so the leadership can end while you hold the value.
 #[derive(Clone)]
 pub struct Leadership {
     handle: Arc<Handle>,

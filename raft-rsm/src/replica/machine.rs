@@ -75,7 +75,7 @@ pub(crate) struct Serialized<'a> {
     /// The state machine version in whose format `command` is serialized.
     pub(crate) version: u32,
     pub(crate) command: &'a [u8],
-    /// The place for the response, if a caller may wait for it.
+    /// Where to store the response. `None` if no caller can be waiting for it.
     pub(crate) response: Option<&'a mut Option<Value>>,
 }
 
@@ -133,7 +133,7 @@ pub(crate) trait Machine: Any + Send {
         command: Serialized<'_>,
         record: &mut dyn FnMut(&dyn Encode),
     ) -> Result<(), Box<PayloadError>>;
-    /// `response` is serialized in the format of `version`.
+    /// `response` is serialized in the format of the state machine version `version`.
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError>;
     /// Returns whether `query` has the machine's query type. The placeholder query from `Raft::query_nothing`
     /// does not.
@@ -287,7 +287,7 @@ pub(crate) enum Objection {
     NotAdmitted(String),
     /// The user's code has panicked while it handled the request.
     Panicked(String),
-    /// The client uses the service `wanted`.
+    /// The client has asked for the service name `wanted`, but this machine's service name is `own`.
     OtherService {
         own: &'static str,
         wanted: String,
@@ -303,7 +303,7 @@ impl From<ProtocolError> for Objection {
 /// The original sender of a command.
 #[derive(Copy, Clone)]
 pub(crate) enum Sender<'s> {
-    /// The process of another node, which needs no authorization.
+    /// Another node has proposed the command itself, and not for a client. It needs no authorization.
     Node,
     Client(Option<&'s Principal>),
 }
@@ -313,7 +313,8 @@ pub(crate) trait Gate: Send + Sync {
     /// Fails if the machine has a service name that differs from `wanted`.
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection>;
 
-    /// Decodes `command`, which has the form of `versions.body`. Returns the payload for its entry.
+    /// Decodes `command`, which is in the format of the state machine version `versions.body`. Returns the
+    /// payload for its entry.
     ///
     /// # Errors
     /// The machine refuses the command, or cannot decode it. Every node would stop at a committed
@@ -326,8 +327,8 @@ pub(crate) trait Gate: Send + Sync {
         known: Deduplicated<'_>,
     ) -> Result<Draft, Objection>;
 
-    /// Decodes `query`, which is serialized in the version `versions.body`. Also returns the number of
-    /// bytes that count toward the limit for queries.
+    /// Decodes `query`, which is in the format of the state machine version `versions.body`. Also returns the
+    /// number of bytes that count toward the limit for queries.
     fn decode_query(
         &self,
         versions: RequestVersions,

@@ -5,8 +5,8 @@
 //! had released the lock. An input could arrive in between and wake no task. A sleeping group has no timer,
 //! so nothing would find this input later.
 //!
-//! No code wakes a task or drops an input while it holds the lock. Both can call the waker of a replica, which
-//! takes the same lock, and would deadlock.
+//! No code wakes a task or drops an input while it holds the lock. Either action can call a replica's waker.
+//! That waker takes the same lock, so the thread would deadlock.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -130,7 +130,7 @@ impl Mailbox {
             if matches!(compartment.reader, Reader::Worker) {
                 let alert = mem::take(&mut compartment.alert);
                 inner.take(slot, batch);
-                // The worker polls again before it sleeps.
+                // The waker is not needed now, because the worker calls this method again before it sleeps.
                 inner.worker = None;
                 return Poll::Ready(Next { slot, alert, others: inner.ready.len() });
             }
@@ -222,13 +222,13 @@ impl LockedSlot<'_> {
         }
     }
 
-    /// Lets the worker poll the futures of the replica.
+    /// Schedules a visit in which the worker polls the replica's futures.
     pub(super) fn wake(mut self) {
         self.compartment().alert.is_woken = true;
         self.notify();
     }
 
-    /// Gives the inputs to the worker from now on, and lets it visit the replica.
+    /// Makes the worker the reader of this replica's inputs, and schedules a first visit.
     pub(super) fn attach(mut self) {
         let _starter = mem::replace(&mut self.compartment().reader, Reader::Worker);
         self.wake();

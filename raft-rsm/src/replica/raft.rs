@@ -83,8 +83,8 @@ impl<M: StateMachine> Raft<M> {
     /// every replica, unless it has a database of its own ([`StateMachine::database`]). The
     /// replica also serves the clients that connect through `transport`.
     ///
-    /// This is the bare start. [`crate::ServeOptions`] also takes a storage or a transport of your own, and
-    /// [gives them more features](crate::guide::embedding#what-each-plug-in-keeps).
+    /// This method is the low-level way to start. [`crate::ServeOptions`] also takes a storage or a transport
+    /// of your own, and [gives them more features](crate::guide::embedding#what-each-plug-in-keeps).
     ///
     /// # Errors
     /// The disk cannot be read or its contents contradict each other, the options contradict each
@@ -358,8 +358,8 @@ impl<M: StateMachine> Raft<M> {
         leadership::while_leading(&self.handle, work).await;
     }
 
-    /// Returns the current leadership, if this node leads and has applied all entries of earlier
-    /// leaders. The call asks no other node and allocates nothing, so it suits a probe.
+    /// Returns the current leadership, if this node leads and has applied all entries of earlier leaders. The
+    /// call asks no other node and allocates nothing, so it is cheap enough for a health probe.
     #[must_use]
     pub fn leadership(&self) -> Option<Leadership> {
         Leadership::current(&self.handle)
@@ -385,16 +385,17 @@ impl<M: StateMachine> Raft<M> {
         self.handle.status()
     }
 
-    /// Returns the address on which the replica listens, with the actual port if port 0 was
-    /// requested. Returns `None` if the library has opened no port for it, and in the same cases as
-    /// [`Raft::cluster_id`].
+    /// Returns the address on which the replica listens, with the actual port if port 0 was requested.
+    /// Returns `None` if the library has opened no port for the replica, or if [`Raft::cluster_id`] returns
+    /// `None`.
     #[must_use]
     pub fn local_address(&self) -> Option<SocketAddr> {
         self.handle.listens.get().and_then(|(address, _)| *address)
     }
 
-    /// Returns the id of the replica's cluster. Returns `None` unless [`crate::ServeOptions`] or
-    /// [`crate::serve`] has started the replica, and while an automatic node has no data.
+    /// Returns the id of the replica's cluster. Returns `None` if the replica was not started by
+    /// [`crate::ServeOptions`] or [`crate::serve`]. During an automatic start, it also returns `None` until
+    /// the node has data.
     #[must_use]
     pub fn cluster_id(&self) -> Option<crate::ClusterId> {
         self.handle.listens.get().map(|(_, cluster)| *cluster)
@@ -435,8 +436,9 @@ impl<M: StateMachine> Raft<M> {
     /// [`Options::shutdown_timeout`].
     ///
     /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership
-    /// and writes the commands that it has answered. Each of these steps takes at most one election timeout.
-    /// Then all callers that still wait are answered at once, and the work in progress is ended.
+    /// and writes to its own disk any commands that it has answered before they were durable there. Each of
+    /// these steps takes at most one election timeout. Then all callers that still wait are answered at once,
+    /// and the work in progress is ended.
     pub async fn shutdown(&self) {
         self.begin_shutdown();
         self.stopped().await;

@@ -1,4 +1,5 @@
-//! A scope tells a database whether a query is abandoned, and records the commit that a subscription reads.
+//! A scope tells a database whether a query is abandoned, and records which database commit a subscription
+//! reads.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,8 +13,9 @@ thread_local! {
     static CURRENT: RefCell<Option<ReadScope>> = const { RefCell::new(None) };
 }
 
-/// The index of a database's latest commit, in the numbering that the state machine sees. The applier holds the
-/// lock during each commit, so a view that begins under the lock shows exactly this index.
+/// The index of a database's latest commit, in the numbering that the state machine sees. The applier holds
+/// the lock during each commit, so a read view that begins under the lock shows the state at exactly this
+/// index.
 pub(crate) type LatestCommit = Arc<Mutex<LogIndex>>;
 
 /// One query of a database that [uses scopes](crate::Database::uses_read_scopes).
@@ -42,10 +44,11 @@ impl ReadScope {
         self.0.is_abandoned.load(Ordering::Relaxed)
     }
 
-    /// Calls `begin`, which begins the read view of the query, between two commits. The call must be short.
+    /// Calls `begin`, which must open the query's read view. For a subscription, no database commit can run
+    /// during this call, so `begin` must return quickly.
     ///
     /// # Errors
-    /// That of `begin`.
+    /// The error that `begin` returns.
     pub fn pin<T, E>(&self, begin: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         let Some(latest) = &self.0.latest else { return begin() };
         let latest = lock(latest);

@@ -42,7 +42,8 @@ pub(crate) enum Request {
         change: MembershipChange,
         respond: ChangeCaller,
     },
-    /// Gives a member a new incarnation, if the configuration has its id and address.
+    /// Replaces a member's incarnation with that of `member`, if the configuration already has a member with
+    /// the same id and address.
     Rejoin {
         member: raft_core::Member,
         respond: ChangeCaller,

@@ -33,7 +33,7 @@ pub(crate) enum Responder<T, E> {
 pub(crate) enum Form {
     /// The value itself, for a local caller.
     Value,
-    /// An encoded answer, for a client that reads the versions up to this one.
+    /// An encoded answer, for a client that can read the state machine versions up to this one.
     Encoded(u32),
 }
 
@@ -48,7 +48,8 @@ pub(crate) enum Output {
 
 impl Form {
     /// Brings `value` into this form. The applier does this, because the user's code that encodes a value may
-    /// be slow or may panic. An answer is never encoded in a version later than `active`.
+    /// be slow or may panic. An answer is never encoded in a state machine version later than `active`, the
+    /// version in force.
     ///
     /// # Errors
     /// The value cannot be serialized.

@@ -193,7 +193,7 @@ impl Server {
         let payload =
             Payload::decode(payload).map_err(|error| ProtocolError::Body(error.to_string()))?;
         let versions = RequestVersions { body: payload.version, ..versions };
-        // The entry gets the limits of this node, and not those in the payload.
+        // The entry gets this node's limits for sessions and command names, and not those in the payload.
         let request = match payload.content {
             Content::Command(command) => {
                 self.proposal(sender, Deduplicated::Not, versions, command, reply)?

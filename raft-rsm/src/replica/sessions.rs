@@ -96,7 +96,7 @@ impl TableUsage {
 }
 
 impl Remembered {
-    /// Updates the numbers at the log time `time`.
+    /// Copies the counts and sizes from `usage`. `time` is the current log time.
     pub(crate) fn update(&mut self, usage: &TableUsage, time: Duration) {
         self.sessions.count = usage.sessions;
         self.sessions.bytes = usage.session_bytes;
@@ -261,7 +261,7 @@ impl Sessions {
     /// Records the version of the state machine that is in force.
     ///
     /// Once a version is in force, the lengths of stored responses no longer decide whether a command is
-    /// refused. Two programs may serialize one response in different lengths, so one node could refuse a
+    /// refused. Two builds might serialize one response to different lengths, so one node could refuse a
     /// command that another applies. Until a version is in force, the lengths count, as in older releases.
     pub(crate) fn activate_version(&mut self, version: u32) {
         self.version = version;
@@ -326,7 +326,8 @@ impl Sessions {
     }
 
     /// Loads these sessions into the processor's cache before their commands are applied. In this short loop,
-    /// the processor waits for many cache misses at once. Between two commands, it would wait for each one alone.
+    /// the processor waits for many cache misses at once. While applying commands, it would wait for each
+    /// miss in turn.
     pub(crate) fn warm(&self, ids: &[SessionId]) {
         for open in ids.iter().filter_map(|id| self.open.get(id)) {
             std::hint::black_box((

@@ -10,7 +10,7 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Something that a node waits for.
+/// The reason why a node waits, for example a full disk.
 #[derive(Debug)]
 pub(crate) struct Wait {
     pub(crate) kind: WaitKind,
@@ -20,11 +20,13 @@ pub(crate) struct Wait {
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitKind {
-    /// The node has not found its cluster, or is not yet an undisputed member of it.
+    /// The node has not found its cluster, has not been admitted to it yet, or is also listed as a member by
+    /// another cluster (`start/auto/claims.rs`).
     Cluster,
     /// The disk is too full to open or create the data directory.
     Room,
-    /// The node has [`crate::Options::verify_start`], and lacks the answers of other nodes or their entries.
+    /// The node has [`crate::Options::verify_start`], and still needs answers or log entries from other
+    /// nodes.
     Verification,
     /// The node has led on an old copy of its data, so only an operator can end the wait.
     Forked,

@@ -1,7 +1,8 @@
 //! A worker is one task that owns the drivers of many replicas. A single node is a worker with one replica.
 //!
-//! The replicas of a worker share its mailbox, its timer, and the lists that a round needs. So an idle replica costs
-//! no task and no timer, and a busy one finds these lists in the processor's cache.
+//! The replicas of a worker share its mailbox, its timer, and the buffers that a driver round needs
+//! (`Lists`). So an idle replica costs no task and no timer, and a busy one finds these buffers in the
+//! processor's cache.
 //!
 //! The worker visits the ready replicas in the order of their first inputs. A *visit* runs at most one round of the
 //! driver, so a busy replica cannot keep the others waiting.
@@ -199,7 +200,8 @@ impl Worker {
         self.refuse_inputs();
     }
 
-    /// Empties the lists, so that no other replica gets these inputs.
+    /// Discards the inputs that are left in `lists`, so that no other replica gets them. The callers of
+    /// discarded requests are told that the replica has stopped.
     fn refuse_inputs(&mut self) {
         mem::take(&mut self.lists).batch.refuse();
     }
@@ -249,7 +251,7 @@ impl Worker {
 
     /// Frees the unused memory of the lists, so an idle worker stays small after a burst. No timer is set for
     /// this, because the worker is polled regularly anyway: a single node always has a deadline, and a host
-    /// wakes its lanes to check that they run.
+    /// wakes its lanes to check that they are not stuck.
     fn shrink(&mut self, now: Duration) {
         self.shrink_at = now.saturating_add(SHRINK_EACH);
         self.lists = Lists::default();

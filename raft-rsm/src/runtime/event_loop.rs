@@ -8,9 +8,10 @@
 //! heartbeats. So if a round lasts too long, a *standby* thread takes over the loop. For a while after that,
 //! each ready task runs on a thread of its own.
 //!
-//! Only the thread of the current *generation* may run the loop. A takeover increases the generation, and the
-//! old thread checks it after each task. Without this check, the old thread would continue the loop when its
-//! task returns, and two threads would wait for the same sockets.
+//! Each thread that runs the loop has a number, its *generation*, and only the thread of the current
+//! generation may continue. A takeover increases the current generation, which the old thread checks after
+//! each task. Without this check, the old thread would continue the loop when its task returns, and two
+//! threads would wait for the same sockets.
 //!
 //! `poller.rs` waits for the sockets, and `task.rs` polls one task.
 
@@ -53,7 +54,8 @@ const STANDBY_AGAIN: Duration = Duration::from_secs(1);
 /// ready would starve the sockets and timers.
 const PASSES_MAX: usize = 4;
 
-/// A runtime whose tasks share one thread. It uses two threads while it has tasks, and none otherwise.
+/// A runtime whose tasks share one thread. That thread and the standby thread run only while the loop has
+/// tasks.
 #[derive(Clone)]
 pub(crate) struct EventLoop(Arc<Shared>);
 

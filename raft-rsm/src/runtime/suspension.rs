@@ -1,4 +1,4 @@
-//! Measures how long the machine has been suspended.
+//! Measures how long the computer has been suspended.
 //!
 //! A leader may trust its lease only if its clock includes this time. Suppose that the leader's machine is
 //! suspended for a minute, and its clock stands still. The other nodes elect a new leader meanwhile. When the

@@ -44,7 +44,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 pub struct Automatic {
     /// The listed nodes.
     pub cluster: Cluster,
-    /// The address at which other nodes can reach this node according to its own settings, if known.
+    /// This node's address for other nodes, if the node's own settings give one.
     pub address: Option<String>,
     /// The timeout for each request to another node.
     pub patience: Duration,

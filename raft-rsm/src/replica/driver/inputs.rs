@@ -270,9 +270,9 @@ impl Driver {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
             if let Some(hosting) = &mut self.hosting {
-                // The answer is not reported if it comes from an incarnation other than the voter on that host.
-                // Sleep promises name only a host, and no incarnation. So the answer of a new replica would
-                // count for the voter that the host has lost.
+                // `hosting` is not told of the answer if the voter with this id has another incarnation.
+                // Sleep promises name only a host, and no incarnation. So a new replica's answer would be
+                // credited to the former voter, whose data the host has lost.
                 let members = state.node.configuration();
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
                     hosting.answered(from, state.now);

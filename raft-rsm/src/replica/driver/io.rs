@@ -1,5 +1,5 @@
-//! Performs the I/O of the driver: calls of the storage and the transport, and tasks. This
-//! file makes no decisions.
+//! Performs the driver's I/O: it calls the storage and the transport, and spawns tasks. This file makes no
+//! decisions.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -64,8 +64,8 @@ pub(crate) struct Io {
     pace: Arc<Pace>,
     /// On a host: the semaphore that limits how many snapshots its replicas send at once.
     shared_senders: Option<Arc<Permits>>,
-    /// This field is the last one, so the storage is released before the node publishes that it has
-    /// stopped. A caller that sees the reason may open the storage again.
+    /// This field is dropped last, so the storage is released before the node publishes its `StopReason`. A
+    /// caller that sees the `StopReason` can therefore open the storage again.
     stop: StopGuard,
 }
 
@@ -106,7 +106,8 @@ impl Io {
         self.parts.runtime.now()
     }
 
-    /// Adds the results of calls to `completions`. Returns `Ready` if there are any, or a write has ended.
+    /// Adds the results of calls to `completions`. Returns `Ready` if that list has items or a write has
+    /// ended.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -275,8 +276,8 @@ impl Io {
         chunks.push(chunk);
     }
 
-    /// Runs the applier in this task until the time `until`, if there is one, and then on another
-    /// thread if work is left.
+    /// If `until` is set, runs the applier in this task until that time. Any remaining work, or all work if
+    /// `until` is `None`, runs on another thread.
     pub(super) fn run_applier(&self, mut applier: Box<Applier>, until: Option<Duration>) {
         if until.is_some() {
             applier = match catch_unwind(AssertUnwindSafe(|| applier.run(until))) {

@@ -28,10 +28,10 @@ pub(crate) struct LogClock {
     estimate: Estimate,
     /// The latest log time that was passed to the state machine.
     told: Duration,
-    /// The log time at which something in the machine expires next.
+    /// The state machine's next deadline (`StateMachine::due`), in log time.
     due: Option<Duration>,
-    /// When the latest tick entry was proposed, on the leader's own clock. `None` at first, and
-    /// again once that entry has had an effect.
+    /// When the latest tick entry was proposed, on the leader's own clock. `None` at first, and again once
+    /// `due` has changed, or `told` has advanced without reaching `due`.
     ticked_at: Option<Duration>,
     /// The log time of the latest call of [`LogClock::disturbed`]. Reset to `None` whenever the machine has no
     /// deadline.
@@ -48,7 +48,8 @@ const TICK_EACH_PART: u32 = 4;
 
 const TICK_EACH_MIN: Duration = Duration::from_secs(1);
 
-/// A restart of all nodes loses at most this much of the log time while a deadline is pending.
+/// The longest interval between early tick entries. It limits how much log time is lost if all nodes restart
+/// while a deadline is pending.
 const TICK_EACH_MAX: Duration = Duration::from_secs(5);
 
 /// A *disturbance* is a change of leader or the return of a follower ([`LogClock::disturbed`]). After one, the
@@ -85,7 +86,8 @@ impl LogClock {
         self.estimate.heard(term, now);
     }
 
-    /// Records that the leader of `term` has led from its last message until the time `at`.
+    /// Records that the leader of `term` was still leading at the time `at`, although its sleeping group has
+    /// sent no messages.
     pub(crate) fn led_until(&mut self, term: Term, at: Duration) {
         self.estimate.led_until(term, at);
     }
@@ -121,8 +123,7 @@ impl LogClock {
         }
     }
 
-    /// Records the log time that was passed to the machine, and the log time at which something in
-    /// the machine expires next.
+    /// Records the log time that was passed to the machine, and the machine's next deadline.
     pub(crate) fn told(&mut self, told: Duration, due: Option<Duration>) {
         // Clearing `ticked_at` allows the next tick entry at once. But a deadline of the machine may stay
         // overdue although the log time advances, and the leader would then propose tick entries without a
@@ -136,8 +137,9 @@ impl LogClock {
         self.disturbed_at = due.and(self.disturbed_at);
     }
 
-    /// Records that this node has become the leader of `term`, or that a follower has returned. A
-    /// node may then lack the time since the last entry, and further restarts are likely.
+    /// Records that this node has become the leader of `term`, or that a follower has returned. Both events
+    /// suggest that a node has restarted, and so has lost its count of the time since the last entry. Further
+    /// restarts are then likely.
     pub(crate) fn disturbed(&mut self, term: Term, now: Duration) {
         self.disturbed_at = self.due.map(|_| self.stamp(term, now));
     }

@@ -63,7 +63,8 @@ impl Meter {
         }
     }
 
-    /// Forgets the proposals of a former leader, because other entries may take their indexes.
+    /// Forgets the unapplied proposals when this node no longer leads, because the next leader may put other
+    /// entries at their indexes.
     pub(super) fn forget_proposals(&mut self) {
         self.unapplied.clear();
     }

@@ -1,6 +1,7 @@
-//! The messages between drivers that are not part of Raft. All of them travel as a [`Checksum`] packet, because
-//! every release can carry that packet. No log ever reaches the highest index values, so those values are used
-//! as tags for the messages that are not checksums. Programs that do not know such an index ignore the packet.
+//! The messages between drivers that are not part of Raft. All of them travel as a [`Checksum`] packet,
+//! because every release can carry that packet. No log ever reaches the highest index values, so those values
+//! are used as tags for the messages that are not checksums. A release that does not know a tag ignores the
+//! packet.
 
 use raft_core::{LogIndex, NodeId};
 
@@ -23,7 +24,7 @@ const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 /// receive.
 const KNOWS_PROGRAMS: u32 = u32::MAX;
 
-/// The versions that a node has.
+/// The state machine version and the library version that a node supports.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Program {
     pub(crate) machine: u32,
@@ -49,9 +50,10 @@ impl Program {
 pub(crate) enum PeerMessage {
     /// A checksum of the sender's state.
     Checksum(ChecksumPoint),
-    /// Asks for the receiver's versions.
+    /// Asks for the receiver's state machine version and library version.
     VersionQuestion {
-        /// Whether the sender can read a whole [`Program`]. If not, it must get [`Program::released`].
+        /// Whether the sender can read a whole [`Program`]. If not, the answer must be a
+        /// [`Program::released`].
         knows_programs: bool,
     },
     VersionAnswer(Program),

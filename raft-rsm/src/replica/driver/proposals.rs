@@ -1,4 +1,4 @@
-//! The proposals that the core has not got yet. They wait for these reasons:
+//! The proposals that the driver has not passed to the core yet. They wait for these reasons:
 //!
 //! - During a write, proposals wait for up to `Options::batch_delay_max`. The entries of a batch then
 //!   share syncs, messages and switches of threads.
@@ -8,7 +8,8 @@
 //!   trip.
 //! - Large commands let short ones overtake them (`proposals/large.rs`).
 //! - A new cluster accepts no command until it is founded (`State::is_founding`).
-//! - The first commands for a database wait briefly for the first versions (`State::lacks_rules`).
+//! - If the state machine has a database, a new cluster's first commands wait briefly until a state machine
+//!   version is in force (`State::lacks_rules`).
 
 mod large;
 
@@ -27,7 +28,8 @@ use crate::replica::responder::Proposer;
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 
 /// While [`State::lacks_rules`] is true, proposals wait for at most this time in each term. The wait needs a
-/// limit, because a version is put in force only when all members run, and a member may never start.
+/// limit, because a state machine version is put in force only when all members are up, and some member might
+/// never start.
 const RULES_WAIT_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct Proposal {
@@ -110,7 +112,8 @@ impl Proposals {
         self.batch_deadline(state) <= state.now
     }
 
-    /// Adds the large commands that are due to the batch. Returns whether the core must get the batch now.
+    /// Adds the large commands that are due to the batch. Returns whether the driver must pass the batch to
+    /// the core now.
     pub(super) fn release_large(&mut self, state: &State) -> bool {
         let due = self.large.take_due(state.applied, state.node.last().index, state.now);
         let is_due = !due.is_empty();
@@ -118,13 +121,14 @@ impl Proposals {
         is_due && !state.is_founding()
     }
 
-    /// Adds all large commands to the batch. Returns whether the core may get the batch.
+    /// Adds all large commands to the batch. Returns whether the driver may pass the batch to the core.
     pub(super) fn release_all(&mut self, state: &State) -> bool {
         self.large.take_all().into_iter().for_each(|proposal| self.add_to_batch(proposal));
         !state.is_founding()
     }
 
-    /// Returns the next proposal of the batch. [`Proposals::count`] must follow.
+    /// Returns the next proposal of the batch. The caller must then report to [`Proposals::count`] whether
+    /// the proposal was accepted.
     pub(super) fn pop(&mut self, state: &State) -> Option<Proposal> {
         let Some(mut proposal) = self.batch.pop_front() else {
             self.batch_bytes = 0;

@@ -101,7 +101,7 @@ impl Driver {
         }
     }
 
-    /// Passes all delayed proposals to the core, so that they precede the next operation.
+    /// Passes all delayed proposals to the core, so that the next request cannot overtake them.
     pub(super) fn propose_all(&mut self) {
         if self.proposals.release_all(&self.state) {
             self.propose_batch();
@@ -150,7 +150,8 @@ impl Driver {
         queries
     }
 
-    /// A leader gets a read index only if a majority still follows it. It never uses its lease here.
+    /// Confirms the leadership with a read index, never with the lease. A read index proves that a majority
+    /// still follows this leader.
     fn confirm_leadership(&mut self, callers: Vec<ConfirmCaller>) {
         if callers.is_empty() {
             return;

@@ -77,7 +77,8 @@ pub(super) fn is_routine(message: &Message) -> bool {
 }
 
 impl Driver {
-    /// Returns whether the duties must run. If not, a simulation may check here that they have nothing to do.
+    /// Returns whether the duties must run. If not, and `audits_steps` is set, this method asserts that the
+    /// duties really have no work.
     pub(super) fn needs_review(&mut self) -> bool {
         self.state.has_files = self.io.has_files();
         let facts = self.facts();

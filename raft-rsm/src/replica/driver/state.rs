@@ -30,11 +30,11 @@ pub(crate) struct State {
     pub(crate) now: Duration,
     /// The result of [`crate::Storage::log_bytes`] when the current round began.
     pub(super) log_bytes: u64,
-    /// A host lowers [`Options::snapshot_log_bytes`] to this share of its budget.
+    /// This replica's share of its host's budget for log bytes. It caps [`Options::snapshot_log_bytes`].
     pub(crate) log_share_bytes: u64,
     /// When the write in progress began.
     pub(super) writing_since: Option<Duration>,
-    /// The last entry that the state will contain once the applier has finished its queue.
+    /// The last entry that the state machine will have applied once the applier has finished its queue.
     pub(crate) queued: LogIndex,
     /// The last entry that the applier has reported as applied.
     pub(crate) applied: LogIndex,
@@ -43,7 +43,7 @@ pub(crate) struct State {
     /// The index of an applied entry of the term `up_to_date_in`, as the state machine sees it.
     /// Committed entries of later terms have greater indexes, also after a recovery.
     pub(super) fencing_number: u64,
-    /// How full the tables of sessions and names are at `applied`.
+    /// How full the tables of client sessions and command names are at `applied`.
     pub(super) usage: TableUsage,
     /// The active version of the state machine at `applied`.
     pub(super) active_version: u32,
@@ -65,16 +65,16 @@ pub(crate) struct State {
     pub(super) has_files: bool,
     /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
     pub(crate) may_offer: bool,
-    /// How long a commit notice waits for the next entries, because the host is busy.
+    /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
     pub(crate) commit_notice_delay: Duration,
-    /// Whether this round repeats no message or call, because the replica waits for its turn on a host.
+    /// Whether the replica waits for its turn on a host. If so, this round retries no message or call.
     pub(crate) is_throttled: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
     pub(super) actions: Vec<Action>,
 }
 
-/// Something that a part of the driver wants to happen, apart from the effects of the core.
+/// A side effect that a part of the driver requests, as opposed to an effect that the core requests.
 #[derive(Debug)]
 pub(super) enum Action {
     Send(NodeId, PeerMessage),
@@ -139,7 +139,7 @@ impl State {
         }
     }
 
-    /// Returns whether this node leads only until the configuration without its vote is committed.
+    /// Returns whether this node is a leader that is no longer a voter in its latest configuration.
     pub(super) fn is_retiring(&self) -> bool {
         self.leads() && !self.node.configuration().is_voter(self.node.id())
     }
@@ -213,8 +213,8 @@ impl State {
         self.queued < self.node.commit().min(self.node.durable())
     }
 
-    /// Whether the applier has got entries that are not durable at this node. A leader applies entries
-    /// as soon as other nodes have committed them. The node must not store such a state.
+    /// Whether the applier has got entries that are not durable at this node. A leader applies an entry once
+    /// it is durable on a majority, even without its own disk. The node must not store such a state.
     pub(super) fn is_ahead_of_disk(&self) -> bool {
         self.queued > self.node.durable()
     }
@@ -261,7 +261,7 @@ impl State {
             && (self.library_version >= versions::LIBRARY_WITH_DATES || draft.activates_library())
     }
 
-    /// Returns whether this leader may be about to put the first versions of its cluster in force.
+    /// Returns whether `awaits_rules` is set, this node leads, and no state machine version is in force yet.
     pub(super) fn lacks_rules(&self) -> bool {
         self.awaits_rules && self.active_version == versions::UNKNOWN && self.leads()
     }

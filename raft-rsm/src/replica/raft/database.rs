@@ -28,7 +28,8 @@ enum Unusable {
 }
 
 impl Loaded {
-    /// `lost` is the entry at which the log ended before it was damaged.
+    /// Opens the machine's database, if it has one. If the log is under repair, `lost` is the entry at which
+    /// the log ended before it was damaged.
     pub(super) async fn open(
         mut machine: Box<dyn Machine>,
         own_version: u32,
@@ -106,8 +107,8 @@ impl Loaded {
 
 const KEEP_TOGETHER: &str = "keep or delete the database and the data directory together";
 
-/// Returns the last entry of the database in `folder`, which is 0 if the database is lost or damaged.
-/// The caller has locked the data directory. The database is closed afterwards.
+/// Returns the index of the last entry that the database in `folder` has applied, or 0 if the database is
+/// lost or damaged. The caller has locked the data directory. The database is closed afterwards.
 pub(crate) fn last_in(
     machine: &mut dyn Machine,
     folder: &StateFolder,
@@ -119,9 +120,9 @@ pub(crate) fn last_in(
     }
     let found = open(machine, u32::MAX, Some(folder));
     machine.open(None).map_err(StorageError::io("close", &folder.path))?;
-    // For a database that is too new or belongs to another cluster, the result is the greatest index. A result
-    // of 0 would mark the database as lost, and begin a repair. With the greatest index, the start goes on, and
-    // refuses the database later.
+    // For a database that is too new or belongs to another cluster, the result is `u64::MAX`. A result of 0
+    // would mark the database as lost, and begin a repair. With `u64::MAX`, the start goes on, and refuses
+    // the database later.
     let refused = LogIndex(u64::MAX);
     match found {
         Ok(Some(bookmark)) if bookmark.other_cluster(&folder.clusters()).is_some() => Ok(refused),
@@ -132,8 +133,8 @@ pub(crate) fn last_in(
     }
 }
 
-/// Opens the database. Replaces a damaged one by a new one, unless the snapshot is a stub that
-/// refers to it.
+/// Opens the database. Replaces a damaged database with an empty one, unless the snapshot is a stub. With a
+/// stub, the damaged database is this node's only copy of the state.
 fn open_or_replace(
     machine: &mut dyn Machine,
     own_version: u32,
@@ -166,8 +167,8 @@ fn open_or_replace(
     open(machine, own_version, Some(folder))
 }
 
-/// Checks that a node with this `log` could start on the database in `folder`, and reads the whole
-/// state. `clusters` has the ids of the data directory. The database is closed afterwards.
+/// Checks that a node with this `log` could start on the database in `folder`, and reads the whole state.
+/// `clusters` has the data directory's current and former cluster ids. The database is closed afterwards.
 pub(crate) fn verify(
     machine: &mut dyn Machine,
     folder: &StateFolder,

@@ -19,8 +19,8 @@ use crate::{Principal, StateMachine};
 ///
 /// - While there is no leader, or the leader cannot be reached, the command waits. The whole call
 ///   takes at most [`crate::Options::request_timeout`].
-/// - The node sends a command again if the earlier transmission definitely had no effect. It also
-///   sends a command in a session again if the leader's answer is lost, and a command with a name if
+/// - The node sends a command again if the earlier transmission definitely had no effect. If the leader's
+///   answer is lost, the node repeats a command only if it belongs to a session, or if it has a name and
 ///   [`crate::Options::name_age_max`] is at least twice the request timeout.
 /// - The leader has applied the command when the call returns, but this node perhaps has not. So a
 ///   [stale](crate::Consistency::Stale) query at this node may not reflect the command yet.
@@ -28,8 +28,8 @@ use crate::{Principal, StateMachine};
 ///   if the leader runs release 0.1.1 or older, if one of the two nodes refuses the other's
 ///   certificate, or if this node cannot call other nodes ([`crate::Transport::connector`]).
 ///
-/// The node calls the leader with its own certificate. The commands that wait in this way have the
-/// limits [`crate::Options::requests_pending_max`] and [`crate::Options::requests_pending_bytes_max`].
+/// The node calls the leader with its own certificate. The commands in progress are limited by
+/// [`crate::Options::requests_pending_max`] and [`crate::Options::requests_pending_bytes_max`].
 ///
 /// ```
 /// use raft_rsm::{Principal, ProposeError, Raft, StateMachine};
@@ -69,8 +69,9 @@ impl<M: StateMachine> Forwarding<M> {
         Forwarding { origin: client.map_or(Origin::Anonymous, Origin::Client), ..self }
     }
 
-    /// Checks the client's role and [`StateMachine::authorization`] at this node, as each proposal
-    /// does. With it, an HTTP server can tell a missing right from a command that is not admitted.
+    /// Checks the client's role and [`StateMachine::authorization`] at this node, as each proposal does. An
+    /// HTTP server calls this first, to distinguish a client that lacks permission from a command that fails
+    /// admission.
     #[doc(hidden)]
     pub fn authorize(&self, command: &M::Command) -> Result<(), String> {
         self.origin.check_role()?;

@@ -106,8 +106,8 @@ impl<M: StateMachine> Starting<M> {
         self.own_storage = Some(storage);
     }
 
-    /// Runs `work`, and meanwhile refuses all requests to the handle. Returns `None` after a call of
-    /// [`Raft::shutdown`].
+    /// Runs `work`, and meanwhile refuses all requests to the handle. Returns `None` if [`Raft::shutdown`] is
+    /// called before `work` completes.
     pub(crate) async fn refuse_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let intake = Arc::clone(&self.raft.handle.intake);
         let refusing = async move {
@@ -133,7 +133,7 @@ impl<M: StateMachine> Starting<M> {
         }
     }
 
-    /// Lets the handle report that the start has failed.
+    /// Makes the handle report that the start has failed.
     pub(crate) fn fail(mut self, problem: String) {
         self.stop_with(StopReason::NotStarted { problem });
     }

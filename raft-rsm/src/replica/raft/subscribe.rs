@@ -1,4 +1,5 @@
-//! The polls of a [`Subscription`] on a node.
+//! Implements a [`Subscription`] on a local node, as a series of *polls*: queries that wait for a changed
+//! answer.
 
 use std::fmt::Display;
 use std::sync::Arc;

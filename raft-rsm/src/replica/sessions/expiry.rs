@@ -39,7 +39,8 @@ impl ByActivity {
     }
 }
 
-/// Ignores the times in `used`: they differ after a restore, but do not change when a session expires.
+/// Ignores the times in `used`. They can differ after a snapshot is restored, but that has no effect on the
+/// time at which a session expires.
 impl PartialEq for ByActivity {
     fn eq(&self, other: &ByActivity) -> bool {
         self.unused == other.unused && self.listed_at.keys().eq(other.listed_at.keys())

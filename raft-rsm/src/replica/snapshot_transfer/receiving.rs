@@ -28,9 +28,9 @@ use crate::{Runtime, Storage, Transport};
 /// the chunks that the receiver holds until a missing one arrives.
 pub(super) const CHUNKS_MAX: usize = 32;
 
-/// The maximum total size of the chunks in the queue, in bytes. The same limit applies separately
-/// to the held chunks. Chunks beyond a limit are dropped. A sender has no more chunks in flight
-/// than this, and sends a dropped chunk again.
+/// The maximum total size of the chunks in the queue, in bytes. The same limit applies separately to the held
+/// chunks. Chunks beyond a limit are dropped. A sender keeps its chunks in flight within the same limits, and
+/// retransmits a dropped chunk.
 pub(super) const CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// While the receiver writes to the disk, it tells the sender at this interval that it is alive.
@@ -130,8 +130,8 @@ struct Incoming {
     name: Name,
     meta: SnapshotMeta,
     image_bytes: u64,
-    /// A random id for the part of the image that has arrived so far. This part is lost when the
-    /// node stops or another transfer begins. The next reception has a new id, by which the sender
+    /// A random id for the part of the image that has arrived so far. This part is lost when the node stops
+    /// or another transfer begins. If the receiver then starts over, it draws a new id, by which the sender
     /// notices the loss.
     reception: u64,
     written: u64,
@@ -282,7 +282,8 @@ impl Receiving {
         }
     }
 
-    /// A database in the data directory needs room for a second copy.
+    /// Returns the disk space that receiving an image needs. A database in the data directory doubles it,
+    /// because the image is restored into that database.
     fn needed_bytes(&self, image_bytes: u64) -> u64 {
         let copies = if self.has_folder { 2 } else { 1 };
         image_bytes.saturating_mul(copies)

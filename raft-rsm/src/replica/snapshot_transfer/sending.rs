@@ -1,5 +1,5 @@
-//! Sends a snapshot to a follower, in chunks. It is the newest stored one, or comes straight from a
-//! read view of the machine's database (`sending/stream.rs`).
+//! Sends a snapshot to a follower, in chunks. The snapshot is either the newest stored one, or comes straight
+//! from a read view of the machine's database (`sending/stream.rs`).
 //!
 //! The size and number of the chunks in flight follow the speed of the link, and only lost chunks are
 //! sent again. The sender keeps only one chunk of a stored snapshot in memory: it reads a lost chunk from
@@ -62,14 +62,15 @@ impl Answers {
         self.latest.set(Some(status));
     }
 
-    /// Records that the receiver has answered a heartbeat, which keeps the sender from giving up the transfer.
-    /// If a link becomes slow, a single chunk may take longer than the sender would otherwise wait for an
-    /// answer.
+    /// Records that the receiver has answered a heartbeat, which keeps the sender from giving up the
+    /// transfer. If a link becomes slow, the answer to a single chunk can arrive so late that the sender
+    /// would otherwise have given up.
     pub(crate) fn mark_alive(&self) {
         self.is_alive.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the transfer as if the receiver had refused it. No further answer may follow.
+    /// Ends the transfer as if the receiver had refused it. The caller must not `put` another answer
+    /// afterwards.
     pub(crate) fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
         self.put(SnapshotStatus::Refused);
@@ -152,10 +153,10 @@ impl Sending {
         })
     }
 
-    /// Sends the state that the applier passes to `frozen`.
+    /// Sends the state from a read view of the database, which the applier delivers through `frozen`.
     ///
     /// # Errors
-    /// The view has failed, and the node must stop.
+    /// The read view cannot write its image, and the node must stop.
     pub(crate) async fn stream(
         self,
         frozen: oneshot::Receiver<Frozen>,

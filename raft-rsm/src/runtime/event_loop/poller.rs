@@ -1,7 +1,7 @@
 //! Waits for the sockets of an event loop, with mio.
 //!
-//! mio is edge-triggered: it reports that a socket has become ready, and not that it still is. So a task may
-//! wait for an event only after a call on the socket has shown that nothing more can be read or written.
+//! mio is edge-triggered: it reports that a socket has become ready, and not that it still is. So a task must
+//! not wait for an event until a call on the socket has shown that nothing more can be read or written.
 //! Suppose that a task reads half of the received bytes and then waits. No event follows for the other half,
 //! and the connection hangs.
 

@@ -1,10 +1,10 @@
 //! Detects that a node has founded a cluster alone, although it is a member of another cluster. The node then
 //! sets `Status::waits_for`, so that it does not count as ready.
 //!
-//! Suppose that a cluster began with only this node and has grown since, but the node's list still contains
-//! only the node itself. If the node loses its disk, it founds a second cluster, which has none of the data.
-//! Its former peers keep dialling it, and so reveal that they still consider it a member. This file calls that
-//! a *claim*.
+//! Suppose that a cluster began with only this node and has grown since, but the node's list of nodes
+//! (`Cluster`) still contains only the node itself. If the node loses its disk, it founds a second cluster,
+//! which has none of the data. Its former peers keep dialling it, and so reveal that they still consider it a
+//! member. This file calls that a *claim*.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -23,11 +23,11 @@ pub(super) struct Question {
 /// An empty node's answer to a [`Question`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Empty {
-    /// The incarnation that its data directory will have.
+    /// The incarnation that the answering node's data directory will have.
     pub(super) incarnation: Incarnation,
-    /// The hash of its list of nodes.
+    /// The hash of the answering node's list of nodes.
     pub(super) list: ClusterId,
-    /// The only cluster that it may join.
+    /// The only cluster that the answering node is allowed to join, if it is pinned to one.
     pub(super) pinned: Option<ClusterId>,
 }
 

@@ -24,7 +24,8 @@ pub(super) struct Estimate {
     since_append: Duration,
     /// The last entry of the log.
     last: EntryId,
-    /// The latest sign of a working leader. `None` before the first one.
+    /// The latest time at which the cluster is known to have had a leader. `None` before the first call of
+    /// `heard`.
     contact: Option<Contact>,
     /// The longest silence that counts as log time if the same leader is not heard again. A leader sends
     /// nothing between two heartbeats, so it may have led for this long after its last message.
@@ -66,7 +67,8 @@ impl Estimate {
         self.contact = Some(Contact { term, at: now });
     }
 
-    /// Like [`Estimate::heard`], but the whole silence counts, because the group has slept.
+    /// Like [`Estimate::heard`], but the whole time since `contact` counts as log time. The group was asleep,
+    /// so its leader was not expected to send heartbeats.
     pub(super) fn led_until(&mut self, term: Term, at: Duration) {
         if self.contact.is_some_and(|contact| contact.term == term && contact.at < at) {
             self.count(self.silence(at));

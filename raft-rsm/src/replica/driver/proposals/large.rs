@@ -15,17 +15,17 @@ const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// How long short commands have the log to themselves after each portion.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Large commands are delayed only if a short command has arrived within this time.
+/// Large commands are delayed only for this long after the latest short command has arrived.
 const SHARED: Duration = Duration::from_millis(100);
 
 /// The large commands that wait to enter the log. All times are on the runtime's clock.
 pub(super) struct LargeCommands<T> {
-    /// Each command with its length and the end of its wait.
+    /// Each command, with its length in bytes and the latest time at which it enters the log.
     waiting: VecDeque<(T, usize, Duration)>,
     waiting_bytes: usize,
     /// Until this time, large commands share the log with short ones: see [`SHARED`].
     shared_until: Duration,
-    /// The first entry of the latest portion, until it is applied.
+    /// The index of the latest portion's first entry. `None` once that entry is applied.
     running: Option<LogIndex>,
     paused_until: Duration,
 }

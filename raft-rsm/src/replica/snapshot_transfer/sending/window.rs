@@ -12,8 +12,8 @@ use raft_core::SendWindow;
 use super::super::receiving::{CHUNK_BYTES_MAX, CHUNKS_MAX};
 
 /// A sender that has sent nothing for this long sends a *question*: an empty chunk that asks the receiver for
-/// its status. The answers show whether the last chunks are lost. While the rate limit delays the chunks, the
-/// questions also show the receiver that the sender is alive.
+/// its status. The answers show whether the most recently sent chunks were lost. While the rate limit delays
+/// the chunks, the questions also show the receiver that the sender is alive.
 const ASK_AFTER: Duration = Duration::from_millis(100);
 const ASK_AFTER_MAX: Duration = Duration::from_secs(1);
 
@@ -43,10 +43,11 @@ pub(super) struct Window {
     link: SendWindow,
     /// The time from the sending of a chunk to its answer, as last measured.
     latency: Duration,
-    /// The retransmission timeout: how long the answer to a chunk may take. As in TCP, each retransmission of
-    /// the first unconfirmed chunk doubles the timeout, until a new measurement of `latency` sets it again.
-    /// Suppose that the timeout stayed too short for a slow link. The sender would retransmit chunks that are
-    /// not lost. These copies would delay the later chunks, which would then time out and be retransmitted too.
+    /// The retransmission timeout: how long the sender waits for the answer to a chunk. As in TCP, each
+    /// retransmission of the first unconfirmed chunk doubles the timeout, until a new measurement of
+    /// `latency` sets it again. Suppose that the timeout stayed too short for a slow link. The sender would
+    /// retransmit chunks that are not lost. These copies would delay the later chunks, which would then time
+    /// out and be retransmitted too.
     timeout: Duration,
     /// The value of `transmissions` when `link` last found an answer late. The chunks that were in flight at
     /// that moment will be late for the same reason. Their latencies are not passed to `link`, so that one
@@ -63,13 +64,14 @@ pub(super) struct Window {
     next: u64,
     /// The chunks from `confirmed` up to `next`, by their offsets.
     sent: BTreeMap<u64, Sent>,
-    /// The number of transmissions of chunks so far, including retransmissions. The transmissions are numbered
-    /// from 1 on.
+    /// The number of transmissions of chunks so far, including retransmissions. The first transmission has
+    /// the number 1.
     transmissions: u64,
     /// All transmissions with a lower number have been overtaken. Their chunks are lost, unless they
     /// have arrived.
     overtaken_below: u64,
-    /// Since when the receiver has answered questions without receiving a chunk.
+    /// When the receiver's answers began to report no new chunk. Reset when a chunk is sent, or is reported
+    /// as received.
     idle_since: Option<Duration>,
     /// When the sender has last sent a chunk or a question.
     spoke_at: Duration,
@@ -149,9 +151,10 @@ impl Window {
         (!self.is_all_sent() && (has_room || self.sent.is_empty())).then_some((self.next, len))
     }
 
-    /// Returns whether a chunk must be retransmitted. Usually this requires that a later chunk or question has
-    /// overtaken the chunk. But if the first unconfirmed chunk has been lost twice, the link probably loses the
-    /// questions too, so nothing may overtake the chunk. For that chunk, a timeout is enough.
+    /// Returns whether a chunk must be retransmitted. Usually this requires that a later chunk or question
+    /// has overtaken the chunk. But if the first unconfirmed chunk has been lost twice, the link probably
+    /// loses the questions too, so it is possible that no packet ever overtakes the chunk. For that chunk, a
+    /// timeout is enough.
     fn is_lost(&self, offset: u64, sent: &Sent, now: Duration) -> bool {
         let has_timed_out = offset == self.confirmed
             && sent.repetitions >= 2
