@@ -18,8 +18,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The version of a machine that declares none, and of all data without a version.
 pub(crate) const FIRST: u32 = 1;
 
-/// The version in force until all members have reported their versions to the leader. Until then,
-/// programs without support for versions can be members.
+/// The version in force until all members have reported their versions to the leader. Until then, a member
+/// may still run an older release that does not support state machine versions.
 pub(crate) const UNKNOWN: u32 = 0;
 
 /// The latest version of this library's own entries, images and rules. Like a version of the state machine,
@@ -33,7 +33,8 @@ pub(crate) const LIBRARY_WITH_FINGERPRINTS: u32 = 1;
 /// second version of its own rules.
 pub(crate) const LIBRARY_WITH_DATES: u32 = 2;
 
-/// The date at the log time 0 outside of a node: the beginning of 2025, in nanoseconds since 1970.
+/// The date that corresponds to log time 0 when a state machine is called outside a node, as in a test. It is
+/// the beginning of 2025, in nanoseconds since 1970.
 const TEST_DATE_NANOS: u64 = 1_735_689_600_000_000_000;
 
 /// The library's own replicated settings during a call of the state machine. They are the same on every
@@ -42,7 +43,7 @@ const TEST_DATE_NANOS: u64 = 1_735_689_600_000_000_000;
 pub struct Rules {
     /// The version of the library that is in force.
     pub library: u32,
-    /// The date minus the log time, in nanoseconds. The difference wraps around.
+    /// The date minus the log time, in nanoseconds. The subtraction uses wrapping arithmetic.
     pub date_offset: u64,
 }
 
@@ -93,7 +94,7 @@ thread_local! {
     static RULES: Cell<Rules> = const { Cell::new(Rules { library: LIBRARY, date_offset: TEST_DATE_NANOS }) };
 }
 
-/// Gives a thread-local variable its previous value when it is dropped, also after a panic.
+/// A guard that restores a thread-local variable's previous value on drop, even during a panic.
 struct Restore<T: Copy + 'static>(&'static std::thread::LocalKey<Cell<T>>, T);
 
 impl<T: Copy + 'static> Drop for Restore<T> {
@@ -106,8 +107,8 @@ impl<T: Copy + 'static> Drop for Restore<T> {
 /// Calls `write`, which serializes values in the form of `version`. [`UNKNOWN`] has the same form
 /// as [`FIRST`].
 ///
-/// Also returns the lowest version that has all fields with a value. If it is greater than
-/// `version`, the result lacks such a field.
+/// Also returns the lowest version that includes every field with a non-default value. If that version is
+/// greater than `version`, such a field was left out of the serialized bytes.
 #[inline]
 pub(crate) fn write_in<T>(version: u32, write: impl FnOnce() -> T) -> (T, u32) {
     let form = Form { written: version, needed: FIRST, ..COMPLETE };
@@ -123,7 +124,8 @@ pub(crate) fn read_in<T>(version: u32, read: impl FnOnce() -> T) -> T {
     read()
 }
 
-/// Calls `write` in the lowest version that has all fields with a value. Returns this version, too.
+/// Calls `write` in the lowest version that includes every field with a non-default value. Also returns that
+/// version.
 #[inline]
 pub(crate) fn write_in_lowest<T>(mut write: impl FnMut(u32) -> T) -> (T, u32) {
     let mut version = FIRST;
@@ -136,8 +138,8 @@ pub(crate) fn write_in_lowest<T>(mut write: impl FnMut(u32) -> T) -> (T, u32) {
     }
 }
 
-/// Serializes a value that a state machine keeps as bytes, such as a row of its database. The row
-/// begins with the lowest version that has all fields with a value ([`Since`]).
+/// Serializes a value that a state machine keeps as bytes, such as a row of its database. The row begins with
+/// the lowest state machine version that includes every field with a non-default value ([`Since`]).
 ///
 /// So [`decode_row`] reads the row in every later program, and in every method of the machine. An
 /// earlier program reads it as long as the newer fields have their default values. All programs
@@ -243,9 +245,8 @@ pub(crate) fn active() -> u32 {
 /// the program that wrote them. Use [`encode_row`] for such bytes if another version of the
 /// program, or `restore`, must read them.
 ///
-/// A command or a query in which the field has another value than the default needs this version.
-/// Nodes refuse such a command until the version is in force: see
-/// [`StateMachine::version`](crate::StateMachine::version).
+/// A command or a query in which the field has a non-default value needs version `VERSION`. Nodes refuse such
+/// a command until the version is in force: see [`StateMachine::version`](crate::StateMachine::version).
 #[derive(Debug)]
 #[doc(alias = "added in version")]
 pub struct Since<const VERSION: u32>(());

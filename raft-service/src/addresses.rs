@@ -22,13 +22,13 @@ pub fn is_wildcard_address(address: &str) -> bool {
     host == "0" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 
-/// Returns the forms of a list with ids and without.
+/// Returns the syntax of an address list with node ids and without them, for error messages.
 fn forms() -> [String; 2] {
     let one = if streams::current().is_some() { "ADDRESS" } else { "HOST:PORT" };
     [format!("ID={one},ID={one},..."), format!("{one},{one},...")]
 }
 
-/// Parses the list of a client, which needs no ids.
+/// Parses a client's list of node addresses, in which the node ids are optional.
 pub fn list(text: &str) -> Result<Addresses, String> {
     parse_list(text).map_err(|problem| format!("{problem}; expected {}", forms().join(" or ")))
 }
@@ -43,7 +43,8 @@ pub fn members(text: &str) -> Result<Cluster, String> {
         .map_err(|problem| format!("{problem}; expected {}", forms()[0]))
 }
 
-/// The error lacks the expected form, which depends on the command.
+/// Parses an address list. The error does not describe the expected syntax, because that depends on the
+/// command, so the caller adds it.
 fn parse_list(text: &str) -> Result<Addresses, String> {
     let parsed = match streams::current() {
         Some(_) => parse_any_list(text),

@@ -158,7 +158,7 @@ fn is_client(principal: &Principal) -> bool {
     *principal == Principal::new(principal.name.clone(), principal.access)
 }
 
-/// Lets a client use the tokio runtime of the caller and the streams of the process, if there are any.
+/// Makes a client use the caller's tokio runtime and the transport set by `use_streams`, where these exist.
 pub(crate) fn on_current_runtime(mut options: ConnectOptions) -> ConnectOptions {
     if let Ok(handle) = tokio::runtime::Handle::try_current() {
         options = options.tokio(handle);

@@ -37,8 +37,8 @@ const COMPLETIONS: &str = "completions";
 /// file](crate#options) too. It adds the option `--config`, and the subcommand `completions`.
 ///
 /// # Errors
-/// If there is nothing more to do, returns the exit code. The function has then printed an error,
-/// the help or a script for completion.
+/// Returns an exit code if the program should exit now. The function has then printed an error, the help or a
+/// shell completion script.
 pub fn parse<A: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<A, ExitCode> {
     let matches = matches(A::command(), args.into_iter().collect())?;
     A::from_arg_matches(&matches).map_err(|error| usage(&error))
@@ -91,7 +91,7 @@ fn refuse_dash(command: &Command, matches: &ArgMatches) -> Result<(), clap::Erro
     command.find_subcommand(name).map_or(Ok(()), |command| refuse_dash(command, inner))
 }
 
-/// Returns a parser for the path of a file that cannot be a standard stream.
+/// Returns a parser for a file path. It refuses `-`, for options that cannot use stdin or stdout.
 #[must_use]
 pub fn file_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| match path == Path::new("-") {

@@ -32,8 +32,8 @@ enum Untagged {
     List(Vec<Untagged>),
 }
 
-/// Parses the input as a command. Below the limits, the result must be that of `serde_json` alone, and
-/// must survive a round trip.
+/// Parses the input as a command. Unless the input exceeds the decoding limits, the result must match that of
+/// plain `serde_json`, and must survive a round trip.
 pub fn json(input: &[u8]) {
     let plain = || serde_json::from_slice::<Command>(input);
     match parse::<Command>(input) {

@@ -11,15 +11,15 @@ use raft_rsm::{Budget, Exceeded, Quoted};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A decoded value may take a fixed amount of memory plus the length of its encoding. JSON is longer than
-/// postcard for the same value, and so would get a higher limit. Therefore at most this many bytes of a
-/// JSON text count.
+/// The memory limit for a decoded value is a fixed amount plus the length of the value's encoding. JSON is
+/// longer than postcard for the same value, and so would get a higher limit. Therefore at most this many
+/// bytes of a JSON text are added to the limit.
 const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
 
-/// Lets this process refuse JSON with a field that its type does not have, at any depth. This holds for all
-/// routes, for [`Json`](crate::http::Json), and for the commands `propose`, `query` and `subscribe`.
+/// Makes this process refuse JSON that has a field unknown to the target Rust type, at any depth. This holds
+/// for all routes, for [`Json`](crate::http::Json), and for the commands `propose`, `query` and `subscribe`.
 ///
 /// Call this function if a dropped field would change what a command does. Suppose that a client writes
 /// `verison` for an optional `version`. By default, the node only logs the unknown name, and applies the
@@ -29,7 +29,7 @@ pub fn refuse_unknown_fields() {
     REFUSES_UNKNOWN_FIELDS.store(true, Ordering::Relaxed);
 }
 
-/// Why a text is no value of its type.
+/// The reason why a JSON text could not be parsed into the requested type.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JsonError {
     #[error(transparent)]
@@ -49,7 +49,7 @@ pub(crate) struct Parsed<T> {
     pub(crate) value: T,
     /// The names of the fields that were dropped, if any.
     pub(crate) dropped: Option<String>,
-    /// The estimated memory of the value, without the bytes of its texts.
+    /// The value's estimated heap memory in bytes, not counting the contents of its strings.
     pub(crate) bytes: usize,
 }
 

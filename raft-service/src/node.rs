@@ -93,7 +93,8 @@ impl<M: StateMachine> Node<M> {
         outcome
     }
 
-    /// Gives the state machine to the commands `backup` and `restore`, if it has a database.
+    /// Returns the database functions that the commands `backup` and `restore` need, or `None` if the state
+    /// machine has no database.
     pub(crate) fn into_database_tools(self) -> Option<DatabaseTools> {
         let mut machine = self.machine;
         let plain = machine.database()?.plain_files();

@@ -86,8 +86,8 @@ impl OperatorCommand {
         self.run_with("raft", tools).await
     }
 
-    /// Does the same as [`OperatorCommand::run`]. The bearer tokens that the command `token` creates
-    /// begin with `prefix` instead of `raft`, so that a scanner for secrets can tell their service.
+    /// Does the same as [`OperatorCommand::run`]. The bearer tokens that the command `token` creates begin
+    /// with `prefix` instead of `raft`, so that a secret scanner can tell which service a token belongs to.
     ///
     /// # Errors
     /// The command has failed.
@@ -140,8 +140,8 @@ impl Subcommand for OperatorCommand {
     }
 }
 
-/// Returns `list` if it has ids. Otherwise returns the members, for which it asks the nodes with
-/// the certificate of the process.
+/// Returns `list` if it has node ids. Otherwise asks the listed nodes for the cluster's members, using the
+/// process-wide `--tls` option.
 pub async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
     if let Some(cluster) = list.cluster() {
         return Ok(cluster.clone());

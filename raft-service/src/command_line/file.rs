@@ -63,7 +63,8 @@ impl File {
         in_table(path).or_else(|| in_table(&[]).filter(|_| scope == Scope::Program))
     }
 
-    /// Returns the key that sets an option of the node in the node's own table. Fails if several do.
+    /// Returns the key that sets `option` in the table of a command that runs a node, such as `[node]`. Fails
+    /// if several such tables give the option different values.
     pub(super) fn find_of_node(&self, option: &str) -> Result<Option<&Key>, String> {
         let find = |table: &Vec<String>| self.keys.get(&(table.clone(), option.to_owned()));
         let mut keys = self.node_tables.iter().filter_map(find);

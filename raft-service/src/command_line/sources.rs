@@ -188,8 +188,9 @@ pub(super) fn settings(
 fn overridden_by(command: &Command, option: &str) -> &'static [&'static str] {
     match (command.get_name(), option) {
         (_, "auto") => &["init", "join", "rejoin"],
-        // With `--cluster`, `certs` creates a certificate for each listed node. An inherited list would
-        // therefore also bring back the nodes whose certificates were revoked and deleted.
+        // With `--cluster`, `certs` creates a certificate for each listed node. If `--cluster` came from the
+        // environment or the file, a run such as `certs --renew` would therefore also issue new certificates
+        // to nodes whose folders were revoked and deleted.
         ("certs", "cluster") => &["renew", "revoke", "client"],
         _ => &[],
     }

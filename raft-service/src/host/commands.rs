@@ -111,7 +111,7 @@ pub(crate) struct Common {
 }
 
 impl Common {
-    /// Asks the hosts for their totals. Fails if none answers.
+    /// Asks each host for its status. Fails if no host answers.
     async fn survey(&self) -> Result<(HostClient, Survey), Failure> {
         let options = self.trust.options(self.cluster.clone().into())?;
         let client = for_command(options, self.timeout).connect_hosts();

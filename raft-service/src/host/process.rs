@@ -154,7 +154,8 @@ fn options(settings: &NodeSettings) -> Result<HostOptions, Failure> {
             limits.handshakes_max = limits.handshakes_max.max(connections_max / 8);
         });
     let options = match crate::streams::current() {
-        // With streams, use the current tokio runtime, because the application's streams depend on it.
+        // After `use_streams`, run on the current tokio runtime instead, because the application's streams
+        // depend on that runtime.
         Some(streams) => options.streams(streams).tokio(tokio::runtime::Handle::current()),
         None => options,
     };

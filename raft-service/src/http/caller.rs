@@ -54,8 +54,8 @@ impl<M: StateMachine> Caller<M> {
         checked.map_err(|message| self.context.forbidden(&message))
     }
 
-    /// Proposes a command for this client, and returns the response of the state machine. A
-    /// follower forwards the command to the leader. [`StateMachine::authorization`] sees the client.
+    /// Proposes a command for this client, and returns the response of the state machine. A follower forwards
+    /// the command to the leader. The client's rights are checked with [`StateMachine::authorization`].
     ///
     /// If the request has an `Idempotency-Key`, the command takes effect once, and each repetition gets
     /// the first response. A key stands for one command. So a handler must make the same command from
@@ -144,8 +144,8 @@ impl<M: StateMachine> Caller<M> {
     }
 
     /// Reserves `bytes` of the server's memory for responses. Without a reservation, many clients that read
-    /// large responses slowly could use up the memory of the node. A request for more than the limit of
-    /// the server reserves all of it.
+    /// large responses slowly could use up the memory of the node. If `bytes` exceeds the server's memory for
+    /// responses, the call reserves all of that memory.
     ///
     /// # Errors
     /// `503` with the code `busy`, if other responses use the memory.

@@ -37,7 +37,8 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// Returns the client of a valid request, if it had to identify itself.
+    /// Checks a request's head, origin and role. Returns the client's principal, or `None` if the request
+    /// needs no authentication.
     pub(crate) fn admit(
         &self,
         peer: &Peer,
@@ -136,8 +137,8 @@ fn rule(node: &Node, route: &str, method: &Method) -> Rule {
     }
 }
 
-/// A route of axum behind the checks. Unlike `axum::middleware::from_fn`, it does not clone and box
-/// the route again for each request.
+/// An axum route that is wrapped in the checks of `checked`. Unlike `axum::middleware::from_fn`, it does not
+/// clone and box the route again for each request.
 #[derive(Clone)]
 pub(super) struct CheckedRoute {
     pub(super) node: Arc<Node>,

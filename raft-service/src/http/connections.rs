@@ -38,7 +38,7 @@ const SCARCE_PAUSE: Duration = Duration::from_millis(1);
 /// maximum number of such connections. Further ones are closed at once, and their clients may see a
 /// reset instead of the response.
 const REFUSED_OPEN_MAX: usize = 256;
-/// The same maximum, if the budget of open files is used up.
+/// The maximum number of refused connections that stay open while the budget of open files is used up.
 const REFUSED_OPEN_BEYOND_BUDGET: usize = 8;
 
 /// The limits of the HTTP parser are higher than those of this server, so that the server can
@@ -47,7 +47,7 @@ const REFUSED_OPEN_BEYOND_BUDGET: usize = 8;
 const PARSER_BYTES_MAX: usize = 2 * HEAD_BYTES_MAX;
 const PARSER_HEADERS_MAX: usize = 2 * HEADERS_MAX;
 
-/// With [`Policy::FirstCome`], the server closes every connection after this time.
+/// With [`Policy::FirstCome`], the server closes each connection once it has been open for this long.
 const AGE_MAX: Duration = Duration::from_secs(600);
 
 /// How the server keeps the number of connections within its limit.
@@ -55,7 +55,8 @@ const AGE_MAX: Duration = Duration::from_secs(600);
 pub(super) enum Policy {
     /// A new connection replaces an idle one. If none is idle, the new one gets an error response.
     ReplaceIdle,
-    /// The server closes further connections at once, and each open one after [`AGE_MAX`].
+    /// At the limit, the server closes new connections at once. An accepted connection is closed after
+    /// [`AGE_MAX`].
     FirstCome,
 }
 

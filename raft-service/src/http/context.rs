@@ -20,8 +20,8 @@ use super::memory_budget::{Budget, Reservation};
 use super::server::Node;
 use super::{body, head, json};
 
-/// How long a command waits at a node that knows no leader. The time covers most elections. After it,
-/// the node may be cut off, and the client should try another one.
+/// How long a command waits at a node that knows no leader. Most elections end within this time. If there is
+/// still no leader, the node is possibly cut off, and the client should try another node.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A decoded value up to this size does not count against the memory budget. The limit on connections bounds the

@@ -79,7 +79,7 @@ impl Dispatcher {
             return Either::Left(checked(node, peer, name, request, &mut &shortcut.handler));
         }
         request.extensions_mut().insert(peer);
-        // The box keeps the future small for the other requests.
+        // Box the router's future, so that it does not enlarge the future of requests that take a shortcut.
         Either::Right(Box::pin(self.router.clone().call(request)))
     }
 }

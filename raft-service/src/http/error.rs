@@ -137,7 +137,8 @@ impl HttpError {
         HttpError::new(StatusCode::UNPROCESSABLE_ENTITY, "failed", message)
     }
 
-    /// Logs and counts a panic outside of the replica, and returns its error.
+    /// Logs and counts a panic outside the replica, such as in a handler, and returns the error for the
+    /// client.
     pub(super) fn panicked(what: &str) -> HttpError {
         super::metrics::note_panic(what);
         HttpError::failed(format!("{what} has panicked"))

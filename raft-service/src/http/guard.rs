@@ -120,8 +120,9 @@ impl Guard {
         ))
     }
 
-    /// Checks that the client may send the request. `accepts_plain` says whether the node also
-    /// serves requests without TLS. Returns the client if it had to identify itself.
+    /// Checks that the client may send the request. `accepts_plain` says whether the node also serves
+    /// requests without TLS. Returns the client's principal, or `None` if the request needs no
+    /// authentication.
     pub(super) fn check(
         &self,
         peer: &Peer,

@@ -24,7 +24,7 @@ pub fn holding<T: Send + Unpin + 'static>(response: Response, what: T) -> Respon
 /// The body that [`holding`] gives a response.
 pub(super) struct Held<T> {
     body: Body,
-    /// The part of the current frame that hyper has not taken yet.
+    /// The part of the current body frame that hyper has not taken yet.
     rest: Bytes,
     _what: T,
 }

@@ -75,7 +75,7 @@ pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, HttpError> {
     parse_with_size(text).map(|(value, _)| value)
 }
 
-/// Also returns the estimated memory of the value, in bytes.
+/// Like `parse`, but also returns the value's estimated memory use, in bytes.
 pub(super) fn parse_with_size<T: DeserializeOwned>(text: &[u8]) -> Result<(T, usize), HttpError> {
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let json = if text.trim_ascii().is_empty() { b"null" } else { text };
@@ -192,7 +192,7 @@ pub fn json_response(status: StatusCode, json: &Value) -> Response {
     response
 }
 
-/// The body ends with a line feed, for terminals.
+/// Builds a JSON response. A line feed is appended, so that the body prints cleanly in a terminal.
 fn response_of(mut json: Vec<u8>) -> Response {
     json.push(b'\n');
     json.shrink_to_fit();

@@ -46,8 +46,8 @@ pub(super) fn transfer_time_max(bytes: usize) -> Duration {
     Duration::from_secs_f64(bytes as f64 / f64::from(BODY_BYTES_PER_SECOND_MIN))
 }
 
-/// Returns the maximum size of a JSON body. JSON needs up to six bytes for one byte of a string, and
-/// also has the names of the fields.
+/// Returns the maximum size of a JSON body. It exceeds the command limit, because JSON needs up to six bytes
+/// to escape one byte of a string, and also contains the field names.
 pub(super) fn json_bytes_max(command_bytes_max: usize) -> usize {
     command_bytes_max.saturating_mul(6).clamp(64 * 1024, BODIES_BYTES_MAX as usize)
 }

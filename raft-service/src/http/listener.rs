@@ -19,7 +19,7 @@ type Moved = AssertUnwindSafe<Pin<Box<dyn Future<Output = TcpListener> + Send + 
 
 pub(super) struct Listener {
     pub(super) socket: TcpListener,
-    /// The option from which the address was looked up, `HOST:PORT`.
+    /// The configured listen address, `HOST:PORT`, before name resolution.
     name: String,
     moved: Moved,
 }

@@ -88,7 +88,7 @@ impl InFlight {
     pub(super) fn end(self, route: &str, status: StatusCode) {
         let took = self.begun.elapsed();
         let mut routes = self.metrics.answered();
-        // `entry` alone would copy the name of the route each time.
+        // Try `get_mut` first, because `entry` would allocate a copy of the route's name for each request.
         let answered = match routes.get_mut(route) {
             Some(answered) => answered,
             None => routes.entry(route.to_owned()).or_default(),

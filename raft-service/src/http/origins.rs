@@ -177,7 +177,7 @@ pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
         || (headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode"))
 }
 
-/// Prevents other pages from loading a value as a script or an image. Such requests have no
+/// Prevents pages of other origins from loading a response as a script or an image. Such requests have no
 /// `Origin`, so the check of origins does not stop them.
 pub(super) fn forbid_embedding(headers: &mut HeaderMap) {
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -108,7 +108,8 @@ impl<M: StateMachine> Routes<M> {
     }
 
     /// Lets the error `not-leader` name the HTTP address of the leader, which Raft does not know. `find` gets
-    /// the id of the leader, the status of this node, and the id of the cluster. The request waits for it.
+    /// the id of the leader, the status of this node, and the id of the cluster. The error response is sent
+    /// only after `find` has finished.
     pub fn leader_address<F>(
         mut self,
         find: impl Fn(NodeId, Status, Option<ClusterId>) -> F + Send + Sync + 'static,
@@ -197,9 +198,10 @@ pub struct Extras {
     pub exposed_headers: Vec<HeaderName>,
     /// Finds the HTTP address of the leader, for the error `not-leader`.
     pub http_address_of: Option<Box<HttpAddressOf>>,
-    /// A page that takes `/` and `/v1/status`. The page of the cluster is then at `/cluster`.
+    /// The user's own live page, which is served at `/` and `/v1/status`. The page of the cluster is then at
+    /// `/cluster`.
     pub front_page: Option<Page>,
-    /// Whether the server closes connections beyond its limit at once, instead of idle ones.
+    /// Whether the server, at its connection limit, closes a new connection instead of an idle one.
     pub keeps_first_connections: bool,
 }
 
@@ -222,7 +224,7 @@ impl Default for Extras {
     }
 }
 
-/// Returns the routes that need no state machine together with `more`, all behind the checks.
+/// Merges `more` with the routes that need no state machine, and wraps every route in the server's checks.
 pub(super) fn router(node: &Arc<Node>, more: Router) -> Router {
     let pages = match &node.extras.front_page {
         None => {

@@ -82,7 +82,7 @@ pub struct Options {
     /// The replica's limit on the size of a command, in bytes. A JSON body may be six times as long,
     /// but at most 64 MiB. Default: the default of the replica.
     pub command_bytes_max: usize,
-    /// Further addresses of the node, whose hosts are valid in the header `Host`.
+    /// Further addresses of the node. The server also accepts their host names in the `Host` header.
     #[doc(hidden)]
     pub own_addresses: Vec<String>,
 }
@@ -146,7 +146,7 @@ pub enum StartError {
     /// The port cannot be bound.
     #[error(transparent)]
     Bind(BindError),
-    /// The file of tokens cannot be read or is invalid, or the server has no TLS.
+    /// The token file cannot be read, is invalid, or was given to a server without TLS.
     #[error("{problem}")]
     Tokens {
         /// The reason.

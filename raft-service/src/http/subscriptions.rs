@@ -137,8 +137,8 @@ fn error_of(error: SubscriptionError) -> HttpError {
 /// an `EventSource` uses that name for its own connection errors.
 fn failed(error: &HttpError) -> Event {
     let event = Event::default().event("failed").data(error.to_json().to_string());
-    // After an unknown id, reset the id to 0, so that an `EventSource` reconnects and gets the current
-    // answer.
+    // If the client asked to resume from an event id that this cluster has not reached, reset the id to 0. An
+    // `EventSource` then reconnects with that id, and gets the current answer.
     match error.code() {
         UNKNOWN_ID => event.id("0"),
         // The query has panicked, so delay the reconnection for a long time. Otherwise the browser would

@@ -6,7 +6,7 @@ use serde_json::Error;
 
 type Done = Result<(), Error>;
 
-/// Fails at the first such part of `value`.
+/// Fails if `value` contains a `NaN`, an infinity or `Some(None)`.
 pub(super) fn check(value: &(impl Serialize + ?Sized)) -> Done {
     value.serialize(Check { is_in_option: false })
 }
@@ -17,7 +17,8 @@ struct Check {
     is_in_option: bool,
 }
 
-/// Defines methods for values that are always exact, and for those that begin a value with parts.
+/// Defines `Serializer` methods that always succeed: those for scalars that JSON represents exactly, and
+/// those that begin a compound value, such as a sequence or a struct.
 macro_rules! accept {
     ($result:ty = $value:expr; $($method:ident($($type:ty),*))*) => {
         $(

@@ -197,8 +197,8 @@ impl NodeArgs {
         })
     }
 
-    /// Returns the data directory of the node. A [`raft_rsm::Database`] gets a folder in it from the node.
-    /// Other files belong beside it.
+    /// Returns the data directory of the node. The node gives a [`raft_rsm::Database`] a folder inside this
+    /// directory. Keep any other files outside the data directory.
     ///
     /// # Errors
     /// The same as those of [`NodeArgs::id`].

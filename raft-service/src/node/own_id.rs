@@ -17,7 +17,8 @@ pub(crate) fn host_names() -> Vec<String> {
     names.map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
 }
 
-/// Returns the id for the first of `hosts` that is in the list, or that ends with an ordinal.
+/// Returns the node id for the first host name in `hosts` that appears in `cluster`, or that ends with an
+/// ordinal, as `kv-0` does.
 pub(super) fn of_hosts(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     hosts.iter().find_map(|host| listed(host, cluster).or_else(|| by_ordinal(host, cluster)))
 }
@@ -36,7 +37,8 @@ pub(crate) fn local_member(hosts: &[String], cluster: &Cluster) -> Option<NodeId
     hosts.iter().filter_map(|host| listed(host, cluster)).find(is_local)
 }
 
-/// Returns the only node whose host is `host`. Either name may lack the end of its domain.
+/// Returns the only node whose host is `host`. Either name may omit trailing domain labels, so `kv-0` matches
+/// `kv-0.kv.example`.
 fn listed(host: &str, cluster: &Cluster) -> Option<NodeId> {
     let is_same = |address: &str| {
         let mut labels = host_in(address).split('.').zip(host.split('.'));
@@ -46,7 +48,8 @@ fn listed(host: &str, cluster: &Cluster) -> Option<NodeId> {
     found.next().filter(|_| found.next().is_none()).map(|(id, _)| id)
 }
 
-/// Returns 1 for `kv-0`, and so on, unless the list gives this id to a sibling such as `kv-1`.
+/// Returns the host name's ordinal plus one, such as 1 for `kv-0`. Returns `None` if `cluster` gives that id
+/// to a host with the same stem and another ordinal, as in `1=kv-1:7101`.
 fn by_ordinal(host: &str, cluster: &Cluster) -> Option<NodeId> {
     let (stem, ordinal) = split_ordinal(host)?;
     let id = NodeId(ordinal.checked_add(1)?);
@@ -61,7 +64,7 @@ fn split_ordinal(host: &str) -> Option<(&str, u64)> {
     Some((stem, ordinal.parse().ok().filter(|_| !is_address)?))
 }
 
-/// Replaces the placeholder in a path, unless a file has this very name.
+/// Replaces `{id}` in a path with the node's id, unless the path exists with a literal `{id}` in it.
 pub(super) fn with_id(path: &Path, id: NodeId) -> PathBuf {
     match path.to_str() {
         Some(text) if !path.exists() => text.replace(PLACEHOLDER, &id.to_string()).into(),

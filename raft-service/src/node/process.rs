@@ -19,7 +19,7 @@ use crate::failure::Failure;
 use crate::http::{Routes, Server};
 use crate::stdio::{log_as_json, log_to_stderr, say};
 
-/// The minimum time limit of a question of the HTTP server to another node.
+/// The minimum timeout for the requests that the HTTP server sends to other nodes, such as status requests.
 const QUESTION_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// Starts work that runs beside the replica.
@@ -52,7 +52,8 @@ pub struct NodeProcess {
 
 impl NodeProcess {
     /// Sets up the log and the signals, raises the limit on open files, and binds the HTTP port. Returns
-    /// `None` if a signal stops the process meanwhile. A log that the program has set up already stays.
+    /// `None` if a signal stops the process meanwhile. If the program has already set up `tracing`, that
+    /// setup is kept.
     ///
     /// # Errors
     /// The process cannot listen for signals, or the HTTP server cannot start.
@@ -98,7 +99,7 @@ impl NodeProcess {
     }
 
     /// Returns a client of the other nodes, with the certificate of this node. Its time limit is short,
-    /// because it is meant for questions that an HTTP request waits for.
+    /// because it is meant for calls that are made while an HTTP request is waiting.
     #[must_use]
     pub fn client<M: StateMachine>(&self) -> Client<M> {
         let NodeSettings { cluster, tls, options, .. } = &self.settings;
@@ -111,8 +112,8 @@ impl NodeProcess {
     /// replica stops. The live page uses `client` to ask the other nodes: see [`NodeProcess::client`].
     /// If your routes have a client too, pass a clone of it, so that both share their connections.
     ///
-    /// `work` runs beside the replica, whether the node leads or not, and its future is dropped when the
-    /// node stops. It may end earlier, and it may stop the node with [`Raft::shutdown`]. Call
+    /// `work` runs beside the replica, whether the node leads or not, and its future is dropped when the node
+    /// stops. `work` is allowed to finish earlier, and to stop the node with [`Raft::shutdown`]. Call
     /// [`stdio::finish`](crate::stdio::finish) before the process ends.
     ///
     /// # Errors
@@ -235,8 +236,8 @@ pub(crate) fn warn_of_plain_http(
     bound: Option<SocketAddr>,
     address: SocketAddr,
 ) {
-    // Warn only if the node has no Raft port that other machines can reach. For such a port, the transport
-    // has already logged the same warning.
+    // Skip the warning if other machines can reach the node's Raft port, because the transport has then
+    // already logged the same warning.
     let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
     let has_public_port = crate::streams::current().is_none() && !bound.is_some_and(is_local);
     if settings.tls.is_none() && !has_public_port && !is_local(address) {

@@ -68,11 +68,11 @@ pub struct NodeSettings {
     /// The options of the HTTP server. The node replaces their fields `tls`, `data` and
     /// `command_bytes_max` with its own values. Default: `None`, which means no HTTP.
     pub http: Option<http::Options>,
-    /// Whether each line of the log is a JSON object. Default: `false`.
+    /// Whether each log message on stderr is a JSON object. Default: `false`.
     pub logs_json: bool,
     /// Whether the line `ready: ...` is a JSON object.
     pub(crate) prints_json: bool,
-    /// Whether the node reports its state to systemd. Only a node from a command line does.
+    /// Whether the node reports its state to systemd. True only for settings that come from a command line.
     pub(crate) notifies_systemd: bool,
     /// Whether HTTP stays without TLS and roles, although the node has a certificate. Every program
     /// that reaches the HTTP port can then use all of its routes. Default: `false`.
@@ -115,9 +115,9 @@ impl NodeSettings {
         }
     }
 
-    /// Opens the disk and the port of the node, and starts its replica on the tokio runtime of the
-    /// caller. This is for a node inside another program, such as a test: it serves no HTTP, and leaves
-    /// the log and the signals alone.
+    /// Opens the disk and the port of the node, and starts its replica on the tokio runtime of the caller.
+    /// This is for a node inside another program, such as a test: it serves no HTTP, and sets up neither
+    /// logging nor signal handlers.
     ///
     /// # Errors
     /// An address of the node is unknown, the data directory does not match the settings, or the port is

@@ -103,7 +103,7 @@ struct Adding<'a> {
 }
 
 impl Adding<'_> {
-    /// Adds the listed nodes that lack their role, one after the other.
+    /// Adds, one at a time, each listed node that is not yet a voter (with `--learner`: not yet a member).
     async fn all(&self) -> Result<Configuration, Failure> {
         let listed = self.list.cluster().ok_or_else(|| {
             Failure::environment("--all needs the ids in --cluster; expected ID=HOST:PORT,...")
@@ -145,8 +145,8 @@ impl Adding<'_> {
         Ok((answers, view))
     }
 
-    /// Waits until a listed node answers or refuses the certificate. All nodes may have been started a
-    /// moment ago.
+    /// Waits until a listed node answers or refuses the certificate. The wait is needed because all nodes
+    /// might still be starting.
     async fn wait_for_member(&self, listed: &Cluster) -> Result<View, Failure> {
         let mut has_told = false;
         loop {
@@ -283,7 +283,7 @@ fn check_one_cluster(answers: &Answers) -> Result<(), Failure> {
     )))
 }
 
-/// Returns the reason of the error. The text names the address once.
+/// Returns the error's reason, prefixed with the address unless the reason already contains it.
 fn with_address(IdentifyError { address, reason }: &IdentifyError) -> String {
     if reason.contains(address) { reason.clone() } else { format!("{address}: {reason}") }
 }

@@ -139,7 +139,8 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
     })
 }
 
-/// Returns the conversions of the program, and a directory for the backup from which the file `to` is made.
+/// Prepares `backup --plain`. Returns the program's conversion functions, and a temporary directory for the
+/// backup that is then converted into the plain database file `to`.
 fn prepare_export(
     to: &Path,
     tools: Option<&DatabaseTools>,

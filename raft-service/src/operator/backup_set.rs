@@ -1,7 +1,7 @@
 //! A directory with the backups of several groups, each in a folder with its id as the name.
 //!
-//! The file `groups` lists the ids, one in each line. It is written last. Otherwise the restore of an
-//! interrupted backup would succeed, and lack groups.
+//! The file `groups` lists the ids, one in each line. That file is written last. Otherwise an interrupted
+//! backup would look complete, and a restore could silently miss groups.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};

@@ -19,7 +19,7 @@ use crate::output::{self, print_line};
 use crate::report::stalled_followers;
 use crate::stdio;
 
-/// The pause before a command that waits asks again.
+/// The interval at which a waiting command polls the cluster.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
@@ -207,7 +207,8 @@ pub(super) async fn remove(args: RemoveArgs) -> Result<(), Failure> {
     let ends_at = Instant::now() + args.timeout;
     let cluster = &args.target.cluster;
     let view = view_within(&client, cluster, args.timeout).await?;
-    // Without a leader, the known configuration may be outdated.
+    // Refuse an unknown id only if a leader has reported the configuration. Another node's configuration may
+    // be outdated.
     if view.leader.is_some() && !view.configuration.contains(id) {
         return Err(Failure::refused(format!(
             "node {id} is no member: in force are {}",

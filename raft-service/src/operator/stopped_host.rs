@@ -142,7 +142,8 @@ pub(super) async fn backup(
     conclude(copy, to, bucket, &warnings, as_json).await
 }
 
-/// Continues after the error of a group, because the operator may have no other copy of the others.
+/// Backs up several groups. If one group fails, continues with the rest, because this directory might hold
+/// the only copy of the remaining groups.
 fn back_up_several(
     host: &HostDirectory,
     labels: &[&GroupLabel],

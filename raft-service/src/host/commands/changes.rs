@@ -43,7 +43,8 @@ pub(super) async fn create(CreateArgs { groups, new, common }: CreateArgs) -> Re
     Progress::new("created").each(&common, &groups.ids, create).await
 }
 
-/// Waits until a group has a leader, unless none of its replicas runs.
+/// Waits until a group has a leader. Fails after the time limit, or at once if none of its replicas is
+/// running.
 async fn with_leader(
     client: &HostClient,
     id: GroupId,

@@ -63,7 +63,8 @@ impl Summary {
         self.replicas.iter().any(|(at, _)| *at == host)
     }
 
-    /// Returns whether a host that answers lacks its voter, or has a replica that is no voter.
+    /// Returns whether a reachable host disagrees with `voters`: either the host is listed but has no voting
+    /// replica, or it is not listed but has a replica.
     pub(super) fn needs_repair(&self, survey: &Survey) -> bool {
         survey.statuses().any(|host| match self.voters.contains(&host.id) {
             true => !self.replicas.contains(&(host.id, true)),
@@ -105,8 +106,8 @@ pub(super) async fn list(ListArgs { attention, host, common }: ListArgs) -> Resu
         .map(|(id, it)| (id, it.attention(&survey), it))
         .filter(|(_, text, _)| text.is_some() || !attention);
     if common.json {
-        // Convert each group to text at once. An array of `serde_json::Value`s for all groups would take
-        // far more memory.
+        // Convert each group to JSON text individually. An array of `serde_json::Value`s for all groups would
+        // take far more memory.
         let objects = groups.map(|(id, text, Summary { machine, leader, voters, .. })| {
             json!({ "group": id, "machine": machine, "leader": leader, "voters": voters, "attention": text }).to_string()
         });

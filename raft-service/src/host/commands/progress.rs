@@ -17,10 +17,10 @@ use crate::stdio::tell;
 const CHANGING_MAX: usize = 128;
 const COPYING_MAX: usize = 16;
 
-/// After this many errors, a command begins with no further group, because they probably share a cause.
+/// After this many errors, a command skips the remaining groups, because the errors probably share a cause.
 const ERRORS_MAX: usize = 1000;
 
-/// The most errors that appear while a command runs.
+/// The maximum number of errors that are printed as warnings while a command runs.
 const ERRORS_SHOWN_MAX: usize = 5;
 
 const REPORT_EACH: Duration = Duration::from_secs(3);
@@ -59,7 +59,7 @@ impl Progress {
         Progress { at_once: COPYING_MAX, ..Progress::new(verb) }
     }
 
-    /// Takes the result for one of `all` groups.
+    /// Records the result for one group. `all` is the total number of groups.
     pub(super) fn count(&self, result: &Result<(), GroupError>, all: usize) {
         self.all.set(all);
         let Err(error) = result else { return self.done.update(|done| done + 1) };

@@ -223,8 +223,8 @@ impl Owner {
     }
 }
 
-/// Creates a P-256 key. A handshake with it takes far less CPU time than with P-384, the default of
-/// rcgen.
+/// Creates a P-256 key. A TLS handshake with such a key takes far less CPU time than with P-384, the default
+/// of rcgen.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
