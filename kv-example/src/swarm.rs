@@ -51,14 +51,15 @@ const ROUNDS_MAX: usize = 10;
 /// that some watches fall behind.
 const HISTORY_BYTES_MAX: usize = 16 * 1024;
 
-/// The number of sessions. Clients share them, so that a session has several commands in flight.
+/// The number of client sessions. The simulated clients share these sessions, so that a session has
+/// several commands in flight.
 const SESSIONS: u64 = 3;
 
 /// The deadline of a request in an operation that may consist of several requests.
 const SHORT_DEADLINE: Duration = Duration::from_secs(4);
 
-/// Clients use idempotency keys only if the nodes remember the keys for at least this time. No
-/// client resends a command for this long, so the nodes recognize every duplicate.
+/// Clients use idempotency keys only if the nodes remember the keys for at least this time. Every client
+/// stops resending a command sooner than that, so the nodes recognize every duplicate.
 const NAMES_REMEMBERED_MIN: Duration = Duration::from_secs(30);
 
 /// Returns the store that the simulated nodes run.
@@ -345,8 +346,8 @@ impl<M> Clerks<M> {
         }
     }
 
-    /// Sets a key that the transactions use, usually without an expected version. The nodes can
-    /// then recognize a duplicate only by its idempotency key.
+    /// Sets one of the keys that the transactions use, usually without an expected version. Without that
+    /// version, the nodes can recognize a duplicate only by its idempotency key.
     async fn set<W: StoreWorkload>(&self, session: &mut Session<W>, member: &Member, found: &Keys) {
         let key = format!("{TOGETHER}{}", session.random().index(self.keys));
         let current = found.get(&key).map_or(0, |(version, _)| *version);
@@ -543,7 +544,7 @@ fn has_capacity(options: &Options) -> bool {
         && options.name_bytes_max >= 100_000
 }
 
-/// Returns whether a client may send a command in a session.
+/// Returns whether a client is allowed to send a command in a client session.
 ///
 /// If the session table is full, the command gets no answer before its deadline, and its outcome is
 /// unknown. That is allowed during faults. But once all faults have ended, every command must get

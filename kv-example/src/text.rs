@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 /// The key of the [`Manifest`].
 pub const MANIFEST_KEY: &str = "import";
 
-/// The number of digits in the key of a line. It suffices for any text, and makes the keys sort
-/// like the line numbers.
+/// The number of digits in the key of a line. Ten digits suffice for any text, and the fixed width makes
+/// the keys sort like the line numbers.
 const KEY_DIGITS: usize = 10;
 
 /// Information about the stored text: the value of the key [`MANIFEST_KEY`], as JSON.

@@ -202,7 +202,7 @@ pub(crate) fn locks(cluster: Addresses, wait: Duration) -> Result<FencedLock, Fa
     Ok(FencedLock::new(Clerk::new(client), Arc::new(runtime)))
 }
 
-/// Returns a parser for the path of a file that cannot be a standard stream.
+/// Returns a parser for file paths that rejects `-`, the usual name for stdin or stdout.
 fn file_path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| match path == Path::new("-") {
         true => Err("this option needs a file, and no standard stream; for a file with this name, write ./-"),

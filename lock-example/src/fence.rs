@@ -129,7 +129,7 @@ impl FencedFile {
         FencedFile { path: path.to_owned() }
     }
 
-    /// Appends a line, and returns when the line and the name of the file are durable. Line breaks
+    /// Appends a line, and returns when the line and the file's directory entry are durable. Line breaks
     /// in `text` become spaces.
     ///
     /// # Errors
@@ -173,8 +173,8 @@ impl FencedFile {
     fn fence(&self, file: &mut File) -> Result<Fence, AppendError> {
         let cannot = |error| AppendError::File { path: self.path.clone(), error };
         let no_token = || AppendError::NoToken { path: self.path.clone() };
-        // Only the end of the file is read. It is long enough for the last complete line, and for
-        // an incomplete line after it.
+        // Read only the last `2 * LINE_BYTES_MAX` bytes. They are enough to hold the last complete line
+        // and an incomplete line after it.
         let len = file.seek(SeekFrom::End(0)).map_err(cannot)?;
         let from = len.saturating_sub(2 * LINE_BYTES_MAX as u64);
         let mut lines = Vec::new();
@@ -201,7 +201,7 @@ impl FencedFile {
     }
 }
 
-/// Makes the name of an existing file durable, by syncing its directory.
+/// Makes the directory entry of an existing file durable, by syncing the directory.
 fn sync_directory_of(path: &Path) -> io::Result<()> {
     // If `path` is a symbolic link, the directory of the file that it points to must be synced.
     let path = path.canonicalize()?;

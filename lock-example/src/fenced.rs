@@ -7,8 +7,9 @@
 //! deleted. If the holder dies, its lease expires, the store deletes the key, and the next client
 //! holds the lock.
 //!
-//! A client also loses its place if its key is deleted or overwritten. It checks the key at each
-//! renewal of its lease. A holder then reports the lock as lost, and a waiting client queues again.
+//! A client also loses its place if its key is deleted or overwritten, so the client checks the key at
+//! each lease renewal. If the check fails, a holder reports the lock as lost, and a waiting client queues
+//! again.
 //!
 //! The *fencing token* is the revision at which the holder's key was created. It is greater than
 //! the tokens of all earlier holders, because the oldest key always holds the lock. Pass the token
@@ -164,7 +165,8 @@ impl FencedLock {
         Queue::new(self.clerk.clone(), name).len().await
     }
 
-    /// Returns the error for an attempt that has ended before its request did.
+    /// Returns the error for a request that was abandoned before the store answered: the latest TLS
+    /// refusal if there is one, and otherwise `NoAnswer`.
     fn no_answer(&self) -> AcquireError {
         self.clerk.client().tls_refusal().map_or(AcquireError::NoAnswer, AcquireError::Client)
     }

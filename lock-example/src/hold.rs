@@ -28,7 +28,7 @@ pub async fn run(
     let guard = locks.acquire(name, ttl, wait).await.map_err(Failure::environment)?;
     say(&format!("held {}", guard.token()));
     let mut stdin = BufReader::new(tokio::io::stdin());
-    // Whether the reader is within a line that was refused as too long.
+    // Whether the loop is discarding the rest of a line that was refused as too long.
     let mut is_skipping = false;
     loop {
         let mut piece = Vec::new();

@@ -44,7 +44,7 @@ pub struct Options {
     /// How long to wait for the lock. If this is zero, the client gets the lock only if no other
     /// client holds it or waits for it.
     pub wait: Duration,
-    /// How long the command may continue to run after it was told to end. After this time, it is
+    /// How long the command is allowed to keep running after it was told to end. After this time, it is
     /// killed.
     pub grace: Duration,
     /// The command and its arguments. This must not be empty.
@@ -85,8 +85,8 @@ pub(crate) async fn outcome(locks: &FencedLock, options: &Options) -> Outcome {
             Err(error) => return not_held(options, &error),
         },
         // `select!` drops the future that waits for the lock. The client then leaves the queue by a
-        // request in the background. This process must not exit before the store has received that
-        // request.
+        // request in the background. Sleep briefly, so that the request can reach the store before this
+        // process exits.
         signal = signals.end() => {
             tokio::time::sleep(LEAVE).await;
             return Outcome { code: signal.exit_code(), ..Outcome::default() };
@@ -246,10 +246,10 @@ impl Ending {
         }
     }
 
-    /// Stops the command and this process until a shell continues them.
+    /// Suspends the command and this process until a shell resumes them.
     ///
-    /// This process cannot renew the lease while it is stopped. If no shell continues it in time, it
-    /// therefore resumes by itself before the lease expires, and ends the command while the lock is still
+    /// A suspended process cannot renew the lease. So if no shell resumes this process in time, the
+    /// process resumes by itself before the lease expires, and ends the command while the lock is still
     /// held.
     async fn suspend(&mut self, guard: &Guard, signals: &mut Signals, child: &mut Child) {
         child.stop().await;

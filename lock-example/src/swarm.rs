@@ -1,11 +1,10 @@
 //! The simulator's workload for the locks. [`model`] specifies which answers the clients may get.
 //!
-//! A client that takes the [fenced] lock runs as its own process, with a clock that drifts. The
-//! process may die while it holds the lock, or be paused until its lease has expired and then
-//! resume. Another client may take its place in the queue away (`swarm/eviction.rs`). While it
-//! holds the lock, it writes to a resource behind a [`Fence`]. Clients of the
-//! [versioned](crate::versioned) lock never die, because their lock would stay held. Their requests
-//! and answers can be lost like all others.
+//! A client that takes the [fenced] lock runs as its own process, with a clock that drifts. The process
+//! may die while it holds the lock, or be paused until its lease has expired and then resume. The client
+//! can also be evicted from the queue by another client (`swarm/eviction.rs`). While a client holds the
+//! lock, it writes to a resource behind a [`Fence`]. Clients of the [versioned](crate::versioned) lock
+//! never die, because their lock would stay held. Their requests and answers can be lost like all others.
 
 mod eviction;
 pub mod model;
@@ -50,7 +49,8 @@ const HOLDER_FAULTS_UNTIL: Duration = MS.saturating_mul(40_000);
 /// lease, but most are faster.
 const TTLS: std::ops::Range<Duration> = MS.saturating_mul(1_000)..MS.saturating_mul(1_500);
 
-/// The range of pauses. Some are shorter than a lease, and some are longer.
+/// The range of times for which a holder is paused. Some pauses are shorter than a lease, and some are
+/// longer.
 const PAUSES: std::ops::Range<Duration> = MS.saturating_mul(500)..MS.saturating_mul(4_000);
 
 /// The range of times for which a client holds a lock.
@@ -91,7 +91,8 @@ enum Fate {
     Sleeps,
     /// The holder dies after it has written.
     Dies,
-    /// After the holder has written, another client removes it or a waiting client from the queue.
+    /// After the holder has written, another client evicts either the holder or a waiting client from the
+    /// queue.
     Evicted,
 }
 
@@ -116,12 +117,12 @@ impl Workload for Locks {
     }
 
     async fn operation(&self, session: &mut Session<Locks>) {
-        // A client whose release was not answered may acquire the lock again instead of repeating
-        // the release.
+        // If a client's release was not answered, sometimes let the client acquire the lock again instead
+        // of repeating the release.
         if self.has_failed_to_release(session.number()) && session.random().chance(0.4) {
             return self.take_versioned(session).await;
         }
-        // If this client may still hold the versioned lock, it keeps other clients waiting. So
+        // This client might still hold the versioned lock, which would keep other clients waiting. So
         // release that lock first.
         if !self.release_versioned(session).await {
             return;

@@ -1,12 +1,11 @@
 //! A lock built only on versioned put and get. It shows how to handle requests of unknown outcome.
 //!
-//! The lock is a key. Its value is empty while the lock is free. While the lock is held, the value
-//! is a random id that no other acquisition uses. To acquire the lock, a client reads the key. If
-//! the value is empty, the client puts its id, on the condition that the key still has the same
-//! version. To release the lock, the client puts an empty value, on the condition that the key has
-//! the version that its first put created. The key is never deleted, so its versions never start
-//! again. Each put therefore takes effect at most once, however often it is sent and however late
-//! it arrives.
+//! The lock is a key. Its value is empty while the lock is free. While the lock is held, the value is a
+//! random id that no other acquisition uses. To acquire the lock, a client reads the key. If the value is
+//! empty, the client puts its id, on the condition that the key still has the same version. To release
+//! the lock, the client puts an empty value, on the condition that the key still has the version that the
+//! acquiring put created. The key is never deleted, so its versions never start again. Each put therefore
+//! takes effect at most once, however often it is sent and however late it arrives.
 //!
 //! If the holder dies, the lock is never free again. [`FencedLock`](crate::fenced::FencedLock) does
 //! not have this problem.
@@ -25,9 +24,9 @@ use crate::time::within;
 /// is twice as long.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Decides which error a timed-out acquire returns. If the store has shown the lock as taken within
-/// this time, the error is [`AcquireError::Taken`]. Otherwise the store may have become
-/// unreachable, and the error is [`AcquireError::NoAnswer`].
+/// Decides which error a timed-out acquire returns. If the client last saw the lock taken at most this
+/// long ago, the error is [`AcquireError::Taken`]. Otherwise the store may have become unreachable, and
+/// the error is [`AcquireError::NoAnswer`].
 const FRESH: Duration = Duration::from_secs(1);
 
 /// One client's handle to a lock. It needs no session, because each put expects a version, so the

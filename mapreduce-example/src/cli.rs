@@ -56,7 +56,8 @@ const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 /// The parsed command line.
 struct Cli(Action);
 
-/// `status JOB` shows a job. Without a job, `status` is the operator's command.
+/// `status JOB` shows a job. Without JOB, `status` is the operator command that shows the state of each
+/// node.
 impl FromArgMatches for Cli {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
         match matches.subcommand_matches("status").filter(|status| status.contains_id("job")) {
@@ -280,8 +281,8 @@ fn command(registry: &Registry) -> Command {
         })
 }
 
-/// Fits the options of a node to the coordinator, which has no lease reads and takes no commands
-/// over HTTP.
+/// Adapts a node's command-line options to the coordinator, which does not use leader leases and accepts
+/// no commands over HTTP.
 fn as_node(node: Command) -> Command {
     node.mut_args(|arg| match arg.get_id().as_str() {
         "idempotency_key_age" | "idempotency_keys_max" | "lease_drift_ppm" => arg.hide(true),
@@ -291,7 +292,7 @@ fn as_node(node: Command) -> Command {
     })
 }
 
-/// Describes how the command `coordinator` differs from `node`.
+/// Changes the help texts in which the subcommand `coordinator` differs from `node`.
 fn as_coordinator(node: Command) -> Command {
     let see = "SIGTERM, SIGINT and SIGHUP stop the node cleanly. With --tls, the node reads changed certificates within a second. \
                The help of `node` explains the first start and later starts.";

@@ -68,8 +68,8 @@
 //! no other worker is busy, or when no reduce attempt has managed to read all map outputs for
 //! [`limits::FAILED_REST_MAX`].
 //!
-//! A worker may continue its attempt after the lease has expired, unless the coordinator has given
-//! the task to another worker in the meantime.
+//! A worker is allowed to continue its attempt after the lease has expired, unless the coordinator has
+//! given the task to another worker in the meantime.
 //!
 //! The coordinator neither reads nor writes the data of a job. It only records which attempt
 //! provides the output of each task.

@@ -72,8 +72,8 @@ impl Dashboard {
         Dashboard::new(true)
     }
 
-    /// Returns the HTTP routes of a node. No route accepts commands. The port may have no authentication,
-    /// and a client that can submit a job can make the workers read and write any path.
+    /// Returns the HTTP routes of a node. No route accepts commands. Otherwise, on a port without
+    /// authentication, anyone could submit a job that makes the workers read and write any path.
     pub(crate) fn routes(&self) -> Routes<Coordinator> {
         Routes::without_machine()
             .version(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"))

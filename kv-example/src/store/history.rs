@@ -4,7 +4,7 @@
 //! since it last restored a snapshot, up to a size limit. So two nodes may have different ranges of
 //! events, but they agree on each event that both have.
 //!
-//! For the time before the snapshot, a node knows only which keys changed. So a watch whose
+//! For the revisions up to the restored snapshot, a node knows only which keys changed. So a watch whose
 //! position is older than the snapshot can continue if none of its keys changed.
 //!
 //! A recovery of the cluster, or a restore from a backup, may undo changes that a watch has seen.
@@ -176,11 +176,11 @@ impl History {
     /// Returns whether a waiting watch should get its answer now. An earlier call has already
     /// checked the events up to `since`.
     ///
-    /// A watch gets an answer when one of its keys has changed. It also gets an answer when the
-    /// events of other keys since its position fill half of the history. That answer moves the
-    /// watch to a later position. Otherwise the history could discard the old position, and the
-    /// watch would fail although it missed nothing. The same rule applies to the list of recently
-    /// changed keys in a snapshot.
+    /// A watch gets an answer when one of its keys has changed. It also gets an answer when the events of
+    /// other keys since its position fill half of the history. That answer moves the watch to a later
+    /// position. Otherwise the history could discard the old position, and the watch would fail although
+    /// it missed nothing. A snapshot's list of recently changed keys could discard the position too, so
+    /// the smaller of the two size limits applies.
     pub(super) fn is_ready(
         &self,
         prefix: &str,
@@ -213,7 +213,8 @@ impl History {
         self.events.get(self.first(self.complete_from())).map(|event| event.time)
     }
 
-    /// Returns the revision from which on the history has every event in full.
+    /// Returns the first revision of the range in which the history has whole events, and not only their
+    /// keys.
     fn complete_from(&self) -> Revision {
         self.complete_from.max(self.oldest)
     }
@@ -235,8 +236,8 @@ impl History {
         let first = self.first(from.revision);
         let (mut skip, only_watched) = from.skips();
         if !only_watched && from.revision < self.complete_from {
-            // The order of the events in this revision is unknown, so any of them may come after
-            // the position. Skip none.
+            // This revision was restored from a snapshot, which does not record the order of its events.
+            // Any of them may come after the watch's position, so skip none.
             skip = 0;
         }
         let here = self.events.range(first..).take_while(|event| event.revision == from.revision);

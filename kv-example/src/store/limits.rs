@@ -150,8 +150,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Checks that a node can have these limits. A command, and a page with one value, must fit
-    /// into a network frame.
+    /// Checks that a node can have these limits. The largest command must fit into a network frame, and
+    /// so must a scan's answer with one value.
     ///
     /// # Errors
     /// Returns the limit that is too high or too low.

@@ -10,9 +10,9 @@ use super::command::Revision;
 use super::history::EVENT_OVERHEAD_BYTES;
 use super::{Key, Map};
 
-/// The maximum size of the recent keys, in bytes. The size of each key is computed like that of an event in
-/// the history. So this list does not discard a watch's position sooner than a history with the same limit
-/// would.
+/// The maximum size of the list of recently changed keys, in bytes. The size of each key is computed like
+/// that of an event in the history. So this list does not discard a watch's position sooner than a
+/// history with the same limit would.
 pub(super) const RECENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The recent changes that the map does not show: deletions, and writes that another write of the

@@ -1,4 +1,4 @@
-//! Records which keys may have reused a version.
+//! Records which keys may have had the same version number for two different values.
 //!
 //! An entity tag in HTTP must identify one value of a key forever. The version alone is not enough
 //! in two cases:
@@ -30,7 +30,7 @@ pub(crate) struct Repeats {
 }
 
 impl Repeats {
-    /// Returns whether `value` is the only value of `key` that ever had its version.
+    /// Returns whether `value` is the only value that `key` has ever had at version `value.version`.
     pub(crate) fn is_unique(&self, key: &str, value: &Versioned) -> bool {
         self.first_deletion(key).is_none_or(|deletion| value.created < deletion)
             && (self.recovered == Revision(0) || value.modified < self.recovered)
@@ -57,7 +57,7 @@ impl Repeats {
         is_first
     }
 
-    /// Records the deletion of a key. Returns whether the record has changed.
+    /// Records the deletion of a key. Returns whether this call has changed `self`.
     pub(super) fn deleted(&mut self, key: &str, at: Revision) -> bool {
         let is_first = self.first_deletion(key).is_none();
         if is_first && self.deletions.len() < DELETIONS_MAX {

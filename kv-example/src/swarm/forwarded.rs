@@ -13,7 +13,8 @@ use crate::store::Command;
 /// The share of the suitable writes that are forwarded.
 const FORWARDED_CHANCE: f64 = 0.3;
 
-/// A write without an idempotency key goes to one node, and a write with a key to two at once.
+/// A write that is to be forwarded. It is sent to one node, or to two nodes at once if it has an
+/// idempotency key.
 pub(super) struct Forwarded<M: StoreMachine> {
     cluster: Cluster<M>,
     nodes: Vec<NodeId>,
@@ -21,8 +22,8 @@ pub(super) struct Forwarded<M: StoreMachine> {
 }
 
 impl<M: StoreMachine> Forwarded<M> {
-    /// Draws whether a write is forwarded. A single node may fail to answer even after all faults
-    /// have ended, so writes that must be answered are never forwarded.
+    /// Decides at random whether a write is forwarded. The chosen node might not answer even after all
+    /// faults have ended, so writes that must be answered are never forwarded.
     pub(super) fn draw<W: StoreWorkload<Machine = M>>(
         session: &mut Session<W>,
         way: WriteMode,

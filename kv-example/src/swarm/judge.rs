@@ -9,13 +9,13 @@ use raft_sim::event::Digest;
 use super::oracle::Oracle;
 use crate::store::{Command, Cursor, Event, LeaseId, Page, Revision};
 
-/// An entry that the state machines have applied.
+/// A log entry that the state machines have applied.
 type Told = raft_sim::Told<Command>;
 
 /// The observations of the clients during a run.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
-    /// The pages that clients have read, with their prefixes.
+    /// The pages that the clients' scans have returned, each with the key prefix of its scan.
     pub(super) pages: Vec<(String, Page)>,
     pub(super) watches: Vec<Watched>,
     pub(super) promises: Vec<Promise>,

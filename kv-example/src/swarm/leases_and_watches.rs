@@ -46,8 +46,8 @@ impl<M> Clerks<M> {
         self.kept().count(what);
     }
 
-    /// Performs one step with a lease: grants it, keeps it alive, ties a key to it, reads the keys
-    /// of leases, revokes it, or lets it expire.
+    /// Performs one step with a lease: grants it, keeps it alive, ties a key to it, revokes it, lets it
+    /// expire, or reads all keys under `lease/`.
     pub(super) async fn lease<W: StoreWorkload>(
         &self,
         session: &mut Session<W>,
@@ -205,9 +205,9 @@ impl<M> Clerks<M> {
                 Ok(revision) => revision,
                 Err(ended) => return ended,
             };
-            // Count only the requests that make no progress. The only node that remembers the events may
-            // still be catching up, and the watch then needs many requests, each of which advances it by a
-            // few revisions.
+            // Limit only the requests that make no progress, not the total. Suppose that just one node
+            // still has the events, and that this node is catching up. The watch then needs many
+            // requests, because each request advances the watch by only a few revisions.
             let mut stuck = 0;
             while stuck < STUCK_REQUESTS {
                 let before = watch.cursor();

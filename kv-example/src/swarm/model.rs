@@ -37,7 +37,7 @@ pub enum Request {
 pub enum Reply {
     /// The answer to a request for a single key.
     Key(register::Reply<Digest>),
-    /// The transaction was made.
+    /// The store has carried out the transaction.
     Committed,
     /// A condition of the transaction does not hold.
     ConditionFailed {
@@ -183,9 +183,9 @@ impl raft_sim::model::Model for Model {
         }
     }
 
-    /// Returns the version of a single key. The checker compares it with the result of
-    /// `changes_only_at`. For the keys that transactions use, `changes_only_at` returns `None`, so
-    /// this result is not used.
+    /// Returns the version of the single key in `state`. The checker compares this mark with the result
+    /// of `changes_only_at`. For the keys that transactions use, `changes_only_at` returns `None`, so the
+    /// checker ignores the mark.
     fn mark(&self, state: &Keys) -> u64 {
         state.values().next().map_or(0, |(version, _)| *version)
     }

@@ -89,7 +89,8 @@ pub fn export_replica(store: &Store, out: &mut (dyn Write + Send)) -> Result<u64
     export_entries(store.get(MANIFEST_KEY), store.iter(), out)
 }
 
-/// Does the same as [`export_replica`] with all keys of a replica, in their order.
+/// Like [`export_replica`], but reads from `entries`, which must hold all keys of a replica in ascending
+/// order.
 pub(crate) fn export_entries<'s>(
     manifest: Option<&Versioned>,
     entries: impl IntoIterator<Item = (impl AsRef<str>, &'s Versioned)>,

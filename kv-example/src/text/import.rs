@@ -105,8 +105,9 @@ enum LineOutcome {
 impl Import<'_> {
     /// Writes the lines of `text`. This must be the text that [`Import::survey`] describes.
     ///
-    /// Each line creates its key. If the key exists, the import reads its value, and keeps or
-    /// replaces it. The import can therefore be run again after an error, or with another text.
+    /// The import tries to create a key for each line. If the key already exists, the import keeps a
+    /// value that equals the line, and replaces a different value from an earlier import. The import can
+    /// therefore be run again after an error, or with another text.
     ///
     /// # Errors
     /// Returns an [`ImportError`]. Exports then fail until an import succeeds.

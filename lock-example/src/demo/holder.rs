@@ -31,13 +31,14 @@ impl Holder {
     ) -> Result<Holder, Failure> {
         let program = std::env::current_exe().map_err(Failure::environment)?;
         let mut command = Command::new(program);
-        // Do not pass on options from the environment: they belong to another cluster.
+        // Do not pass on the `RAFT_*` variables. They configure the user's own cluster, not the temporary
+        // cluster of the demonstration.
         for (variable, _) in std::env::vars_os() {
             if variable.as_encoded_bytes().starts_with(b"RAFT_") {
                 command.env_remove(variable);
             }
         }
-        // Only this process may report to systemd.
+        // The holder must not send notifications to systemd on behalf of this process.
         command.env_remove("NOTIFY_SOCKET");
         let mut child = command
             .args(["hold", "--cluster", cluster, "--name", name, "--file"])

@@ -138,7 +138,8 @@ impl KeptLease {
     }
 
     /// Makes each later renewal check the queue entry `key`, which was created at revision `created`.
-    /// Returns false if an earlier call has named another revision: the key was then created again.
+    /// Returns false if an earlier call passed a different revision, which means that the key has been
+    /// deleted and re-created since.
     pub(super) fn check_entry(&self, key: String, created: Revision) -> bool {
         self.life.lock().entry.get_or_insert((key, created)).1 == created
     }
@@ -227,16 +228,16 @@ impl Keeper {
             // The receiver may be gone, so an error is ignored.
             Over::Ended => drop(ending.send(Ok(()))),
             Over::Told | Over::TimeIsUp | Over::EntryLost => {
-                // The lease expires in the store after at most `ttl`, so further attempts to revoke
-                // it would be useless.
+                // Stop trying to revoke the lease after `ttl`. By then it has expired in the store
+                // anyway.
                 let _ = within(&*self.runtime, self.ttl, self.revoke(ending)).await;
             }
         }
     }
 
-    /// Revokes the lease in the store, and repeats this until it succeeds. Otherwise the next
-    /// client would have to wait until the lease expires. `ending` receives the result of the first
-    /// attempt.
+    /// Revokes the lease in the store, and retries until that succeeds. Without the retries, a failed
+    /// attempt would make the next client wait until the lease expires. `ending` receives the result of
+    /// the first attempt.
     async fn revoke(&self, ending: oneshot::Sender<Result<(), ClientError>>) {
         let mut ending = Some(ending);
         loop {

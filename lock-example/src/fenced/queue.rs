@@ -30,9 +30,9 @@ pub(super) struct Queue {
     prefix: String,
     /// Whether this client has seen another client ahead of it since it joined the queue.
     has_seen_others: AtomicBool,
-    /// This client's lease, and the key at which a read of the queue may stop. That key is the greatest
-    /// among the client's own key and the keys of the entries ahead of the client. The bound stays valid
-    /// for this lease, because a lease joins the queue only once, and new entries always join behind it.
+    /// This client's lease, and the key at which a read of the queue may stop. That key sorts last among
+    /// the client's own key and the keys of the entries ahead of the client. The bound stays valid for
+    /// this lease, because a lease joins the queue only once, and new entries always join behind it.
     bound: Mutex<Option<(LeaseId, String)>>,
 }
 
@@ -178,9 +178,9 @@ fn is_entry(prefix: &str, key: &str, value: &Versioned) -> bool {
         && value.lease.is_some_and(|lease| key == entry_key(prefix, lease))
 }
 
-/// Returns the greatest of the key `own` and the keys that are ahead of it in the queue. Returns
-/// `None` if `own` was created during the read, because the read may then have missed a key ahead
-/// of it.
+/// Among `own` and the keys that are ahead of `own` in the queue, returns the key that sorts last.
+/// Returns `None` if `own` was created while the queue was being read, because that read may have missed
+/// a key ahead of `own`.
 fn last_that_matters<'k>(
     own: &str,
     keys: &'k [(String, Revision)],

@@ -48,7 +48,8 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
         )));
     }
     // A job with more than `maps_max` map tasks is refused below. Pass this limit to `stamped_splits`, so
-    // that it does not read a huge file only to compute stamps that are never used.
+    // that it does not read a huge file only to compute stamps (checksums of the inputs) that are never
+    // used.
     let maps_max = (limits::JOB_TASKS_MAX as u64).saturating_sub(reducers.into());
     let inputs = data::stamped_splits(&stores, &input, split_bytes, maps_max)
         .map_err(Failure::environment)?;
@@ -72,9 +73,9 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
     if is_too_large_with_stamps {
         spec.inputs.iter_mut().for_each(Split::remove_stamps);
     }
-    // Report an oversized specification here, with better advice than `limits::check` gives for a job with
-    // many small files. The text in `limits::check` cannot be improved, because it is part of a response,
-    // which must be the same in all releases.
+    // Report an oversized specification here, with better advice than `limits::check` gives for a job
+    // with many small files. The text in `limits::check` must not change, because it is part of a
+    // response that the replicas compare, even if they run different releases.
     let bytes = limits::bytes(&spec);
     if bytes > limits::SPEC_BYTES_MAX && spec.inputs.len() as u64 <= maps_max {
         return Err(Failure::refused(format!(

@@ -36,7 +36,8 @@ pub enum ClerkError {
     /// effect. The request may be repeated.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The answer has an unexpected type: the client and the nodes run different versions.
+    /// The answer has an unexpected type: the client and the nodes run different releases of this
+    /// program.
     #[error("the coordinator's answer has an unexpected type: use the same version everywhere")]
     #[doc(alias = "UnexpectedResponse")]
     Unfit,

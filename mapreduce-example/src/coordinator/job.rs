@@ -38,7 +38,7 @@ pub(super) struct Job {
     /// The latest failures, oldest first.
     pub(super) failures: Vector<Failure>,
     pub(super) end: Option<End>,
-    /// The entries of this job in the queues of `State`.
+    /// The positions of this job in the job queues of `State`.
     pub(super) queue_entries: QueueEntries,
 }
 
@@ -109,9 +109,9 @@ impl Job {
         }
     }
 
-    /// The current phase. If the output of a map task is lost, the job returns to the map phase. It
-    /// does not return once all reduce tasks are finished, because no task needs the map outputs
-    /// any more.
+    /// The current phase. If the output of a map task is lost, the job returns to the map phase. Once all
+    /// reduce tasks are finished, however, the job stays in the publish phase, because no task needs the
+    /// map outputs any more.
     pub(super) fn phase(&self) -> Phase {
         match (self.reduces.is_done(), self.maps.is_done()) {
             (true, _) => Phase::Publish,

@@ -1,12 +1,12 @@
-//! Limits and timeouts of the coordinator. They bound its memory for any submitted jobs.
+//! Limits and timeouts of the coordinator. They bound its memory use, whatever jobs are submitted.
 
 use std::time::Duration;
 
 use super::command::Command;
 use crate::task::{Counts, JobSpec};
 
-/// The length of a lease: a worker that is silent for this long loses its attempts. It is much
-/// longer than an election, so a change of leader loses no work. All replicas must use the same
+/// The length of a task lease: a worker that is silent for this long loses its attempts. The lease is
+/// much longer than an election, so a change of leader loses no work. All replicas must use the same
 /// value.
 pub const LEASE: Duration = Duration::from_secs(5);
 
@@ -61,8 +61,8 @@ pub const ARGUMENTS_MAX: usize = 1_000;
 /// The greatest total size of the specifications of all jobs that have not ended, in bytes.
 pub const QUEUED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// The greatest length of a job's name, in bytes. It is short because lists of all jobs contain the
-/// name.
+/// The greatest length of a job's name, in bytes. The limit is low because the answer to `Query::Jobs`
+/// contains the name of every job.
 pub const NAME_BYTES_MAX: usize = 100;
 /// The greatest length of the output's URL, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 4 * 1024;
@@ -143,7 +143,7 @@ pub(crate) fn check(spec: &JobSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// How often a task of this job may be lost before the job fails.
+/// The number of times that one task has to be lost for this job to fail.
 pub(crate) fn tasks_lost_max(spec: &JobSpec) -> u32 {
     spec.failures_max.saturating_mul(LOSSES_PER_FAILURE)
 }

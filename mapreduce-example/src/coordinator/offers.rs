@@ -11,8 +11,8 @@ use super::command::WorkerId;
 pub(super) enum Eligible {
     /// Any worker.
     Any,
-    /// This worker gets the item only if no other worker is available, because it failed at the
-    /// task some time ago. Any other worker may get the item.
+    /// This worker failed at the task some time ago, so it gets the item only if no other worker is
+    /// available. Any other worker may get the item.
     RatherNot(WorkerId),
     /// Any worker except this one, which has just failed at the task.
     Not(WorkerId),

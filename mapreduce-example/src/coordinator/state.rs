@@ -44,9 +44,9 @@ pub(super) struct State {
     /// The jobs with a failed task in its backoff, ordered by the time at which the next backoff
     /// ends. During its backoff, a task is withheld from the worker that failed at it.
     pub(super) backoffs: OrdSet<(Duration, JobId)>,
-    /// The jobs with an attempt that may become a straggler, ordered by the time at which it does.
-    /// A straggler is an attempt that has run for too long. Its task gets a second attempt at
-    /// another worker.
+    /// The jobs with an attempt that may become a straggler, ordered by the time at which it does. A
+    /// straggler is an attempt that has run for too long. Its task gets a second attempt on another
+    /// worker.
     pub(super) stragglers: OrdSet<(Duration, JobId)>,
     /// The ended jobs, by the index of the log entry that ended them.
     pub(super) ended: OrdSet<(u64, JobId)>,
@@ -195,7 +195,7 @@ impl State {
         Response::Left
     }
 
-    /// Whether the workers may exit.
+    /// Whether the workers should exit, because the coordinator is closed and all jobs have ended.
     pub(super) fn has_ended(&self) -> bool {
         self.is_closed && self.queued.jobs == 0
     }
@@ -253,9 +253,9 @@ impl State {
         })
     }
 
-    /// Lets a worker continue an attempt after its lease expired, if no other worker has the task
-    /// and the result is still needed. The expiry was counted as a loss of the task, so this
-    /// function takes that loss back.
+    /// Lets a worker continue an attempt after its lease expired, if no other worker has the task and the
+    /// result is still needed. The expiry incremented the task's `losses`, so this function decrements
+    /// the count again.
     fn resume(&mut self, worker: WorkerId, id: AttemptId) -> bool {
         let AttemptId { job: job_id, task, attempt } = id;
         let Some(job) = self.unfinished(job_id) else { return false };
@@ -366,9 +366,9 @@ impl State {
     /// Handles a reported failure. The task becomes pending and is handed out again, to another
     /// worker if possible.
     ///
-    /// The failure normally counts against the job. It does not count if another worker might
-    /// succeed, and this worker either was a suspect already or also caused the previous failure of
-    /// this task.
+    /// The failure normally counts towards the job's `failures_max`. It does not count if another worker
+    /// might succeed and this worker seems to be broken. A worker seems broken if it was already a
+    /// suspect, or if it also caused the task's previous failure.
     fn failed(&mut self, worker: WorkerId, id: AttemptId, text: String) {
         if self.attempts.get(id).is_none() {
             return;

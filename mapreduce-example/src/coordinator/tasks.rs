@@ -53,8 +53,8 @@ pub(super) struct Failed {
 pub(super) struct Finished {
     pub(super) attempt: Attempt,
     pub(super) counts: Counts,
-    /// How long the attempt took. `None` if its lease expired on the way, because its duration is
-    /// then unknown.
+    /// How long the attempt took. `None` if its lease expired while it ran, because the coordinator then
+    /// no longer knows when the attempt started.
     pub(super) took: Option<Duration>,
 }
 
@@ -165,8 +165,8 @@ impl Tasks {
     /// How long an attempt may run before it is a straggler. `None` while tasks are pending,
     /// because pending tasks are handed out before any second attempt.
     ///
-    /// Once half of the tasks are finished, the limit follows from the median duration of the
-    /// finished tasks.
+    /// The threshold is `STRAGGLER_AFTER` at first. Once half of the tasks are finished, the threshold is
+    /// a multiple of their median duration, but at least `STRAGGLER_MIN` and at most `STRAGGLER_AFTER`.
     pub(super) fn straggler_threshold(&self) -> Option<Duration> {
         if !self.pending.is_empty() {
             return None;
@@ -177,7 +177,8 @@ impl Tasks {
         Some(of_others.map_or(STRAGGLER_AFTER, |threshold| threshold.min(STRAGGLER_AFTER)))
     }
 
-    /// The start and number of each task with exactly one running attempt, earliest start first.
+    /// For each task with exactly one running attempt: the attempt's start time and the task's number.
+    /// The earliest start comes first.
     pub(super) fn alone(&self) -> impl Iterator<Item = (Duration, u32)> {
         self.alone.iter().copied()
     }

@@ -9,7 +9,8 @@ use super::limits::{RUNNING_SHOWN_MAX, SLOTS_MAX};
 use super::state::State;
 use crate::task::{Attempt, AttemptId, JobId};
 
-/// `time` is the current log time, up to which the ages of jobs and attempts count.
+/// Answers a query. `time` is the current log time, which is used to compute the ages of jobs and
+/// attempts.
 pub(super) fn answer(state: &State, query: Query, time: Duration) -> Answer {
     match query {
         Query::Jobs => Answer::Jobs(state.jobs.iter().map(|(id, job)| job.summary(*id)).collect()),

@@ -65,8 +65,8 @@ impl Process {
 /// Returns the running descendants of this process: the command and all processes that it has
 /// started.
 ///
-/// Daemons are left out, because they are meant to outlive the command. A process counts as a
-/// daemon if it is neither in the session of this process nor in that of the command.
+/// Daemons are left out, because they are meant to outlive the command. A process counts as a daemon if
+/// it belongs neither to this process's Unix session nor to the command's.
 pub(super) fn descendants(command: Pid) -> Vec<Process> {
     let (Some(current), Ok(entries)) = (Process::current(), fs::read_dir("/proc")) else {
         return Vec::new();

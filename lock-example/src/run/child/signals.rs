@@ -85,8 +85,8 @@ impl Signals {
     /// Suspends this process, and returns when it resumes. If `time` is given, the process resumes
     /// by itself after that time.
     pub(in crate::run) async fn stop(&mut self, time: Option<Duration>) {
-        // This thread may run on for a moment after the request to stop. So wait for SIGCONT, which
-        // proves that the process has stopped and resumed.
+        // This thread might keep running for a moment after it has sent SIGSTOP. So wait for SIGCONT,
+        // which proves that the process has stopped and resumed.
         let Ok(mut continued) = signal(SignalKind::from_raw(Number::CONT.as_raw())) else { return };
         let alarm = time.and_then(|time| alarm(time).ok());
         if kill_process(getpid(), Number::STOP).is_ok() {
@@ -96,7 +96,7 @@ impl Signals {
             let _ = kill_process_group(Pid::from_child(&alarm), Number::KILL);
             let _ = alarm.wait();
         }
-        // SIGCONT also cancels earlier requests to stop, so discard them.
+        // SIGCONT cancels earlier requests to suspend, so discard any that the listeners still hold.
         for (signal, listener) in &mut self.0 {
             if *signal == Signal::Suspend {
                 let _ = listener.recv().now_or_never();
@@ -113,9 +113,9 @@ fn alarm(time: Duration) -> io::Result<Child> {
     alarm.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
 }
 
-/// Returns whether a shell could resume this process after a stop. That is impossible if the
-/// process belongs to the process group that started the session. Examples are processes under
-/// `script`, `ssh` or `cron`, and the first process of a container. The system then ignores Ctrl-Z.
+/// Returns whether a shell could resume this process after a stop. That is impossible if the process
+/// belongs to the process group that started its Unix session. Examples are processes under `script`,
+/// `ssh` or `cron`, and the first process of a container. The system then ignores Ctrl-Z.
 fn can_be_continued() -> bool {
     Process::current().is_some_and(|process| process.group != process.session)
 }

@@ -20,8 +20,8 @@ use super::{SIGNALLED, Signal};
 /// stopped. The system sends no notification of that.
 const POLL: Duration = Duration::from_millis(20);
 
-/// How long a program may take to stop after Ctrl-Z. An editor, for example, first restores the
-/// terminal.
+/// How long a program is given to suspend itself after Ctrl-Z, before it gets SIGSTOP. An editor, for
+/// example, needs time to restore the terminal.
 const STOP_MAX: Duration = Duration::from_millis(500);
 
 /// A running command. Dropping it kills the command.
@@ -80,7 +80,7 @@ impl Child {
         }
     }
 
-    /// Stops this process too if the command has stopped itself at a terminal. The shell watches
+    /// Suspends this process too if the command has suspended itself at a terminal. The shell watches
     /// only this process, and would otherwise not show its prompt again.
     fn follow(&self, stopped: Pid) {
         if stopped == self.pid && self.group.is_none() {
@@ -169,7 +169,7 @@ impl Child {
         self.send(Number::CONT);
     }
 
-    /// Stops the processes of the command. Returns when they have stopped, or after a time limit.
+    /// Suspends the command's processes. Returns when they are all suspended, or after a time limit.
     pub(in crate::run) async fn stop(&mut self) {
         if !self.gets_terminal_signals() {
             self.send(Number::TSTP);
