@@ -18,8 +18,8 @@ pub(crate) struct Configurations {
     /// The configurations in the log after its start, each with the index of its entry, in
     /// ascending order.
     entries: Vec<(LogIndex, Configuration)>,
-    /// Cached results of `is_known`, `is_settled` and `has_vote`, which each message and each call
-    /// of `Node::drain` needs. `changed` updates them.
+    /// Cached results of `is_known`, `is_settled` and `has_vote`. They are cached because the node needs them
+    /// for each message and each call of `Node::drain`. The method `changed` updates them.
     known: bool,
     settled: bool,
     votes: bool,

@@ -78,11 +78,11 @@ pub struct WriteId(pub u64);
 pub struct Write {
     /// The driver repeats this id in [`crate::Input::Persisted`] when the write is durable.
     pub id: WriteId,
-    /// Replace the whole log by an empty one that starts after this snapshot (§7). The snapshot
-    /// itself is already durable.
+    /// If set, the driver replaces the whole log by an empty one that starts after this snapshot (§7). The
+    /// snapshot itself is already durable.
     pub reset: Option<SnapshotMeta>,
-    /// Remove the entries up to [`SnapshotMeta::last`]. The log then starts after that entry, with
-    /// [`SnapshotMeta::configuration`] in force. Later entries stay, even if the newest snapshot
+    /// If set, the driver removes the entries up to [`SnapshotMeta::last`]. The log then starts after that
+    /// entry, with [`SnapshotMeta::configuration`] in force. Later entries stay, even if the newest snapshot
     /// covers them.
     pub compact: Option<SnapshotMeta>,
     /// Entries to append, without a gap. If the log on disk already has an entry at the index of
@@ -103,7 +103,7 @@ pub struct HardState {
     pub vote: Option<Vote>,
     /// An index that is known to be committed. In the paper the commit index is volatile. With the
     /// index on disk, a restarted node can apply entries before it has found a leader. A new commit
-    /// index alone causes no write, so the stored one may be lower than the node's current one.
+    /// index alone causes no write, so the stored index may lag behind the node's current commit index.
     pub commit: LogIndex,
 }
 

@@ -158,8 +158,8 @@ impl Node {
             && self.can_campaign()
     }
 
-    /// A learner that may have to lead starts an election at only one in this many election
-    /// timeouts, on average.
+    /// When the election timer of a learner that may have to lead (`is_needed`) expires, the learner starts
+    /// an election with a probability of 1 / `LEARNER_ONE_IN`.
     pub(crate) const LEARNER_ONE_IN: u64 = 8;
 
     /// Whether to start an election now that the election timer has expired. A learner starts one
@@ -188,8 +188,8 @@ impl Node {
     /// Whether no other node can be the leader: this node is the only voter, and the configuration
     /// that says so is committed. Until that commit, the leader that proposed the configuration may
     /// still lead. The answer is `false` if this node has lost entries, because they may have added
-    /// voters. It is also `false` if the node hears a leader, which shows that it has forgotten
-    /// such entries.
+    /// voters. It is also `false` if the node knows a leader: another leader can exist only if this node has
+    /// forgotten entries that added voters.
     fn has_no_other_leader(&self) -> bool {
         self.is_sole_voter()
             && self.configuration_is_committed()
@@ -421,9 +421,9 @@ impl Node {
         counts
     }
 
-    /// Whether this node must ignore a [`Message::RequestVote`] completely, including its term. As
-    /// long as this node hears a leader, the candidate is probably a node that was removed or cut
-    /// off. Its higher term would depose the leader (§6, diss. §4.2.3).
+    /// Whether this node must ignore a [`Message::RequestVote`] completely, including its term. As long as
+    /// this node hears a leader, the candidate is probably a node that was removed or cut off. The
+    /// candidate's higher term would depose the leader (§6, diss. §4.2.3).
     pub(crate) fn is_disruption(&self) -> bool {
         self.options.check_quorum && self.hears_a_leader()
     }
@@ -459,9 +459,9 @@ impl Node {
             let is_rival = self.vote == Some(self.own_vote()) && self.leader.is_none();
             if is_rival && last > self.log.last() && !self.configuration().is_voter(from.id) {
                 // The candidate has a more up-to-date log, and is no voter in this node's configuration. So
-                // it gets no vote requests from this node, and may enter each new term only after this node
-                // has voted for itself there. To let the candidate start the next election first, this node
-                // waits longer than any election timeout.
+                // it gets no vote requests from this node, and might always reach a new term too late, when
+                // this node has already voted for itself. To let the candidate start the next election first,
+                // this node waits longer than any election timeout.
                 let wait = self.election_timeout.saturating_add(self.options.election_timeout);
                 self.election_deadline = self.now().saturating_add(wait);
             }

@@ -142,11 +142,12 @@ pub enum ChangeError {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeFailed {
-    /// A node did not catch up in time. It is a new voter, or a voter that the change needs for a
-    /// majority ([`crate::Node::change_membership_checked`]). The caller may ask for the change again.
+    /// A node did not catch up in time. The node is either a new voter, or a lagging voter without which
+    /// there would be no majority ([`crate::Node::change_membership_checked`]). The caller may ask for the
+    /// change again.
     ///
-    /// A new voter stays a learner in `configuration`. But if a new incarnation was to replace a voter
-    /// with the same id, the new incarnation was removed again, and the former one stays the voter.
+    /// A new voter stays a learner in `configuration`. The exception is a new incarnation that was to replace
+    /// a voter with the same id: the leader removes the new incarnation, and the old one stays the voter.
     #[error("node {id} did not catch up in time, so the voters have not changed")]
     NotCaughtUp {
         /// The node that did not catch up.
@@ -164,7 +165,7 @@ pub enum ChangeFailed {
         /// The configuration in force, committed or not.
         configuration: Configuration,
     },
-    /// This node lost leadership. The next leader may complete the change or not.
+    /// This node lost leadership. The next leader might still complete the change.
     #[error("this node lost leadership before the change of membership was complete")]
     LostLead {
         /// The latest configuration that this node knows, committed or not.

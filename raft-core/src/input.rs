@@ -31,7 +31,7 @@ pub enum Input {
     /// that wait for a slow state machine.
     Applied(LogIndex),
     /// The driver has taken a snapshot of this node's own state machine, and the snapshot is
-    /// durable. It must not end after [`crate::Node::durable`].
+    /// durable. The index of the snapshot's last entry must not exceed [`crate::Node::durable`].
     SnapshotTaken(SnapshotMeta),
     /// A snapshot from a leader has arrived completely, and is durable.
     SnapshotReceived(SnapshotMeta),

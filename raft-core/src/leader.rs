@@ -57,8 +57,8 @@ impl Leader {
     }
 
     /// Returns the peer that has sent a response, if the response counts. A response does not count
-    /// if the sender is not a member, or if it has another incarnation than the member. If the
-    /// member's incarnation is not known, the response must also be recent.
+    /// if the sender is not a member, or if its incarnation differs from the member's. If the member's
+    /// incarnation is not known, the response must also pass `Progress::is_recent`.
     fn responding_peer(
         &mut self,
         from: Sender,
@@ -456,8 +456,8 @@ impl Replicator<'_> {
         let mut sent = false;
         while peer.may_send(self.limits) {
             if peer.next <= start || peer.fetch.is_compacted() {
-                // An excluded peer gets no snapshot: if it runs an earlier release, the snapshot
-                // would make it vote again.
+                // An excluded peer (`loss.rs`) gets no snapshot. If the peer runs an earlier release, a
+                // snapshot would let it vote again before its readmission.
                 if !peer.is_excluded() {
                     self.heartbeat_before_bulk_data(peer);
                     peer.await_snapshot();
@@ -488,8 +488,8 @@ impl Replicator<'_> {
             }
         }
         peer.time_latest(self.now);
-        // The peer must acknowledge the entries up to `asked` again. If entries were just sent, the
-        // peer's response to them does this. Otherwise an empty message asks for a response.
+        // The peer must acknowledge the entries up to `asked` again. If entries were just sent, the response
+        // to them is that acknowledgement. Otherwise an empty AppendEntries asks for one.
         if let Some(index) = asked
             && !sent
         {

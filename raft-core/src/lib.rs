@@ -51,7 +51,7 @@
 //!   durable.
 //! - Restore the state machine from [`Effects::restore`] before you apply later entries, and apply the
 //!   entries in their order. All other effects may be carried out in any order.
-//! - Take snapshots only of applied entries. After [`Node::set_early_apply`], an applied entry may not be
+//! - Take snapshots only of applied entries. After [`Node::set_early_apply`], an applied entry might not be
 //!   durable at this node yet, so also check that the snapshot does not end after [`Node::durable`].
 //! - Answer each [`Fetch`] with the stored entries, with [`Fetched::Compacted`] if they were removed by
 //!   compaction, or with [`Fetched::Failed`] if the log cannot be read.

@@ -139,8 +139,8 @@ impl Log {
         self.runs.back().map_or(0, |run| run.offset_bytes.wrapping_add(run.cost_bytes))
     }
 
-    /// Returns the size of the run with the entry at `first` and of all later runs. This entry must
-    /// be in a run.
+    /// Returns the total size in bytes of the run that contains the entry at `first` and of all later runs.
+    /// That entry must be in a run, not in `open`.
     pub(crate) fn bytes_from(&self, first: LogIndex) -> usize {
         self.end_offset_bytes().wrapping_sub(self.runs[self.run_with(first)].offset_bytes)
     }
@@ -188,7 +188,7 @@ impl Log {
         }
     }
 
-    /// Frees the unused memory of the lists.
+    /// Frees the spare capacity of `runs` and `open`.
     pub(crate) fn shrink(&mut self) {
         self.runs.shrink_to_fit();
         self.open.shrink_to_fit();
@@ -259,8 +259,8 @@ impl Log {
 
     /// Returns the position of the run that contains the entry at `index`, which must be in memory.
     fn run_with(&self, index: LogIndex) -> usize {
-        // Most entries that the node needs are recent. A search of a long tail would miss the
-        // processor's cache at each step.
+        // Most entries that the node needs are recent, so the newest runs are checked first. A binary search
+        // over a long tail would miss the processor's cache at each step.
         const RECENT_RUNS: usize = 8;
         let recent = self.runs.iter().rev().take(RECENT_RUNS).position(|run| run.first <= index);
         match recent {

@@ -238,7 +238,7 @@ impl Node {
         }
     }
 
-    /// Handles the loss notice by which a peer says that it abstains. If the loss is new, excludes the peer.
+    /// Handles a peer's `Notice::Abstains`. If the loss is new, excludes the peer.
     /// If the peer was already readmitted after this loss, repeats the readmission.
     fn answer_abstention(&mut self, from: Sender, loss: LossId) {
         let peer = self.leader_state().and_then(|leader| leader.progress_mut(from.id));
@@ -249,8 +249,8 @@ impl Node {
             Some((known, entry)) if known == loss => {
                 self.notify(from.id, Notice::Readmitted(loss, entry));
             }
-            // The loss is new, so it needs a new empty entry. An earlier one does not readmit the
-            // node, which may have voted after that entry.
+            // The loss is new, so it needs a new empty entry. An entry from an earlier exclusion cannot
+            // readmit the node, because the node may have voted since then.
             Some(_) | None => self.exclude(from.id, Some(loss)),
         }
     }

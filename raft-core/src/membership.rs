@@ -30,7 +30,7 @@ use crate::{
     Payload, SendWindow,
 };
 
-/// The maximum number of rounds in which a new voter must catch up. Each round replicates the
+/// The maximum number of catch-up rounds that a new voter gets. Each round replicates the
 /// entries that were in the log when the round began. If the voter has not caught up after the last
 /// round, the change fails (diss. §4.2.1).
 const ROUNDS_MAX: u32 = 10;
@@ -70,7 +70,7 @@ enum Phase {
     Appended,
 }
 
-/// The progress of a learner that is to become a voter. Each round replicates the entries that were
+/// The progress of a learner that is to become a voter. Each catch-up round replicates the entries that were
 /// in the log when the round began.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
@@ -116,12 +116,12 @@ impl Node {
     /// the outcome. New voters first catch up as learners, within [`crate::Options::catch_up_max`].
     /// A leader that is not a voter in `target` steps down when the change is committed.
     ///
-    /// If `target` names no incarnation or no address for a current member, the member keeps its
-    /// own. If `target` names the incarnation of a voter, and the current configuration does not,
-    /// the leader first waits for a response of this voter. The response shows whether the voter
+    /// If `target` names no incarnation or no address for a current member, the member keeps its current
+    /// incarnation or address. If `target` names the incarnation of a voter, and the current configuration
+    /// does not, the leader first waits for a response of this voter. The response shows whether the voter
     /// has that incarnation already, or is to be replaced by it.
     ///
-    /// The leader does not check that the voters of `target` run. If a majority of them is down, the
+    /// The leader does not check that the voters of `target` are up. If a majority of them is down, the
     /// cluster stops until they return. [`Node::change_membership_checked`] refuses such a change.
     ///
     /// # Errors
@@ -302,9 +302,10 @@ impl Node {
                     return if now < deadline { Step::Stay } else { Step::NotHeard(id) };
                 }
                 let joining = joining(configuration, &change.target);
-                // Adding a learner can already cost the majority: if the learner is to replace a voter with
-                // the same id, the leader ignores that voter from then on. So the leader checks for a
-                // majority before it adds the learners, and not only before it changes the voters.
+                // Even adding a learner can leave the cluster without a majority: if the learner is to
+                // replace a voter with the same id, the leader ignores that voter from then on. So the leader
+                // checks for a majority before it adds the learners, and not only before it changes the
+                // voters.
                 if let Some(step) =
                     self.check_majority(&mut change.check, &change.target, &joining, deadline)
                 {
@@ -369,7 +370,7 @@ impl Node {
         }
     }
 
-    /// Starts the next round of a learner if the current one is complete. Returns `false` if the
+    /// Starts a learner's next catch-up round if the current one is complete. Returns `false` if the
     /// learner has used up all its rounds.
     ///
     /// A learner has caught up when a round took less than an election timeout. So when the learner
@@ -443,7 +444,8 @@ impl Node {
         sender.is_meant || !self.configuration().has_unnamed_voter(sender.id)
     }
 
-    /// Whether this node leads, and takes the incarnation of node `id` from its next response.
+    /// Whether this node leads, and is still waiting to learn the incarnation of node `id` from a response of
+    /// that node.
     #[doc(hidden)]
     #[must_use]
     pub fn awaits_incarnation_of(&self, id: NodeId) -> bool {

@@ -101,9 +101,9 @@ pub enum Message {
         /// Identifies the read. A node numbers its reads, and begins at a random number after each
         /// start. So a late response to a read from before a restart cannot confirm a new read.
         ///
-        /// Numbers from 5 × 2^61 upwards are reserved. With such a number, this message and its
-        /// response are no read, but readmit a node that has [forgotten
-        /// entries](crate::Node::forgetful).
+        /// Numbers from 5 × 2^61 upwards are reserved. With such a number, this message and its response are
+        /// not about a read. They are loss notices, which serve to exclude and readmit a node that has
+        /// [forgotten entries](crate::Node::forgetful).
         context: u64,
     },
     /// The answer to a [`Message::ReadIndex`].

@@ -29,8 +29,8 @@ use crate::node::RoleState;
 use crate::random::Random;
 use crate::{Node, TermRuns};
 
-/// The time of every node after [`Node::canonicalize`]. It is so late that the node can store
-/// earlier times, such as `NOW - interval`, without a value below zero.
+/// The time of every node after [`Node::canonicalize`]. It is large enough that computing an earlier time,
+/// such as `NOW - interval`, does not underflow.
 const NOW: Duration = Duration::from_secs(3600);
 
 /// A seed for which the first random number is a multiple of [`Node::LEARNER_ONE_IN`]. With it, a
@@ -50,8 +50,8 @@ impl Node {
         self.random = Random::new(CAMPAIGNS);
         self.first_numbers = Random::new(0);
         self.leader_heard_until = heard.map_or(Duration::ZERO, |_| NOW + silence);
-        // The timeout is longer than the time for which a leader counts as alive. So the checker
-        // can let that time end without an election of this node.
+        // The timeout is longer than the time for which a leader counts as alive. So the checker can advance
+        // the clock past `leader_heard_until` without making this node start an election.
         self.election_timeout = silence + silence / 2;
         self.election_deadline = NOW + self.election_timeout;
         if !disks_forget {

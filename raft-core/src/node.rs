@@ -135,8 +135,8 @@ pub(crate) struct Follower {
     pub(crate) verified: LogIndex,
     /// The greatest index that this node has acknowledged to the current leader.
     pub(crate) claimed: LogIndex,
-    /// The greatest commit index in a heartbeat round of the current leader. The leader announces
-    /// only entries that this node has acknowledged, perhaps before a restart.
+    /// The greatest commit index in a heartbeat round of the current leader. The leader caps that index at
+    /// this node's match index, so this node has acknowledged the entries up to it, perhaps before a restart.
     pub(crate) counted: LogIndex,
     /// The follower must send an acknowledgement once all entries up to this index are durable,
     /// even if it acknowledged them before.
@@ -447,7 +447,7 @@ impl Node {
     /// Replaces the content of `effects` with everything that the driver has to do since the last
     /// drain. The memory that `effects` has allocated is reused.
     ///
-    /// One drain in each round is enough. If [`Effects::applies`] contains entries that were read from
+    /// One drain in each driver round is enough. If [`Effects::applies`] contains entries that were read from
     /// disk, a second drain may ask for the next ones. The driver can then read them while the state
     /// machine works.
     #[inline]

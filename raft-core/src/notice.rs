@@ -13,8 +13,8 @@ const ABSTAINS: u64 = 0b101 << 61;
 const READMITTED: u64 = 0b110 << 61;
 const EXCLUDED: u64 = 0b111 << 61;
 
-/// This bit is set in the heartbeat rounds of a leader that understands loss notices. The rounds of earlier
-/// releases start below it.
+/// This bit is set in the heartbeat round numbers of a leader that understands loss notices. In earlier
+/// releases, round numbers start below 2^63.
 const ROUND_WITH_NOTICES: u64 = 1 << 63;
 
 /// If the leader understands loss notices, these bits of a heartbeat's round are a hash of the receiver's

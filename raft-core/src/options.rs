@@ -31,8 +31,8 @@ pub struct Options {
     /// A leader with a blocked disk soon stops applying, but its heartbeats keep the other nodes from
     /// electing a new leader. The value should be well above the time that a healthy disk needs to
     /// write [`Limits::write_bytes_max`] bytes. When a write takes longer than `election_timeout`,
-    /// the leader transfers leadership to a peer with a faster disk, if there is one. The only
-    /// voter of a cluster never steps down.
+    /// the leader transfers leadership to a peer with a faster disk, if there is one. A leader that is the
+    /// cluster's only voter never steps down.
     pub write_stall_max: Duration,
     /// Lets a leader answer reads without a round of heartbeats, by a lease (diss. §6.4.1).
     /// Default: off, since leases are only as reliable as the clocks.
@@ -43,8 +43,9 @@ pub struct Options {
     /// Leases need `check_quorum`. All nodes must use leases, with the same election timeout. Do
     /// not call [`crate::Node::read_by_lease`] on any node before all nodes run with these options.
     pub lease: Option<Lease>,
-    /// How long a new voter may take to catch up as a learner, or a lagging voter that a checked
-    /// change needs. After this time the change of membership fails. Default: 60 s.
+    /// The time limit for a new voter to catch up as a learner. It also applies to a lagging voter that
+    /// `Node::change_membership_checked` needs for a majority. After this time the change of membership
+    /// fails. Default: 60 s.
     pub catch_up_max: Duration,
     /// The seed of the node's random numbers. Default: the node's id.
     ///
@@ -98,7 +99,8 @@ pub struct Limits {
     /// Default: 8 MiB.
     ///
     /// Below this limit, the leader adapts to the link: it sends about as much as arrives within
-    /// half an election timeout. The limit, divided by the round trip, is the highest rate.
+    /// half an election timeout. Replication to one peer can be no faster than this limit divided by the
+    /// round-trip time.
     pub inflight_bytes_max: usize,
     /// The most bytes of a leader's entries that are not committed yet. Beyond this limit, the
     /// leader refuses proposals. Default: 16 MiB.

@@ -90,8 +90,8 @@ pub(crate) enum RoundKind {
     Due,
     /// A round for reads. A peer gets up to [`READ_ROUNDS_MAX`] of them.
     ForReads,
-    /// A round for reads while earlier reads wait for their round. A peer gets it if it
-    /// [keeps pace](Progress::keeps_pace) with the latest round that a quorum has answered.
+    /// A round for reads that starts while an earlier round for reads is still unconfirmed. A peer gets it if
+    /// it [keeps pace](Progress::keeps_pace) with the latest round that a quorum has answered.
     Overlapping { quorum_answered: Option<u64> },
 }
 
@@ -108,7 +108,7 @@ struct Departure {
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Leaving {
     /// The configuration entry that removed the peer. The peer gets no later entries: from then on,
-    /// the log may contain entries that its program cannot read.
+    /// the log may contain entries that the peer's software is too old to read.
     pub(crate) removed_at: LogIndex,
     /// When the leader forgets the peer.
     pub(crate) until: Duration,
@@ -443,7 +443,8 @@ impl Progress {
         self.fetch = PeerFetch::None;
     }
 
-    /// Whether the peer answers rounds as early as the quorum, and its link has room for entries.
+    /// Whether the peer has answered the heartbeat round `quorum_answered`, and its link has room for
+    /// entries.
     pub(crate) fn keeps_pace(&self, quorum_answered: Option<u64>, limits: &Limits) -> bool {
         self.answered >= quorum_answered && self.may_send(limits)
     }
@@ -480,8 +481,8 @@ impl Progress {
         takes
     }
 
-    /// Handles the response to the heartbeat of `round`. The peer has received all entries up to
-    /// `received`, durable or not. All other entries that were sent before this heartbeat are lost.
+    /// Handles the response to the heartbeat of `round`. The peer has received all entries up to `received`,
+    /// durable or not. Any later entries that were sent before this heartbeat were lost in transit.
     pub(crate) fn heartbeat_answered(&mut self, round: u64, received: LogIndex, now: Duration) {
         let left = self.at_heartbeat.take_if(|at| at.round <= round);
         let forgot = left.is_some_and(|at| received < at.matched);

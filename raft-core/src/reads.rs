@@ -35,7 +35,7 @@ const OVERLAPPING_ROUNDS_MAX: usize = 2 * ROUNDS_PER_TRIP as usize;
 ///
 /// In a heartbeat round, the leader sends one heartbeat to each peer. When a quorum has answered,
 /// the round confirms the reads that arrived before the round *started*. Reads that arrive during a
-/// round wait for the next round, which confirms all of them together. On a long link, the next round
+/// round wait for the next round, which confirms all of them together. On a high-latency link, the next round
 /// starts before the previous one is answered.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "model", derive(Hash))]
@@ -102,7 +102,7 @@ impl LeaderReads {
         if self.waiting.is_empty() { None } else { self.overlap_at }
     }
 
-    /// Returns the kind of the latest round, if only reads need this round.
+    /// Returns the kind of the latest heartbeat round, assuming that the round was started only for reads.
     pub(crate) fn round_kind(&self) -> RoundKind {
         match self.confirming.len() {
             0 | 1 => RoundKind::ForReads,

@@ -25,8 +25,8 @@ impl VoteLimits {
         last >= self.last && last.index >= self.index
     }
 
-    /// Whether a log that ends with `last` is below a trusted limit. The node then checks
-    /// candidates against the limit in place of its missing entries.
+    /// Whether a log that ends with `last` is below a trusted limit (`Node::trust_vote_limit`). A node with
+    /// such a log judges candidates by the limit, which stands in for its missing entries.
     pub(crate) fn replace_log(&self, last: EntryId) -> bool {
         self.is_trusted && !self.allow_log(last)
     }
@@ -59,7 +59,8 @@ impl Node {
     }
 
     /// Tells the node that another node has reached `term`. The node enters this term and grants no
-    /// new vote in it, because it may have forgotten one. An earlier term has no effect.
+    /// new vote in it, because the node may have forgotten an earlier vote. The call does nothing if `term`
+    /// is below the node's own term.
     pub fn skip_term(&mut self, term: Term) {
         if self.stopped || term < self.term || term == Term(u64::MAX) {
             return;

@@ -11,26 +11,27 @@ const INITIAL_BYTES: usize = 16 * KIB;
 /// of a slow link on their headers.
 const MESSAGE_BYTES_MIN: usize = 4 * KIB;
 
-/// The smallest window, in bytes. One message travels while the other one is answered.
+/// The smallest window, in bytes. It holds two messages, so that the second can be in transit while the first
+/// is being answered.
 const BYTES_MIN: usize = 2 * MESSAGE_BYTES_MIN;
 
 /// A full window is split into this many messages. The link then carries the later ones while the first one
 /// is answered.
 const MESSAGES: usize = 4;
 
-/// A measurement raises the window to at most this multiple of the bytes that it has covered. A
-/// link may let a first burst through much faster than the rest.
+/// One measurement raises the window to at most this multiple of the bytes that were in flight. The cap is
+/// needed because a link might deliver a short burst much faster than sustained traffic.
 const GROWTH_MAX: usize = 4;
 
 /// The send window for one link: the bytes that the link delivers within a target latency.
 ///
 /// Entries, snapshots and heartbeats share one connection to a peer. A heartbeat waits until all
-/// earlier data has passed, so a fixed window is either too large for a slow link, or too small for
-/// a fast and long one. This window follows the link. If an answer to `n` bytes takes the time `t`,
+/// earlier data has passed, so a fixed window is either too large for a slow link, or too small for a fast
+/// link with a long round trip. This window adapts to the link. If an answer to `n` bytes takes the time `t`,
 /// the link delivers `n * target / t` bytes within the target.
 ///
-/// The target is the round trip plus half an election timeout. It starts as a whole election timeout,
-/// and quick answers lower it.
+/// The target is the round trip plus half an election timeout. Before the round trip has been measured, the
+/// target is a whole election timeout.
 #[derive(Copy, Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub struct SendWindow {
@@ -42,7 +43,8 @@ pub struct SendWindow {
 }
 
 impl SendWindow {
-    /// With at most this many bytes in flight, a measurement shows the round trip of the link.
+    /// With at most this many bytes in flight, the link counts as idle, so a measured latency is taken as its
+    /// round-trip time.
     pub const IDLE_BYTES: usize = KIB;
 
     /// Creates the window for a link that has not been measured.
@@ -85,8 +87,9 @@ impl SendWindow {
         self.bytes = self.bytes.max(proven);
     }
 
-    /// Records an answer that came after `latency`. The answered message was the last of
-    /// `inflight_bytes`. Returns whether the answer was late.
+    /// Records an answer that came after `latency`. `inflight_bytes` is the number of bytes that were in
+    /// flight when the answered message was sent, including that message. Returns whether the answer was
+    /// late.
     pub fn measure(&mut self, inflight_bytes: usize, latency: Duration) -> bool {
         if inflight_bytes <= SendWindow::IDLE_BYTES {
             self.target = self.target_for(latency);

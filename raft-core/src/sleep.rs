@@ -1,9 +1,9 @@
 //! Lets an idle group stop its heartbeats and election timers. `raft-rsm` uses this on *hosts*, which are
 //! processes that run replicas of many groups. It is not part of the public interface.
 //!
-//! Invariant: a replica that relies on a peer sleeps only as long as it would be told of a change of this
-//! peer. Suppose that a leader steps down, and that its followers are not told. They have no election
-//! timers, so the group would stay without a leader for ever.
+//! Invariant: a replica that relies on a peer sleeps only as long as it would be told when that peer stops,
+//! or when the peer sees another term or leader. Suppose that a leader steps down, and that its followers are
+//! not told. They have no election timers, so the group would stay without a leader for ever.
 //!
 //! The hosts send each other regular *beats*. A beat shows that a host runs, but says nothing about a
 //! particular group. So a leader and each follower also exchange *promises*: "I will send you a *withdrawal
@@ -44,11 +44,11 @@ use crate::{LogIndex, Member, Node, NodeId, Term};
 /// notices a replica that never responds.
 const GRACE_TIMEOUTS: u32 = 8;
 
-/// A leader delays a heartbeat or a commit index by at most this many election timeouts.
+/// A leader delays a heartbeat or a commit notice by at most this many election timeouts.
 const DELAY_TIMEOUTS: u32 = GRACE_TIMEOUTS / 2;
 
 /// A follower sends a reminder when it has waited for the commit index for this many election timeouts.
-/// This is longer than the leader may delay the index.
+/// This is longer than the leader is allowed to delay a commit notice.
 const REMINDER_TIMEOUTS: u32 = DELAY_TIMEOUTS + 1;
 
 /// A message between two replicas about their sleep.
@@ -80,8 +80,9 @@ pub enum Event {
 
 /// The promises that one replica has given and received.
 ///
-/// In each round, the driver calls [`Sleeper::begin_round`] before the node's tick, [`Sleeper::receive`] after
-/// the node has got the messages, and [`Sleeper::end_round`] after it has taken the node's effects.
+/// In each driver round, the driver calls [`Sleeper::begin_round`] before the node's tick,
+/// [`Sleeper::receive`] after the node has got the messages, and [`Sleeper::end_round`] after it has taken
+/// the node's effects.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub struct Sleeper {
@@ -95,14 +96,14 @@ pub struct Sleeper {
     settled: Option<Settled>,
     /// The latest heartbeat round of a leader, and when [`Sleeper::await_responses`] first saw it.
     latest_round: Option<(u64, Duration)>,
-    /// The index of the node's last entry in the previous round.
+    /// The index of the node's last entry in the previous driver round.
     last: Option<LogIndex>,
     /// When a follower sends a reminder, unless it learns earlier that its whole log is committed.
     remind_at: Option<Duration>,
     /// See [`Sleeper::omit_reminders`].
     omits_reminders: bool,
     is_asleep: bool,
-    /// Whether [`Sleeper::throttle`] has stopped the timers until the next round.
+    /// Whether [`Sleeper::throttle`] has stopped the timers until the next driver round.
     is_throttled: bool,
 }
 
@@ -120,13 +121,14 @@ struct Settled {
 #[cfg_attr(feature = "model", derive(Hash))]
 struct Peer {
     id: NodeId,
-    /// The host session with the peer's host, as this replica has seen it in its latest round.
+    /// The host session with the peer's host, as this replica saw it in its latest driver round.
     session: Session,
     /// Whether this replica has the peer's promise.
     has_promised: bool,
     /// Whether the peer may have this replica's promise, and must therefore get a withdrawal notice.
     expects_notice: bool,
-    /// Whether the peer has answered a heartbeat with the then latest commit index since its latest promise.
+    /// Whether the peer, since its latest promise, has answered a heartbeat whose commit index was current at
+    /// the time.
     was_up_to_date: bool,
     /// When the peer last responded to this leader, or when the leader last slept or was throttled, and so
     /// expected no response. [`GRACE_TIMEOUTS`] counts from this time.
@@ -164,13 +166,13 @@ impl Peer {
 }
 
 impl Sleeper {
-    /// Returns whether the node needed no timer for elections and heartbeats after its last round.
+    /// Returns whether the node needed no timer for elections and heartbeats after its last driver round.
     #[must_use]
     pub fn is_asleep(&self) -> bool {
         self.is_asleep
     }
 
-    /// Replaces [`Node::next_tick`].
+    /// Returns when the node next needs a tick. The driver calls this instead of [`Node::next_tick`].
     #[must_use]
     pub fn next_tick(&self, node: &Node) -> Duration {
         if self.is_asleep || self.is_throttled {
@@ -180,9 +182,9 @@ impl Sleeper {
         }
     }
 
-    /// Stops the timers of a node that is awake. They stay stopped until the node's next round. Returns
-    /// whether it has stopped them: a leader keeps its timers during a read or a transfer, and if it may have
-    /// to step down because it lacks a quorum of promises. Call this after [`Sleeper::end_round`].
+    /// Stops the timers of a node that is awake. They stay stopped until the next driver round. Returns
+    /// whether the timers were stopped: a leader keeps its timers during a read or a transfer, and if it may
+    /// have to step down because it lacks a quorum of promises. Call this after [`Sleeper::end_round`].
     pub fn throttle(&mut self, node: &Node) -> bool {
         let needs_timers = |leader: &Leader| {
             leader.transfer.is_some()
@@ -219,7 +221,7 @@ impl Sleeper {
         self.peer(peer).is_some_and(|peer| peer.has_promised)
     }
 
-    /// Returns whether the host of `peer` was in contact in the last round.
+    /// Returns whether the host of `peer` was in contact in the last driver round.
     #[must_use]
     pub fn reaches(&self, peer: NodeId) -> bool {
         self.peer(peer).is_some_and(|peer| peer.session.is_open)
@@ -279,8 +281,8 @@ impl Sleeper {
     }
 
     /// Returns whether this node leads, and can serve its callers without the peers that were out of contact
-    /// in its last round. If so, the driver may delay the catch-up of these peers when their hosts return. To
-    /// do so, it keeps reporting their host sessions as closed for some time.
+    /// in the last driver round. If so, the driver may delay the catch-up of these peers when their hosts
+    /// return. To do so, it keeps reporting their host sessions as closed for some time.
     pub fn can_do_without_absent(
         &self,
         node: &Node,
@@ -304,7 +306,7 @@ impl Sleeper {
             && self.is_quorum(node, is_reliable)
     }
 
-    /// Returns the host session with `peer` as the replica saw it in its last round, if it was closed then.
+    /// Returns the host session with `peer` as of the last driver round, if that session was closed then.
     #[must_use]
     pub fn closed_session(&self, peer: NodeId) -> Option<Session> {
         self.peer(peer).map(|peer| peer.session).filter(|session| !session.is_open)
@@ -365,7 +367,7 @@ impl Sleeper {
     /// Sends a reminder if this follower has waited too long for the commit of its last entry.
     ///
     /// [`Sleeper::end_round`] calls this. If a follower still has its leader's promise, and has got no signal
-    /// in this round, the driver may call this method alone.
+    /// in this driver round, the driver may call this method alone.
     pub fn await_commit(&mut self, node: &Node, mut emit: impl FnMut(Event)) {
         if self.omits_reminders {
             return;
@@ -394,7 +396,7 @@ impl Sleeper {
         self.omits_reminders = true;
     }
 
-    /// Returns the longest time for which a leader may delay a heartbeat or a commit index.
+    /// Returns the longest time for which a leader may delay a heartbeat or a commit notice.
     #[must_use]
     pub fn delay_max(node: &Node) -> Duration {
         node.options.election_timeout.saturating_mul(DELAY_TIMEOUTS)
@@ -420,7 +422,7 @@ impl Sleeper {
             let peer = self.peer(it.id).filter(|peer| peer.has_promised && is_steady);
             peer.map_or(Duration::ZERO, |peer| peer.answered_at.saturating_add(wait))
         };
-        // Undo the delay of an earlier round, whose conditions may no longer hold.
+        // Undo the delay set in an earlier driver round, whose conditions may no longer hold.
         leader.heartbeat_due = leader.heartbeat_due.min(usual);
         if may_wait && leader.transfer.is_none() && leader.reads.is_empty() {
             let in_contact = leader.peers.iter().filter(|it| self.is_in_contact(it));
@@ -577,7 +579,7 @@ impl Sleeper {
         node.configuration().tally(vote) == Tally::Won
     }
 
-    /// Frees the node's copies of durable entries, and the unused memory of its lists.
+    /// Frees the node's copies of durable entries, and the spare capacity of its vectors and queues.
     pub fn evict(node: &mut Node) {
         node.log.evict(node.disk.durable(), 0);
         node.log.shrink();
@@ -592,7 +594,8 @@ impl Sleeper {
 
     /// Lets a node that has seen no election yet begin its first election at the time `at`.
     pub fn begin_first_election(node: &mut Node, at: Duration) {
-        // Term 1 does not show an election, because a founder stores its configuration as an entry of term 1.
+        // A node can be in term 1 without any election, because a founder stores its configuration as an
+        // entry of term 1.
         if node.term <= Term(1) && node.leader.is_none() && matches!(node.role, RoleState::Follower)
         {
             node.election_deadline = at.max(node.leader_heard_until);

@@ -36,7 +36,7 @@ impl Node {
     /// `None`. Returns the id of the target.
     ///
     /// During the transfer ([`Node::transferring`]) this node refuses proposals. If no other node
-    /// has become leader after an election timeout, or if the target loses its vote, this node stays
+    /// has become leader after an election timeout, or if the target ceases to be a voter, this node stays
     /// the leader and accepts proposals again.
     ///
     /// # Errors
@@ -62,9 +62,9 @@ impl Node {
         Ok(to)
     }
 
-    /// Names the voter that takes over if this leader loses its vote in a change of membership. The leader then
-    /// waits until that voter has its whole log, unless the voter stops responding. With `None`, the default in
-    /// each term, the voter with the longest log takes over at once.
+    /// Names the voter that takes over if a change of membership removes or demotes this leader. The leader
+    /// then waits until that voter has its whole log, unless the voter stops responding. With `None`, the
+    /// default in each term, the voter with the longest log takes over at once.
     pub fn prefer_successor(&mut self, id: Option<NodeId>) {
         let Some(leader) = self.leader_state() else { return };
         if core::mem::replace(&mut leader.preferred_successor, id) != id {
@@ -117,7 +117,7 @@ impl Node {
     /// these is the configuration that made the target a voter. Without that configuration, the
     /// target would ignore the message.
     ///
-    /// Ends the transfer if the target has lost its vote: a change of membership has removed,
+    /// Ends the transfer if the target no longer counts as a voter: a change of membership has removed,
     /// demoted or replaced it, or it has forgotten entries.
     #[cold]
     pub(crate) fn drain_transfer(&mut self, effects: &mut Effects) {

@@ -9,7 +9,7 @@ use crate::{Limits, LogIndex};
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Uncommitted {
-    /// The first cost in `costs_bytes` is that of the entry after this index.
+    /// The index just before the first entry that `costs_bytes` covers.
     before: LogIndex,
     costs_bytes: VecDeque<usize>,
     bytes: usize,

@@ -29,10 +29,10 @@ const READINGS_MAX: usize = 10;
 
 impl Page {
     /// Creates the page of the cluster of `raft`, and starts a task that samples the replica until it
-    /// stops. `client` asks the other members for their status while a page is open.
+    /// stops. `client` asks the other members for their status while the page is open in a browser.
     ///
     /// # Panics
-    /// The caller is not on a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn of_cluster<M: StateMachine>(raft: &Raft<M>, client: Client<M>) -> Page {
         let page = Page::new(include_str!("cluster.html"));
@@ -71,7 +71,7 @@ async fn sample<M: StateMachine>(raft: Raft<M>, mut peers: Peers<M>, page: Page)
     }
 }
 
-/// A node that has stopped no longer knows which node leads.
+/// Returns the leader in `status`, or `None` if the node has stopped, since its information is then stale.
 fn leader(status: &Status) -> Option<NodeId> {
     status.leader.filter(|_| status.running)
 }

@@ -1,4 +1,5 @@
-//! Writes metrics in the text format 0.0.4 of Prometheus. `replica` and `host` list the metrics.
+//! Writes metrics in the text format 0.0.4 of Prometheus. The submodules `replica` and `host` define the
+//! metrics.
 
 mod host;
 mod replica;

@@ -25,7 +25,7 @@ pub(super) struct Check {
     pub(super) is_held: bool,
 }
 
-/// A heartbeat round that asks the voters whether they run and keep up.
+/// A heartbeat round that checks whether the voters are up and are not lagging.
 #[derive(Copy, Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 struct Asked {
@@ -45,9 +45,9 @@ impl Node {
     /// incarnations and [forgetful](Node::forgetful) nodes do not count. Otherwise the change ends
     /// with [`crate::ChangeFailed::NoMajority`].
     ///
-    /// If such a majority needs a voter that lags, the change waits for it, because every commit
-    /// would have to wait otherwise. After [`crate::Options::catch_up_max`], the change ends with
-    /// [`crate::ChangeFailed::NotCaughtUp`].
+    /// If one of these majorities can only be reached with a lagging voter, the change waits until that voter
+    /// has caught up. Otherwise every later commit would have to wait for that voter. After
+    /// [`crate::Options::catch_up_max`], the change ends with [`crate::ChangeFailed::NotCaughtUp`].
     ///
     /// # Errors
     /// Returns an error if the change was not started. It has no effect later either.
@@ -139,9 +139,9 @@ impl Node {
         }
     }
 
-    /// Returns `None` if the change to `target` may go on, because majorities of the old and the new
-    /// voters have just answered, and do not lag. The voters in `presumed` count without an answer.
-    /// Voters that lag have time until `deadline`.
+    /// Returns `None` if the change to `target` may go on, because majorities of the old and the new voters
+    /// have just answered, and do not lag. The voters in `presumed` count as if they had answered. Lagging
+    /// voters have until `deadline` to catch up.
     pub(super) fn check_majority(
         &self,
         check: &mut Check,

@@ -1,8 +1,9 @@
 //! Decides how soon a heartbeat round for reads may follow an unanswered one.
 //!
-//! A read needs a round that starts after its arrival. If it waits for the round in progress first, it takes
-//! 1.5 round trips on average. So rounds overlap on a long link. But if rounds are slow because messages
-//! queue up on a link, they do not overlap: more heartbeats would only lengthen the queue.
+//! A read needs a round that starts after its arrival. If that round could start only after the round in
+//! progress, a read would take 1.5 round trips on average. So rounds overlap on a high-latency link. But if
+//! rounds are slow because messages queue up on a link, they do not overlap: more heartbeats would only
+//! lengthen the queue.
 
 use core::time::Duration;
 
@@ -10,17 +11,17 @@ use core::time::Duration;
 /// waits for half the gap between two rounds before its own round starts.
 pub(super) const ROUNDS_PER_TRIP: u32 = 16;
 
-/// The shortest gap between overlapping rounds. On a link with a round trip below two gaps, rounds
-/// do not overlap: larger batches are worth more there.
+/// The shortest gap between overlapping rounds. If the round trip is shorter than twice this gap, rounds do
+/// not overlap: on such a fast link, confirming more reads per round gains more than starting rounds earlier.
 pub(super) const GAP_MIN: Duration = Duration::from_millis(1);
 
 /// How long the shortest round trip is remembered. The quorum's round trip can become longer, for
 /// example when a near follower fails.
 const SHORTEST_KEPT: Duration = Duration::from_secs(10);
 
-/// With each round, the estimate of the queueing delay falls by at most this fraction. A lower estimate lets
-/// rounds follow each other more closely. If it fell faster, their heartbeats would fill a slow link again
-/// before the leader has measured the new delay.
+/// With each round, the estimate of the queueing delay falls by at most 1 / `QUEUEING_DECAY` of its value. A
+/// lower estimate lets rounds follow each other more closely. If the estimate fell faster, the additional
+/// heartbeats would fill a slow link again before the leader has measured the new delay.
 const QUEUEING_DECAY: u32 = 32;
 
 /// The measured times of a leader's rounds, from their start to the answers of a quorum.

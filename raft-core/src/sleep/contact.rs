@@ -7,8 +7,8 @@
 //!
 //! Each host keeps a *host epoch* ([`Epoch`]) for the other host, and each message names both host epochs.
 //! A host begins a new host epoch whenever it may have missed a message, which ends the host session on
-//! both hosts. Each message also carries the number of withdrawal notices before it, so the next beat shows
-//! a gap. The network may therefore lose, repeat and reorder messages.
+//! both hosts. Each message also carries the number of withdrawal notices before it, so the next beat reveals
+//! a lost notice. The network may therefore lose, repeat and reorder messages.
 
 use core::time::Duration;
 
@@ -56,7 +56,8 @@ pub struct Contact {
     /// Both counts of withdrawal notices return to 0 whenever one of the host epochs changes.
     notices_sent: u64,
     notices_received: u64,
-    /// When the latest beat arrived, even one with outdated host epochs. `None` after a timeout without beats.
+    /// When the latest beat arrived, even one with outdated host epochs. `None` once no beat has arrived for
+    /// the timeout given to `tick`.
     beat_at: Option<Duration>,
     session: Session,
 }
@@ -156,9 +157,9 @@ impl Contact {
     /// have arrived.
     fn check(&mut self, Stamp { from, to, notices }: Stamp) -> bool {
         if from.run != self.peer.run {
-            // The other host has restarted, or this is a late message from before its restart. Runs are
-            // random numbers, so the two cases look the same. A new host epoch of this host keeps a late
-            // message from reopening its old host session.
+            // The other host has restarted, or this is a late message from before its restart. `Epoch::run`
+            // is random and has no order, so the two cases look the same. This host therefore begins a new
+            // host epoch, so that a late message cannot reopen the host session in which it was sent.
             self.peer = from;
             self.begin_epoch();
         } else if from.number > self.peer.number {

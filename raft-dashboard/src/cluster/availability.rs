@@ -1,4 +1,4 @@
-//! Decides whether the cluster can commit commands, and how many more voters may fail.
+//! Decides whether the cluster can commit commands, and how many more voter failures it can tolerate.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub(super) fn outage(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Option
     }
 }
 
-/// Returns whether a majority of the voters has answered, and runs.
+/// Returns whether a majority of the voters have reported their status and are up.
 pub(super) fn has_majority(own: &Status, reports: &BTreeMap<NodeId, Report>) -> bool {
     let is_missing = |report: &Report| report.status.is_none() || is_down(report);
     spare_voters(own, reports, is_missing).is_some()
@@ -58,8 +58,8 @@ fn is_down(report: &Report) -> bool {
     (report.problem.is_some() || has_stopped) && !report.is_busy
 }
 
-/// Returns how many more voters may fail, or `None` if the voters that have not failed are no
-/// majority. A joint configuration needs a majority of each set.
+/// Returns how many more voter failures the cluster can tolerate, or `None` if the remaining voters are
+/// already too few for a majority. A joint configuration needs a majority of each set.
 fn spare_voters(
     own: &Status,
     reports: &BTreeMap<NodeId, Report>,

@@ -43,7 +43,8 @@ impl Reading {
 }
 
 /// Estimates a quantile of the durations that were recorded between `before` and `now`, if there
-/// are any. Like Prometheus, it interpolates within a bucket, and returns at most the last bound.
+/// are any. Like Prometheus, it interpolates within a bucket, and never returns more than the upper bound of
+/// the highest finite bucket.
 fn quantile_micros(before: &Latencies, now: &Latencies, share: f64) -> Option<f64> {
     let count = now.count().checked_sub(before.count()).filter(|count| *count > 0)?;
     let rank = count as f64 * share;

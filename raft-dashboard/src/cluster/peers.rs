@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 /// How long a sample waits for answers. A later answer counts for the next sample.
 const WAIT_MAX: Duration = Duration::from_millis(150);
 
-/// A member counts as unreachable while a call to it has taken longer than this.
+/// A member counts as unreachable while a call to it has been pending for longer than this.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The latest information about a member.
@@ -23,7 +23,8 @@ pub(super) struct Report {
     pub(super) problem: Option<String>,
     /// Whether `problem` is a refusal by TLS, which shows that the member is running.
     pub(super) is_tls_refusal: bool,
-    /// Whether `problem` says that the member has reached a limit, which shows that the member is running.
+    /// Whether `problem` says that the member has reached its connection or request limit, which shows that
+    /// the member is up.
     pub(super) is_busy: bool,
     /// When the call in flight was started.
     asked_at: Option<Instant>,

@@ -51,13 +51,14 @@ pub(super) fn of_cluster(
     warnings
 }
 
-/// Reports the warnings about one member. Each text lacks its subject: the caller puts the member's
-/// name in front of it.
+/// Reports the warnings about one member. Each text lacks its subject: the caller prefixes the text with
+/// "Node" and the member's id.
 fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&str)) {
     for text in tls_warnings(status) {
         warn(&format!("{text}."));
     }
-    // The other troubles have texts with more details, here or in `availability.rs`.
+    // Only these `Trouble` variants are shown with their `Display` text. The others get more detailed
+    // warnings, here or in `availability.rs`.
     let is_plain = |it: &Trouble| {
         use Trouble::{CannotStore, DiskFull, MachineHangs, Repairing};
         matches!(it, CannotStore | DiskFull | MachineHangs | Repairing)
