@@ -24,14 +24,15 @@ use crate::task::{Counts, Executor, Stop, TaskError, TaskId, Work};
 /// Limits that bound the memory of an attempt.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum size in bytes of the pairs that a map task keeps in memory. At this size the
-    /// task writes them to disk as a run. The size is an estimate that uses [`Job::heap_bytes`].
-    /// Sorting the pairs may need half as much memory again.
+    /// The maximum size in bytes of the pairs that a map task keeps in memory. At this size the task writes
+    /// them to disk as a run. The size is an estimate that uses [`Job::heap_bytes`]. Sorting the pairs can
+    /// temporarily need 50% more memory.
     pub table_bytes_max: usize,
     /// The number of bytes that are read at once from an input or a run.
     pub read_bytes: u64,
-    /// The maximum number of runs in one merge, at least 2. Each run has a buffer of `read_bytes`.
-    /// A merge may take more runs if they are so short that they need no more memory in total.
+    /// The maximum number of runs in one merge, at least 2. Each run has a buffer of `read_bytes`. A merge is
+    /// allowed more runs if the runs are so short that their buffers together need at most
+    /// `fan_in_max * read_bytes` bytes.
     pub fan_in_max: usize,
 }
 
@@ -136,8 +137,8 @@ struct Leftovers(Vec<Location>);
 
 impl Drop for Leftovers {
     fn drop(&mut self) {
-        // Stop at the first error. Otherwise each deletion would wait for an unreachable store. The
-        // publish task deletes any remaining files later.
+        // Stop at the first error. Otherwise, if the store is unreachable, each deletion would wait for its
+        // own timeout. The publish task deletes any remaining files later.
         let _ = self.0.iter().try_for_each(Location::delete);
     }
 }

@@ -30,8 +30,8 @@ pub type Combine<V> = fn(&mut V, V);
 
 /// A MapReduce job: the functions `map` and `reduce`, and optional functions with defaults.
 ///
-/// Each worker has its own value of this type, which the [`Registry`] builds from the arguments of
-/// the job. All methods must be deterministic: the same input gives the same result on every
+/// Each worker has its own instance of the implementing type, which the [`Registry`] builds from the
+/// arguments of the job. All methods must be deterministic: the same input gives the same result on every
 /// machine.
 pub trait Job: Sized + Send + Sync + 'static {
     /// The type of the keys. Values are grouped by key, and results are ordered by key. A key is

@@ -71,7 +71,7 @@ pub async fn coordinate(options: CoordinatorOptions) -> Result<(), Failure> {
     Err(failure(format!("node {id} has stopped: {reason}")))
 }
 
-/// Runs the command `node`, which behaves as that of every other service.
+/// Runs the subcommand `node`, which behaves as it does in every other program built on `raft_service`.
 pub(crate) async fn node(settings: NodeSettings) -> Result<(), Failure> {
     let Some(process) = prepare(settings).await? else { return Ok(()) };
     serve(process, std::future::pending()).await
@@ -83,8 +83,8 @@ pub(crate) async fn coordinator(
     mut settings: NodeSettings,
     with_parent: bool,
 ) -> Result<(), Failure> {
-    // Under the command `run`, hide the warnings about links. All nodes start and stop together there, so
-    // it is normal that they cannot reach each other for a moment.
+    // Under the command `run`, hide the warnings about failed connections between nodes. All nodes start and
+    // stop together there, so it is normal that they cannot reach each other for a moment.
     let filter = if with_parent { "warn,raft_rsm::transport::net::link=error" } else { "warn" };
     log_to_stderr(filter, settings.logs_json);
     let mut told_to_stop = Box::pin(told_to_stop(with_parent)?);
@@ -106,7 +106,8 @@ pub(crate) async fn coordinator(
     outcome
 }
 
-/// Binds the HTTP port of a node, which closes connections beyond its limit at once.
+/// Binds a node's HTTP port. When the HTTP server has reached its connection limit, it closes each new
+/// connection at once, instead of closing an idle one to make room.
 async fn prepare(mut settings: NodeSettings) -> Result<Option<NodeProcess>, Failure> {
     if let Some(http) = &mut settings.http {
         http.keeps_first_connections = true;
@@ -166,7 +167,8 @@ pub async fn work(options: WorkOptions) -> Result<Ended, Failure> {
     work_for(cluster.into(), slots, hang_max, registry, with_parent, false).await
 }
 
-/// Does the same as [`work`], with a list that needs no ids. `json` prints the ready line as JSON.
+/// Like [`work`], but takes the coordinator's addresses as a `list` in which node ids are optional. If `json`
+/// is set, the line that announces that the worker is ready is printed as JSON.
 pub(crate) async fn work_for(
     list: Addresses,
     slots: u32,

@@ -1,4 +1,4 @@
-//! Shows the progress of a job: a bar for each phase on a terminal, and occasional lines elsewhere.
+//! Shows the progress of a job: a bar for each phase if stderr is a terminal, and occasional lines otherwise.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -23,8 +23,8 @@ const LINE_EACH_PERCENT: u32 = 25;
 /// Shows the progress of a job until the job has ended. Returns the final state.
 ///
 /// # Errors
-/// Returns an error if the coordinator does not know the job, or does not answer. In the second
-/// case the job may still run.
+/// Returns an error if the coordinator does not know the job, or does not answer. In the second case the job
+/// might still be running.
 pub async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
     let mut shown = Shown::new(job);
     loop {
@@ -142,7 +142,8 @@ pub(crate) fn readable(text: &str) -> String {
 }
 
 fn decoded(word: &str) -> Option<String> {
-    // The parser also removes the stamp of an input, which is a segment followed by `..`.
+    // `Url::parse` also removes an input's stamp (its checksum), because the stamp is a path segment followed
+    // by `..`.
     let url = Url::parse(word).ok().filter(|_| word.contains("://"))?;
     let store = match url.scheme() {
         "file" => "",

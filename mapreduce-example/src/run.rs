@@ -5,8 +5,8 @@
 //! hands out the tasks of a dead worker again, and a node continues with the data on its disk.
 //! `run/merged.rs` merges the results into one file.
 //!
-//! All children end with this process, even if it is killed, because their standard input is a pipe
-//! from it.
+//! All children end with this process, even if it is killed, because each child's standard input is a pipe
+//! from this process, and a child stops when that pipe closes.
 
 mod children;
 mod merged;
@@ -34,8 +34,8 @@ use crate::progress::{Shown, bytes, place, seconds};
 use crate::stdio::tell;
 use crate::task::{JobId, JobSpec, TaskError};
 
-/// The timeout of a request to the coordinator. It is much longer than the restart of a killed node
-/// takes.
+/// The timeout of a request to the coordinator. It is much longer than the time needed to restart a killed
+/// node.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The interval at which the job and the children are checked.

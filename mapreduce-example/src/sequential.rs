@@ -1,4 +1,4 @@
-//! Runs a whole job in memory. The results of distributed runs are compared with its results.
+//! Runs a whole job in memory. The results serve as the reference for checking distributed runs.
 //!
 //! This code shares only the jobs and their output formats with the distributed implementation. It
 //! has no splits, combiners, partitions, runs or merges.

@@ -43,9 +43,9 @@ const ANSWERED_WITHIN: Duration = MS.saturating_mul(5_000);
 /// [`ANSWERED_WITHIN`], so that the answer arrives in time.
 const WAIT: Duration = MS.saturating_mul(4_000);
 
-/// The time limit for a job after all faults have ended. It is long for three reasons. Leases must
-/// expire first. Paused workers must resume. And some simulated clusters end client sessions after
-/// a fraction of a second, so that a worker's commands fail until it sends them without a session.
+/// The time limit for a job after all faults have ended. It is long for three reasons. Task leases must
+/// expire first. Paused workers must resume. And some simulated clusters end client sessions after a fraction
+/// of a second, so that a worker's commands fail until it sends them without a session.
 const ENDS_WITHIN: Duration = MS.saturating_mul(90_000);
 
 const WORKERS: u64 = 3;

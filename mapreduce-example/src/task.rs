@@ -40,9 +40,9 @@ pub struct JobSpec {
 impl JobSpec {
     /// Describes a task for an error message: the name of its job and, for a map task, its split.
     ///
-    /// The coordinator stores this text in its replicated state, so all releases must compute the same
-    /// text. Older releases know no stamps and show the URL unchanged, so this function must not remove the
-    /// stamp either.
+    /// The coordinator stores this text in its replicated state, so all releases must compute the same text.
+    /// Older releases know no stamps (the checksums in input URLs) and show the URL unchanged, so this
+    /// function must not remove the stamp either.
     pub(crate) fn place(&self, task: TaskId) -> String {
         let split = match task {
             TaskId::Map(number) => {
@@ -82,9 +82,9 @@ impl JobSpec {
 /// If `input` contains a `#`, the split consists of whole files. Workers of release 0.1.0 refuse
 /// such a split.
 ///
-/// [`splits`](crate::data::splits) records the state of each file in its URL, as a path segment that
-/// is followed by `..`. Use [`Stores::locate`](crate::data::Stores::locate) or another URL parser to
-/// get the file.
+/// When the command line submits a job, it records a checksum of each file in the file's URL, as a path
+/// segment that is followed by `..`. Use [`Stores::locate`](crate::data::Stores::locate) or another URL
+/// parser to get the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
     /// The URL of the file, or the URLs of whole files with a `#` after each. In a job that the
@@ -135,8 +135,8 @@ impl Split {
     }
 }
 
-/// The character that follows the URL of each whole file in a split. It cannot occur inside such a
-/// URL, because it would begin a fragment, and the URL of a file has none.
+/// The character that follows the URL of each whole file in a split. A `#` cannot occur inside such a URL: it
+/// would begin a URL fragment, and `Stores::locate` refuses URLs with fragments.
 const WHOLE: char = '#';
 
 /// The ID of a job: the log index at which the job was submitted. A later job has a higher ID.

@@ -11,13 +11,12 @@
 //! session, the worker sends commands without one. A command may then be applied twice, which
 //! wastes work but causes no errors.
 //!
-//! The worker sends a command when an attempt has ended, when the coordinator has new work, and
-//! often enough to renew its leases. While the worker cannot reach the coordinator, it keeps trying
-//! and continues its attempts. The results of these attempts may still count. While the coordinator
-//! has no leader, its log time stands still, so no lease expires. And even after the lease has
+//! The worker sends a command when an attempt has ended, when the coordinator has new work, and often enough
+//! to renew its task leases. While the worker cannot reach the coordinator, it keeps trying and continues its
+//! attempts. The coordinator can still accept the results of these attempts later, for two reasons. While the
+//! coordinator has no leader, its log time stands still, so no lease expires. And even after the lease has
 //! expired, an attempt that succeeds finishes the task, unless another attempt was faster. When the
-//! coordinator answers again, it tells the worker to stop the attempts that other workers have
-//! taken over.
+//! coordinator answers again, it tells the worker to stop the attempts that other workers have taken over.
 //!
 //! A running attempt frequently asks whether it must stop. The worker treats each of these calls as
 //! a sign of life. If the calls cease for a long time, the worker reports the attempt as hung. Only
@@ -46,8 +45,8 @@ use crate::coordinator::limits::SLOTS_MAX;
 use crate::coordinator::{Answer, Command, Coordinator, Orders, Query, Report, Response, WorkerId};
 use crate::task::{AttemptId, Executor};
 
-/// How many times a worker renews its leases within the duration of one lease. If one renewal
-/// fails, there is time for another.
+/// How many times a worker renews its task leases within the duration of one lease. If one renewal fails,
+/// there is time for another.
 const RENEWED_TIMES: u32 = 3;
 
 /// The time after which an idle worker repeats its request for work, since the request or its
@@ -57,9 +56,9 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 /// The pause after the client has retried a request and still got no answer.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The time limit for each step of a worker's shutdown: telling the coordinator, waiting for the
-/// attempts to stop, and closing the session. If the coordinator does not answer, the leases and
-/// the session expire.
+/// The time limit for each step of a worker's shutdown: telling the coordinator, waiting for the attempts to
+/// stop, and closing the session. If the coordinator does not answer, the task leases and the client session
+/// expire by themselves.
 const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The default time after which an attempt that reports no progress counts as hung. Hadoop uses the
@@ -117,10 +116,11 @@ pub struct Worker {
     running: BTreeMap<AttemptId, Arc<Flag>>,
     /// Results that the coordinator has not received yet.
     reports: Vec<Report>,
-    /// The time at which the worker sent the latest command that was answered, and the duration of
-    /// the leases in that answer. The time is by the clock of this process.
+    /// The time at which the worker sent the latest command that was answered, and the duration of the task
+    /// leases in that answer. The time of sending is read from this process's clock.
     lease: Option<(Duration, Duration)>,
-    /// Whether the coordinator may have assigned attempts that this worker has not started.
+    /// Whether the coordinator might have assigned attempts that this worker has not started, for example in
+    /// an answer that was lost.
     is_unsettled: bool,
     /// Whether the latest command got no answer.
     is_cut_off: bool,

@@ -3,7 +3,7 @@
 //! `Node::receive_append_entries` appends entries. `Node::drain_acknowledgement` acknowledges them
 //! once they are durable.
 //!
-//! The leader counts each acknowledgement towards a commit. Suppose that a follower acknowledged an entry
+//! The leader counts each acknowledgement towards a quorum. Suppose that a follower acknowledged an entry
 //! that was only in its memory, and then lost power. A committed entry would be on less than a majority of
 //! the disks, and a node without it could become leader.
 
@@ -79,9 +79,9 @@ impl Node {
         }
     }
 
-    /// Whether this node may respond to heartbeats. With leases, the response promises the leader that this
-    /// node votes for no other node for an election timeout (diss. §6.4.1). A restarted node keeps this
-    /// promise ([`Node::honour_former_leases`]) only if it finds a term on its disk, because it otherwise
+    /// Whether this node may respond to heartbeats. With leader leases, the response promises the leader that
+    /// this node votes for no other node for an election timeout (diss. §6.4.1). A restarted node keeps this
+    /// promise ([`Node::honour_former_leases`]) only if it finds a term on its disk. Without a term, the node
     /// assumes that it never ran. So with leases, the node does not respond until a term is durable.
     fn may_answer_rounds(&self) -> bool {
         self.options.lease.is_none() || self.disk.has_held_a_term()
@@ -115,9 +115,9 @@ impl Node {
         previous.index <= self.log.start().index || self.log.terms().contains(previous)
     }
 
-    /// Whether the log has a committed entry with another term at the index of `id`. No correct
-    /// leader sends such an `id` (§5.4.3). Returns `false` if the entry at that index is compacted,
-    /// since its term is then unknown.
+    /// Whether the entry at `id.index` is committed and has a term other than `id.term`. No correct leader
+    /// sends such an `id` (§5.4.3). Returns `false` if the entry at that index is compacted, since its term
+    /// is then unknown.
     fn contradicts_commit(&self, id: EntryId) -> bool {
         id.index <= self.commit
             && self.log.terms().term(id.index).is_some_and(|term| term != id.term)
@@ -172,7 +172,7 @@ impl Node {
         Some(self.extend_log(new))
     }
 
-    /// Appends entries that follow the last one, as many as fit. Returns the new last index.
+    /// Appends `new` to the log, as many entries as fit into memory. Returns the new last index.
     #[inline(always)]
     fn extend_log(&mut self, new: Entries) -> LogIndex {
         let (fitting, bytes) = self.fitting(&new);

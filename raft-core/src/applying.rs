@@ -12,8 +12,8 @@ use crate::{
 
 /// A leader applies early only while its entries that are not durable fill at most a quarter of
 /// [`crate::Limits::tail_bytes_max`]. Beyond that, responses wait for the leader's disk. Otherwise callers
-/// would propose faster than a slow disk writes, the tail would fill up, and the leader would refuse
-/// proposals.
+/// would propose faster than a slow disk writes, the log's in-memory tail would fill up, and the leader would
+/// refuse proposals.
 const EARLY_TAIL_PART: usize = 4;
 
 /// The progress of the state machine: the committed entries that it was given, and those that it
@@ -94,8 +94,8 @@ impl Node {
     /// So **the driver must not store a state with entries after [`Node::durable`]**, neither as a
     /// snapshot nor in a database. The node ignores [`crate::Input::SnapshotTaken`] for such a state.
     ///
-    /// Under steady load, the disk may never catch up. To store the state, turn the setting off, wait
-    /// until [`Node::durable`] has reached [`Node::handed_out`], begin the snapshot, and turn it on again.
+    /// Under steady load, the disk might never catch up. To store the state, turn early apply off, wait until
+    /// [`Node::durable`] has reached [`Node::handed_out`], begin the snapshot, and turn early apply on again.
     ///
     /// The leader still waits for its disk until the first entry of its term is durable, and while the
     /// entries that are not durable exceed a quarter of [`crate::Limits::tail_bytes_max`].
@@ -242,7 +242,8 @@ impl Node {
             return false;
         };
         if entries.is_plain() && first >= start {
-            // Terms never decrease, so the entries between these two have the same term in the log.
+            // All `entries` have one term. If the first and the last match the log, so do those in between,
+            // because terms in the log never decrease.
             return own(oldest) && entries.last().is_some_and(own);
         }
         entries.windows(2).all(follows) && entries.iter().all(own)

@@ -18,8 +18,8 @@ impl Incarnation {
     /// or that was to be replaced by a change that failed. Since no node has this incarnation, no
     /// vote and no acknowledgement counts for such a voter.
     ///
-    /// If a later change of membership names no incarnation for such a member, the incarnation is
-    /// unknown again. The leader then learns it from a response ([`Member::incarnation`]).
+    /// If a later membership change gives no incarnation for such a member, the member's incarnation becomes
+    /// unknown (`None`) again. The leader then learns it from a response ([`Member::incarnation`]).
     pub const NOBODY: Incarnation = Incarnation(u64::MAX);
 }
 
@@ -96,8 +96,8 @@ pub(crate) struct Sender {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Configuration {
-    /// The sets of members. They are shared, because each [`crate::Applies`] contains a clone of
-    /// the configuration.
+    /// The sets of members. They are in an `Arc` to make clones cheap, because each [`crate::Applies`]
+    /// contains a clone of the configuration.
     sets: Arc<Sets>,
 }
 
@@ -361,7 +361,7 @@ impl Configuration {
         &self,
         known: impl Fn(NodeId) -> Option<Incarnation>,
     ) -> Configuration {
-        // Clones share their memory.
+        // No incarnation is missing, so return a clone, which shares its memory with `self`.
         if !self.is_joint() && self.names_all_incarnations() {
             return self.clone();
         }

@@ -9,8 +9,8 @@ use raft_service::http::{self, Options, StartError};
 use crate::failure::Failure;
 use crate::stdio::tell;
 
-/// The maximum number of open connections of `run`, unless the limit on open files allows fewer. The
-/// server closes further ones at once.
+/// The maximum number of open HTTP connections to the page of the command `run`, unless the limit on open
+/// files allows fewer. The server closes further connections at once.
 const CONNECTIONS_MAX: usize = 128;
 
 /// The clients that can read the page.

@@ -15,9 +15,9 @@ use super::run::{Run, Segment, catalogue};
 /// The greatest size of the cache, in bytes. A full cache is emptied, which also removes the
 /// catalogues of jobs that have ended.
 const BYTES_MAX: usize = 32 << 20;
-/// The maximum size of the cached segments of one job, in bytes. If a job's segments exceed it, the cache
-/// holds only a range of consecutive partitions. The next reduce tasks probably need this range, because
-/// the coordinator hands them out in order.
+/// The maximum size of one job's cached catalogues, in bytes. If the whole catalogues are larger, the cache
+/// holds only a range of consecutive partitions. The next reduce tasks probably need this range, because the
+/// coordinator hands them out in order.
 const JOB_BYTES: usize = BYTES_MAX / 4;
 
 /// The output of one attempt at a map task.
@@ -37,8 +37,8 @@ pub(crate) struct Catalogues(Mutex<Cache>);
 
 #[derive(Default)]
 struct Cache {
-    /// The cached excerpts, by the URL of the output's last file. This URL names the job, the task
-    /// and the attempt.
+    /// The cached parts of catalogues, keyed by the URL of the map output's last file. This URL names the
+    /// job, the task and the attempt.
     by_url: HashMap<String, Excerpt>,
     bytes: usize,
 }
@@ -54,7 +54,8 @@ struct Excerpt {
 }
 
 impl Catalogues {
-    /// Returns the non-empty segments of a partition, if the cache has the partition.
+    /// Returns the non-empty segments of a partition, if the cache has the partition. A segment is the part
+    /// of one run that belongs to one partition.
     ///
     /// A second execution of the map attempt may have replaced the file with the catalogue, which
     /// makes the cached offsets invalid. Reads of the returned sources then fail.

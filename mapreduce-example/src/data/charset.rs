@@ -30,7 +30,7 @@ const OTHERS: [(usize, &[u8], &str); 12] = [
 /// without a conversion.
 ///
 /// # Errors
-/// The content is not a supported text. The error names its probable format.
+/// The content is not text in a supported encoding. The error names the content's probable format.
 pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static str> {
     for (at, bytes, name) in OTHERS {
         if head.get(at..).is_some_and(|rest| rest.starts_with(bytes)) {
@@ -52,8 +52,8 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
     let is_control = |byte: &u8| matches!(byte, 1..=8 | 14..=25 | 28..=31);
     let may_be_utf8 = is_utf8(head) && !head.iter().any(is_control);
     let many = if may_be_utf8 { head.len() * 2 / 5 } else { head.len() / 32 };
-    // Detect mixed encodings: Windows PowerShell appends UTF-16 to a text, whatever its encoding
-    // is.
+    // Detect mixed encodings. They occur because Windows PowerShell appends UTF-16 to a file even if the
+    // file's existing text has another encoding.
     let has_run =
         |is_pair: fn(&[u8]) -> bool| head.windows(16).any(|run| run.chunks(2).all(is_pair));
     if even + odd > 0
@@ -140,9 +140,9 @@ fn is_utf8(bytes: &[u8]) -> bool {
 /// Converts whole lines into parts of valid UTF-8, each with its offset. `offset` is the offset of
 /// `lines`.
 ///
-/// A line that is not UTF-8 is converted and becomes a separate part. Such lines come from damaged
-/// characters or from another source. A byte order mark at the start of a line is dropped. Such
-/// marks remain when several files are concatenated.
+/// A line that is not UTF-8 is converted and becomes a separate part. Such a line has damaged characters, or
+/// was written in another encoding. A byte order mark at the start of a line is dropped. Such marks remain
+/// when several files are concatenated.
 pub(crate) fn utf8_parts(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
     let mut at = offset;
     let mut rest = lines;

@@ -154,7 +154,7 @@ impl Member {
     }
 }
 
-/// Decompresses and verifies one frame of zstd. The decoder alone verifies nothing.
+/// Decompresses one zstd frame, and verifies its checksum and size, which `FrameDecoder` does not check.
 struct Frame {
     source: Source,
     decoder: FrameDecoder,

@@ -56,7 +56,7 @@ pub(crate) fn encoded_bytes<T: Serialize>(value: &T) -> Result<usize, TaskError>
     postcard::serialize_with_flavor(value, Length(0)).map_err(unwritable)
 }
 
-/// A hash of the encoded `value`. It is the same on all machines and in all versions.
+/// A hash of the encoded `value`. The hash is the same on all machines and in all releases of this crate.
 pub(crate) fn stable_hash<T: Serialize>(value: &T) -> u32 {
     // The hash does not matter if `value` cannot be encoded, because such a value is refused when
     // the job emits it.

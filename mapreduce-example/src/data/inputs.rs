@@ -19,8 +19,8 @@ use crate::task::Split;
 /// and small enough to be cheap to repeat.
 pub const SPLIT_BYTES_MAX: u64 = 16 << 20;
 
-/// The greatest number of splits of a job. It is limited because the command that submits the job
-/// contains all of them.
+/// The greatest number of splits of a job. The number is limited because the Raft command that submits the
+/// job contains all the splits.
 pub const SPLITS_MAX: usize = 100_000;
 
 /// The number of samples that are taken of the inputs, and the size of each one in bytes.
@@ -80,9 +80,9 @@ pub fn splits(
     stamped_splits(stores, inputs, split_bytes_max, 0)
 }
 
-/// Like [`splits`], but each URL gets a stamp, so that a task fails if its file has changed. For
-/// this, the function reads all local inputs once. A file with more than `file_stamps_max` splits
-/// gets no stamps, and only its beginning is read.
+/// Like [`splits`], but adds a stamp (a checksum and an end offset) to each URL, so that a task fails if its
+/// file has changed. To compute the stamps, the function reads all local inputs once. A file with more than
+/// `file_stamps_max` splits gets no stamps, and only its beginning is read.
 pub(crate) fn stamped_splits(
     stores: &Stores,
     inputs: &[String],
@@ -122,7 +122,7 @@ pub(crate) fn stamped_splits(
     Ok(splits)
 }
 
-/// Small files are combined into shared splits, but only so far that the job still has about this many
+/// Small files are combined into shared splits, but only as long as the job keeps at least about this many
 /// splits. With fewer splits, some workers would get no task.
 const SPLITS_WANTED: u64 = 64;
 
@@ -144,9 +144,9 @@ enum Division {
 /// Decides how files become splits.
 struct Plan {
     split_bytes_max: u64,
-    /// The greatest cost of a split with several files.
+    /// The maximum total `cost` of the files that share one split.
     shared_cost_max: u64,
-    /// The greatest number of splits of a file that gets stamps.
+    /// A file with more splits than this gets no stamps.
     file_stamps_max: u64,
     /// The number of parts of all divided files so far.
     parts: AtomicU64,
@@ -254,7 +254,7 @@ pub(crate) fn sample_lines(stores: &Stores, splits: &[Split]) -> Result<Vec<Byte
             let begin = split.offset + at;
             let end = (begin + SAMPLE_BYTES).min(split.offset + split.len);
             let bytes = input.read_range(begin..end)?;
-            // If the sample starts within a line, its first piece is dropped.
+            // Drop the sample's first line, which may be incomplete, unless the sample starts the file.
             add_lines(&bytes, usize::from(begin > 0), &mut lines);
             at += distance;
         }

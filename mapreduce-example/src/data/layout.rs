@@ -79,9 +79,9 @@ impl Layout {
             // Another attempt or another job has just claimed the folder.
             return if self.is_owned()? { Ok(()) } else { Err(self.is_taken()) };
         }
-        // Check again. Between the first check and the claim, another job may have claimed the
-        // folder, published its results and released the folder. Look only for `_SUCCESS` this
-        // time, because result files alone may come from another attempt of this job.
+        // Check for results again. Between the first check and this job's claim, another job may have claimed
+        // the folder, published its results and released the folder. Look only for `_SUCCESS` this time,
+        // because result files alone may come from another attempt of this job.
         self.refuse_results(|name| name == SUCCESS).inspect_err(|_| {
             if let Err(error) = self.release() {
                 tracing::warn!(%error, "cannot give the output folder back");

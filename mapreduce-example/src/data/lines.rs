@@ -21,7 +21,7 @@ pub(crate) struct Pieces {
     read_bytes: u64,
     /// Whether the reader is still skipping a line that began before the split.
     is_skipping: bool,
-    /// The start of a line whose end has not been read yet. These bytes come right before `at`.
+    /// The start of a line whose end has not been read yet. In the input, these bytes end at offset `at`.
     begun: Vec<u8>,
     /// The piece that the next call returns, with its offset.
     next: Option<(u64, Bytes)>,

@@ -59,8 +59,8 @@ impl From<DataError> for TaskError {
     }
 }
 
-/// The stores that a program uses. A store is the local file system, the memory of the process, or
-/// a bucket. Each store is opened once, and clones of this value share it.
+/// The stores that a program uses. A store is the local file system, the memory of the process, or a bucket.
+/// Each store is opened once, and is shared by all clones of this `Stores` value.
 #[derive(Clone)]
 pub struct Stores {
     local: Arc<LocalFileSystem>,
@@ -197,8 +197,8 @@ impl Location {
         call: impl Future<Output = object_store::Result<T>>,
         may_cancel: bool,
     ) -> object_store::Result<T> {
-        // Each call of `is_stopped` tells the worker that the attempt does not hang. So call it before and
-        // after the request, even though the result is not used there.
+        // Each call of `is_stopped` tells the worker that the attempt does not hang. So call `is_stopped`
+        // before and after the request, even though these two calls ignore the result.
         let is_stopped = || self.watchdog.as_ref().is_some_and(|stop| stop.is_stopped());
         is_stopped();
         // A request to a bucket may take long on a slow link, but it has its own time limits. So keep
@@ -344,8 +344,8 @@ impl Location {
 
     /// Writes an object, unless it exists. Returns whether it was written.
     ///
-    /// The local store needs hard links for this. On a file system without hard links, two
-    /// concurrent calls may both succeed, and the later one overwrites the earlier one.
+    /// The local store needs hard links to make the check and the write atomic. On a file system without hard
+    /// links, two concurrent calls may both succeed, and the later one overwrites the earlier one.
     pub(crate) fn put_new(&self, bytes: Bytes) -> Result<bool, DataError> {
         let options = PutOptions::from(PutMode::Create);
         let content = bytes.clone();
@@ -487,9 +487,8 @@ fn without_parents(path: PathBuf) -> PathBuf {
     place
 }
 
-/// Whether an environment variable is a setting of a store. `object_store` would also accept
-/// general names such as `TIMEOUT`, `TOKEN` and `REGION`, which other programs use for other
-/// purposes.
+/// Whether an environment variable is a setting of a store. Without this filter, `object_store` would also
+/// accept general names such as `TIMEOUT`, `TOKEN` and `REGION`, which other programs use for other purposes.
 fn is_setting(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|prefix| name.starts_with(prefix))

@@ -29,7 +29,7 @@ impl ObjectLimits {
     pub(super) const LOCAL: ObjectLimits =
         ObjectLimits { part_bytes: PART_BYTES, parts_max: u64::MAX, copy_bytes_max: u64::MAX };
 
-    /// The limits of a remote store. The defaults are those of S3, which most other stores share.
+    /// The limits of a remote store. The defaults are S3's limits, which also apply to most other stores.
     /// Environment variables override them for stores with lower limits.
     pub(super) fn remote(scheme: &ObjectStoreScheme) -> Result<ObjectLimits, String> {
         let limit = |name: &str, default: u64| match std::env::var(name) {

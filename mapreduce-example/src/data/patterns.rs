@@ -215,8 +215,8 @@ fn list_local(
     Ok(listed)
 }
 
-/// The size of an input in bytes. A local input must be a regular file whose path means the same
-/// file in every process.
+/// The size of an input in bytes. A local input must be a regular file, and its path must lead to the same
+/// file in every process (unlike `/dev/stdin`, for example).
 fn bytes_of(input: &Location) -> Result<u64, DataError> {
     if let Some(path) = input.local_path() {
         // These checks come before the file is opened, because opening a pipe may block forever.
@@ -240,8 +240,8 @@ fn bytes_of(input: &Location) -> Result<u64, DataError> {
     Ok(input.head()?.size)
 }
 
-/// Whether the path is below `/proc`, or is a link into it, such as `/dev/stdin`. The same path
-/// leads to a different file in each process.
+/// Whether the path is below `/proc`, or is a link into it, such as `/dev/stdin`. Such a path can lead to a
+/// different file in each process.
 fn is_of_a_process(path: &Path) -> bool {
     let leads_there =
         |path: std::io::Result<PathBuf>| path.is_ok_and(|path| path.starts_with("/proc"));

@@ -10,8 +10,8 @@ use crate::task::{Attempt, JobSpec, TaskError, TaskId};
 /// Publishes the results of a job. It copies the outputs of `attempts`, one for each reduce task in
 /// order, to their final names, writes `_SUCCESS`, and removes the intermediate files.
 ///
-/// The function may be repeated, run twice at the same time, or stop at any point. The intermediate
-/// files stay until all results are complete, and each step detects whether it was done before.
+/// It is safe to repeat this function, to run it twice at the same time, or to interrupt it at any point. The
+/// intermediate files stay until all results are complete, and each step detects whether it was done before.
 ///
 /// `check_stop` is called before each step. The function fails if the job no longer owns the
 /// folder. So a cancelled job cannot publish results into a folder that may now belong to the next
@@ -83,7 +83,7 @@ fn remove_intermediate(layout: &Layout) {
     if let Err(error) = removed {
         tracing::warn!(%error, "cannot remove the intermediate files");
     }
-    // The folder stays if it holds files of other jobs.
+    // The shared folder `_mapreduce` stays if it holds files of other jobs.
     remove_if_empty(&layout.all_intermediate());
 }
 

@@ -1,8 +1,9 @@
-//! Reads the bytes of an input, and detects that the input has changed since the submission.
+//! Reads the bytes of an input, and detects that the input has changed since the job was submitted.
 //!
-//! A local file is identified by a checksum of the bytes that a task reads. Times and inode numbers
-//! would not do: they differ between machines, `touch` and an append change them, and `cp -p`
-//! restores the time. An object is identified by its ETag, so the submission need not download it.
+//! A local file is identified by a checksum of the bytes that a task reads. The modification time and the
+//! inode number would not do, because they differ between machines. Also, `touch` or an append changes the
+//! time although the task's bytes stay the same, and `cp -p` can replace the bytes but keep the time. An
+//! object in a bucket is identified by its ETag, so it need not be downloaded when the job is submitted.
 
 use std::cell::RefCell;
 use std::hash::Hasher;
@@ -29,7 +30,8 @@ pub(crate) struct Reader {
     end: u64,
     /// The ETag of an object when it was opened. `None` for a local file.
     e_tag: Option<String>,
-    /// The check of a local file with a stamp. Clones share it.
+    /// Compares the bytes read with the file's `Stamp`. `None` unless the file is local and has a stamp.
+    /// Clones of this reader share the check.
     check: Option<Rc<RefCell<Check>>>,
 }
 
@@ -84,7 +86,7 @@ impl Reader {
         self.end
     }
 
-    /// Returns an error if the file no longer has `bytes` bytes.
+    /// Returns an error if the file is now shorter than `bytes`.
     pub(super) fn require(&self, bytes: u64) -> Result<(), DataError> {
         if self.end >= bytes {
             return Ok(());
@@ -109,8 +111,8 @@ impl Reader {
         Ok(bytes)
     }
 
-    /// Returns an error unless the bytes that were read are those of the stamp. Reads the remaining
-    /// bytes of the stamp first.
+    /// Returns an error unless the bytes that were read match the stamp's checksum. First reads any bytes
+    /// that the stamp covers and that have not been read yet.
     pub(crate) fn verify(&self) -> Result<(), DataError> {
         let Some(check) = &self.check else { return Ok(()) };
         let at = check.borrow().at;
@@ -126,7 +128,7 @@ impl Reader {
         if low_half(check.hasher.finish()) == check.expected { Ok(()) } else { Err(self.changed()) }
     }
 
-    /// Makes the stamp for the split with these bytes.
+    /// Computes the stamp for the split that covers the byte range `split`.
     pub(super) fn stamp(&self, split: Range<u64>) -> Result<Stamp, DataError> {
         if let Some(e_tag) = &self.e_tag {
             return Ok(Stamp { end: self.end, checksum: checksum_of(e_tag) });
@@ -188,7 +190,7 @@ fn checksum_of(e_tag: &str) -> u32 {
     low_half(XxHash64::oneshot(0, e_tag.as_bytes()))
 }
 
-/// Shortens a hash, because the stamps of all inputs must fit into one command.
+/// Shortens a hash, because the stamps of all inputs must fit into the one Raft command that submits the job.
 fn low_half(hash: u64) -> u32 {
     (hash & 0xFFFF_FFFF) as u32
 }

@@ -1,4 +1,4 @@
-//! Stamps, which record the state of an input at the submission of its job.
+//! Stamps, which record an input's checksum and end offset at the time when its job is submitted.
 //!
 //! A stamp is part of the input's URL in a split:
 //!

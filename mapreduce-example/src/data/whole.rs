@@ -83,8 +83,9 @@ impl Whole {
         Ok(whole)
     }
 
-    /// Whether a task can start to read in the middle of the file. That is also possible for a file in
-    /// Windows-1252, because each line can be converted separately.
+    /// Whether a task can start to read in the middle of the file. This is possible for uncompressed text in
+    /// UTF-8 or Windows-1252 whose lines end with a line feed. Windows-1252 qualifies because each line can
+    /// be converted separately.
     pub(crate) fn is_divisible(&self) -> bool {
         self.compression.is_none()
             && !self.has_return_ends

@@ -32,7 +32,7 @@ pub(super) fn map<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Count
     for file in split.files() {
         let input = open(task, file, split)?;
         let mapped = map_file(job, task, split, input.clone(), &mut emitter, &mut counts);
-        // Also verify after an error, because a change of the input may be its cause.
+        // Verify the input even if mapping failed, because a changed input may have caused the failure.
         if mapped != Err(TaskError::Stopped) {
             input.verify()?;
         }
@@ -69,7 +69,7 @@ fn open(task: &Task<'_>, file: &str, split: &Split) -> Result<Reader, DataError>
     Ok(input)
 }
 
-/// Passes the text that the split has in one file to the job.
+/// Reads the split's part of one file, and passes that text to the job's `map`.
 fn map_file<J: Job>(
     job: &J,
     task: &Task<'_>,

@@ -143,8 +143,8 @@ fn merge_into<J: Job>(
     };
     while let Some((key, mut value)) = merge.next()? {
         if let Some(combine) = job.combiner() {
-            // An upper bound for the size of `value`, provided that a combined value is at most as
-            // large as all of its parts together.
+            // `bytes` is an upper bound on the encoded size of `value`, provided that a combined value is no
+            // larger than the sum of the values that were merged into it.
             let mut bytes = encoded_bytes(&value)?;
             while let Some(more) = merge.next_of(&key)? {
                 look()?;

@@ -30,8 +30,8 @@ pub struct Emitter<'a, J: Job> {
     /// The first error. After an error the emitter drops all further pairs, since `map` cannot be
     /// interrupted.
     failed: Option<TaskError>,
-    /// The emitter calls `is_stopped` on this value for each pair, to show that the attempt makes
-    /// progress. Otherwise the worker would report a long call of `map` as hung.
+    /// The emitter calls this watchdog's `is_stopped` for each pair, to show that the attempt makes progress.
+    /// Otherwise the worker would report a long call of `map` as hung.
     watchdog: Option<&'a dyn Stop>,
 }
 
@@ -167,8 +167,8 @@ impl<'a, J: Job> Emitter<'a, J> {
         }
     }
 
-    /// Moves the combined value of the key to `full`, because it has reached its size limit. Begins
-    /// a new combined value with `value`.
+    /// Moves the key's combined value to `full`, because that value has reached its size limit. Begins a new
+    /// combined value with `value`.
     #[cold]
     fn begin_anew(&mut self, hash: u64, key: J::Key, value: J::Value) {
         if !self.admit(&key, &value) {

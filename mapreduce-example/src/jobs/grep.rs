@@ -29,8 +29,8 @@ impl Grep {
         Ok(Grep { pattern: Regex::new(pattern)?, composed })
     }
 
-    /// Unicode can encode an accented letter as one character or as two. The pattern matches both
-    /// encodings.
+    /// Whether the pattern matches `line`. Unicode can encode an accented letter as one character or as two,
+    /// so if there is no direct match, the pattern and the line are also compared in NFC.
     fn is_match(&self, line: &[u8]) -> bool {
         if self.pattern.is_match(line) {
             return true;

@@ -5,10 +5,10 @@ use unicode_segmentation::UnicodeSegmentation;
 
 /// Calls `found` with each word of a text.
 ///
-/// Words are those of [Unicode](https://www.unicode.org/reports/tr29/#Word_Boundaries): `don't`,
-/// `3.14` and `हिन्दी` are one word each. Chinese and Thai text has no spaces between words, so
-/// each character counts as a word. Unicode can encode an accented letter as one character or as
-/// two. The words are normalized to one character (NFC), so that both encodings give the same word.
+/// Words are those of [Unicode](https://www.unicode.org/reports/tr29/#Word_Boundaries): `don't`, `3.14` and
+/// `हिन्दी` are one word each. Chinese and Thai text has no spaces between words, so each character counts as
+/// a word. Unicode can encode an accented letter as one character or as two. Such letters are normalized to
+/// the one-character form (NFC), so that both encodings give the same word.
 ///
 /// Bytes that are not valid UTF-8 separate words.
 pub fn words(text: &[u8], mut found: impl FnMut(&str)) {

@@ -28,12 +28,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// A child that dies before this age had a *short life*.
+/// A child's life counts as short if the child dies before reaching this age.
 ///
-/// The age must be longer than a lease, because a task may crash each worker that runs it. The
-/// coordinator hands out such a task again only when the lease of the crashed worker has expired.
-/// So the next worker may live for a whole lease before the task crashes it, and that life must
-/// still count as short.
+/// The age must be longer than a task lease, because a task may crash each worker that runs it. The
+/// coordinator hands out such a task again only when the lease of the crashed worker has expired. So the next
+/// worker may live for a whole lease before the task crashes it, and that life must still count as short.
 const STABLE_AGE: Duration = Duration::from_secs(10);
 
 /// The run fails if a child has more than this many short lives in a row. A worker gets a higher
@@ -300,7 +299,8 @@ impl Children {
         }
     }
 
-    /// Adds the resources that an ended child has reported. A killed child reports none.
+    /// Adds the CPU time and memory that an ended child has reported to `used`. A killed child reports
+    /// nothing.
     async fn count(&mut self, role: Role, ended: &mut Running, until: Instant) {
         // If the child never reports its resources, the channel closes or the time runs out.
         let reported = ended.reports.wait_for(|reports| reports.used.is_some());
@@ -319,7 +319,8 @@ impl Children {
 
     fn begin(&mut self, role: Role, is_first: bool) -> Result<(), Failure> {
         let mut command = Command::new(&self.program);
-        // Do not pass on options from the environment: they belong to another cluster.
+        // Do not pass on the `RAFT_` environment variables. They are meant for another cluster, not for the
+        // temporary one that this process starts.
         for (variable, _) in std::env::vars_os() {
             if variable.as_encoded_bytes().starts_with(b"RAFT_") {
                 command.env_remove(variable);
@@ -392,8 +393,8 @@ async fn pass_on(mut stdout: BufReader<ChildStdout>, reports: watch::Sender<Repo
             Ok(0) | Err(_) => return,
         }
         let is_ready = reports.borrow().is_ready;
-        // The report may follow other text on the same line, because a job may have printed text
-        // without a line feed.
+        // A child's report (that it is ready, or what it has used) can follow other text on the same line,
+        // because a job may have printed text without a line feed.
         let printed = if is_ready {
             let (printed, used) = Used::split_off(&piece);
             if used.is_some() {

@@ -106,9 +106,8 @@ impl Crew {
         self
     }
 
-    /// Starts the worker with this `number`. `life` is the number of its earlier starts. The
-    /// returned receiver gets the reason why the worker ended. It is cancelled if the worker's
-    /// process dies.
+    /// Starts the worker with this `number`. `life` is the number of its earlier starts. The returned
+    /// receiver gets the reason why the worker ended. The receiver is cancelled if the worker's process dies.
     #[doc(alias = "start")]
     pub fn hire(&self, number: u64, life: u64) -> (Hand, oneshot::Receiver<Ended>) {
         let executor = self.cluster.executor().clone();

@@ -73,7 +73,7 @@ enum Fate {
 }
 
 impl Oracle {
-    /// Advances the time of the log, and ends the leases that have expired.
+    /// Advances the log time, and ends the task leases that have expired.
     pub(crate) fn advance(&mut self, time: Duration) {
         self.time = time;
         self.suspects.retain(|_, (at, _)| *at + SUSPECTED_FOR > time);
@@ -379,9 +379,10 @@ impl Oracle {
 
     /// Returns whether a worker may take a pending task.
     ///
-    /// Two rules apply while another worker is busy and not a suspect. The worker that last failed
-    /// at the task must wait for `FAILED_REST_MAX`. And a suspect that has failed recently gets no
-    /// task at which another worker has just failed.
+    /// A suspect is a worker that has failed and has not finished a task since. Two rules apply while another
+    /// worker is busy and not a suspect. The worker that last failed at the task must wait for
+    /// `FAILED_REST_MAX`. And a suspect that has failed recently gets no task at which another worker has
+    /// just failed.
     ///
     /// If every other worker is idle or a suspect, the worker that failed waits only for
     /// `FAILED_REST`.
@@ -413,7 +414,7 @@ impl Oracle {
         })
     }
 
-    /// Returns whether any other worker is active and not a suspect.
+    /// Returns whether any other worker is running an attempt and is not in `suspects`.
     pub(crate) fn are_there_others(&self, worker: WorkerId) -> bool {
         let mut workers = self.running().into_values().map(|(of, _)| of);
         workers.any(|of| of != worker && !self.suspects.contains_key(&of))
@@ -434,9 +435,9 @@ impl Oracle {
         pending.min().map(|(_, _, job, task)| (job, task))
     }
 
-    /// Chooses a straggler for a second, concurrent attempt by this worker. A straggler is a task
-    /// whose only running attempt takes longer than expected. Another worker must run that attempt.
-    /// Prefers the job that has the most overdue straggler.
+    /// Chooses a straggler for a second, concurrent attempt by this worker. A straggler is a task whose only
+    /// running attempt takes longer than expected. Only stragglers that are running on another worker
+    /// qualify. Prefers the job that has the most overdue straggler.
     fn backup(&self, worker: WorkerId) -> Option<(JobId, TaskId)> {
         let mut jobs = Vec::new();
         for (id, job) in self.jobs.iter().filter(|(_, job)| job.end.is_none()) {

@@ -134,9 +134,9 @@ impl Attempts {
             Err(TaskError::Failed(text)) => Report::Failed(id, limits::cut(text)),
             Err(TaskError::Stopped) => Report::GaveBack(id),
             Err(TaskError::LostMap(map)) => {
-                // An executor may wrongly report the loss of a map output that this task does not
-                // read. The coordinator must not run that map task again, so in this case the
-                // report names attempt 0, which does not exist.
+                // A faulty executor could report the loss of a map output that this task does not read. The
+                // coordinator must not run that map task again, so in this case the report names attempt 0,
+                // which does not exist.
                 let number = usize::try_from(map).unwrap_or(usize::MAX);
                 let lost = inputs.get(number).copied().unwrap_or(Attempt(0));
                 Report::LostMap { attempt: id, map, lost }
