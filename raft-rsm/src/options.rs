@@ -31,9 +31,10 @@ pub struct Options {
     /// With a higher value, the node writes a large state less often. With a lower value, a restart,
     /// a backup and a new follower have less log to read.
     ///
-    /// The node uses the ratio 1 if the log and the snapshot take more than a third of their room on
-    /// the disk, if the free space is not known, or if the state machine has a database. Set 1 if several
-    /// nodes share a small disk, or if the disk has a limit that the node cannot see, such as some quotas.
+    /// The node uses the ratio 1 if the log and the snapshot take more than a third of the disk space that is
+    /// available to them, if the free space is not known, or if the state machine has a database. Set 1 if
+    /// several nodes share a small disk, or if the disk has a limit that the node cannot see, such as some
+    /// quotas.
     pub snapshot_log_ratio: u32,
     /// The greatest size of the chunks in which a leader sends a snapshot, in bytes. Default: 256
     /// KiB. The transport must be able to carry such a chunk in one packet.
@@ -65,19 +66,21 @@ pub struct Options {
     /// its leadership to another voter. Default: 5 s. A value below the election timeout has the
     /// effect of the election timeout.
     ///
-    /// Without the transfer, a leader whose state machine hangs would lead on, and answer no
-    /// commands. If the state machine completes the entry after all, the node doubles the time that
-    /// it allows from then on. So leadership stays with one node even if commands take long on all
-    /// nodes. Raise the value if your state machine has such commands.
+    /// Without the transfer, a leader whose state machine hangs would remain the leader, but answer no
+    /// commands. If the state machine completes the entry after all, the node doubles the time that it allows
+    /// from then on. So the leadership does not keep moving if commands are slow on all nodes. Raise the
+    /// value if your state machine has such commands.
     pub apply_stall_max: Duration,
-    /// The node applies commands and answers queries in its own task if it expects them to take less
-    /// than this time. This saves two switches of threads. Default: 0, which means 1 ms for a machine that
-    /// [never blocks](crate::StateMachine::never_blocks). With 0, all other machines always run on another thread.
+    /// The node applies commands and answers queries in its own task if it expects them to take less than
+    /// this time. This saves two switches of threads. Default: 0. For a machine that
+    /// [never blocks](crate::StateMachine::never_blocks), 0 means 1 ms. For any other machine, 0 means that
+    /// the machine always runs on another thread.
     ///
-    /// Any other value applies to every machine. So set it only if your machine does not wait
-    /// for a disk, a channel or a future. While the machine runs in the task, the node sends no
-    /// heartbeats and ends no requests. It reads the clock after every eight commands or queries, and
-    /// continues on another thread after twice this time. Snapshots always use another thread.
+    /// A value above 0 applies to both kinds of machine. So set such a value only if your machine does not
+    /// wait for a disk, a channel or a future. While the machine runs in the task, the node sends no
+    /// heartbeats and times out no requests. The node reads the clock after every eight commands or queries,
+    /// and moves the remaining work to another thread once twice `apply_inline_max` has passed. Snapshots
+    /// always use another thread.
     pub apply_inline_max: Duration,
     /// How long a busy node may delay work to do it in larger batches. Default: 2 ms. An idle node
     /// delays nothing, and 0 turns the delays off. Most runtimes round the time up to a millisecond.
@@ -86,8 +89,9 @@ pub struct Options {
     /// delays messages that carry only the commit index. A follower delays applying entries, unless a new
     /// query needs them.
     ///
-    /// The busy leaders of a [host](crate::guide::hosts#budgets) share one round of heartbeats in this time.
-    /// Each of them delays its commit index by this time multiplied by their number.
+    /// The busy leaders of a [host](crate::guide::hosts#budgets) share this interval: with `n` busy leaders,
+    /// each one delays its heartbeats and its commit index by up to `n` times this value. On average, the
+    /// host then sends one heartbeat round per interval.
     pub batch_delay_max: Duration,
     /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
     /// commands enter the log in the order of their arrival.
@@ -139,13 +143,14 @@ pub struct Options {
     /// ([`crate::StateMachine::version`]). Default: `u32::MAX`, which means the version of the
     /// program.
     ///
-    /// The cluster puts a version in force as soon as all members offer it. After that, no member
-    /// can return to an earlier program, and a node that offers less stops. To be able to roll an
-    /// upgrade back, set this option to the old version on at least one node that runs the new program.
-    /// The value 0 also allows a return to programs that know no versions.
+    /// The cluster puts a version in force as soon as all members offer it. After that, no member can return
+    /// to an earlier program, and a node that offers less stops. To be able to roll an upgrade back, set this
+    /// option to the old version on at least one node that runs the new program. The value 0 also allows a
+    /// return to older releases that do not support state machine versions.
     ///
-    /// Any other value than the default also holds back new versions of the library
-    /// ([`crate::Status::library_version`]), which an earlier program may lack too.
+    /// Any value other than the default also keeps new versions of the library
+    /// ([`crate::Status::library_version`]) from coming into force, because an earlier program may not
+    /// support those versions either.
     pub version_max: u32,
     /// How long a session stays open after its last command, in log time
     /// ([`crate::Context::time`]). Default: 1 hour. A session that has never had a command expires
@@ -161,9 +166,9 @@ pub struct Options {
     /// The most bytes of responses that the replicas keep for all sessions together. Default: 64
     /// MiB. Each response counts as its length plus 64 bytes.
     ///
-    /// If a response does not fit, the replicas only remember that its command took effect. They
-    /// refuse new commands of sessions if these records of 64 bytes alone reach the limit. So all
-    /// together can have up to twice this size.
+    /// If a response does not fit, the replicas only remember that its command took effect. They keep a
+    /// record of 64 bytes for this, and refuse new commands of sessions once such records alone reach the
+    /// limit. So the responses and the records together can take up to twice the limit.
     pub session_bytes_max: u64,
     /// How long the replicas remember the name (idempotency key) of a command, in log time
     /// ([`crate::Context::time`]). Default: 10 minutes. See [`crate::Client::propose_once`].
@@ -179,26 +184,26 @@ pub struct Options {
     /// The most bytes of names and their responses that the replicas keep. Default: 64 MiB. Each
     /// name counts as its length, plus the length of its response, plus 200 bytes.
     ///
-    /// If a response does not fit, the replicas only remember that its command took effect. They
-    /// refuse commands with new names if the names alone, with 200 bytes each, reach the limit. So
-    /// all together can have up to twice this size.
+    /// If a response does not fit, the replicas only remember that its command took effect. They refuse
+    /// commands with new names if the names alone, with 200 bytes each, reach the limit. So the names and the
+    /// responses together can take up to twice the limit.
     pub name_bytes_max: u64,
     /// How long a node that shuts down waits for unfinished work: a write, a command that is being
     /// applied, and connections that are being closed. Default: 5 s.
     pub shutdown_timeout: Duration,
-    /// Whether a node that restarts waits for answers from all other members before it takes part
-    /// in Raft. Default: `false`, with which it waits for at most a second. Among several voters, the
-    /// node does not wait for a learner that has never answered a leader. A sole voter waits for at
-    /// least three seconds, in which nodes that it does not know can dial it.
+    /// Whether a node that restarts waits for answers from all other members before it takes part in Raft.
+    /// Default: `false`, with which it waits for at most a second. Among several voters, the node does not
+    /// wait for a learner that has never answered a leader. A sole voter waits for at least three seconds, so
+    /// that members which are missing from its data have time to connect to it.
     ///
-    /// Set this option if the data directory may be an old copy. The node then cannot help to lose
-    /// an acknowledged command, but it does not begin to work while another member is down. Until it
-    /// has caught up, it also refuses each candidate that lacks an entry which a voter has reported. The option
-    /// needs [`crate::Raft::start_with_connector`], which [`crate::ServeOptions`] uses.
+    /// Set this option if the data directory may be an old copy. An old copy then cannot cause the loss of an
+    /// acknowledged command. In return, the node does not begin to work while another member is down. Until
+    /// it has caught up, it also refuses each candidate that lacks an entry which a voter has reported. The
+    /// option needs [`crate::Raft::start_with_connector`], which [`crate::ServeOptions`] uses.
     pub verify_start: bool,
     /// How much this node is preferred as the leader. Default: 0, the lowest. A leader transfers its
-    /// leadership to the healthy voter with the highest priority, if that is higher than its own.
-    /// Elections ignore priorities, so a missing node delays none.
+    /// leadership to the healthy voter with the highest priority, if that is higher than its own. Elections
+    /// ignore priorities, so an election is not delayed if the preferred node is down.
     ///
     /// A voter is healthy if its disk has room, it has lost no entries, and it stores and applies
     /// entries within half an election timeout. The times below are those with the default election

@@ -1,4 +1,5 @@
-//! Catches a panic in the user's code if it concerns only one request, so that only this request fails.
+//! Catches a panic in the user's code if the panic concerns a single request, so that only this request
+//! fails.
 //!
 //! A panic in a call that changes the replicated state stops the node, because the state may be half changed.
 //! All other calls get at most a shared reference to the state, so their panics fail only the request. If these

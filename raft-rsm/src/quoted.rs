@@ -1,4 +1,4 @@
-//! Shows a name in a message as its user typed it.
+//! Quotes a user-supplied name in a message, so that the name appears as the user typed it.
 
 use std::fmt::{self, Write};
 
@@ -12,7 +12,7 @@ impl fmt::Display for Quoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_char('"')?;
         for c in self.0.chars() {
-            // The separators of lines and paragraphs, and the controls of the text's direction.
+            // The ranges are Unicode's line and paragraph separators, and its bidirectional controls.
             if c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
                 write!(f, "{}", c.escape_default())?;
             } else {

@@ -152,8 +152,8 @@ impl Applier {
     pub(crate) fn expects(&self, items: usize) -> Duration {
         // `StateMachine::advance` may take long when a deadline of the machine passes, so that call must not
         // run in the driver's task. If a deadline is less than `SOON` away, the estimate is therefore
-        // `Duration::MAX`. The check misses no deadline, because the leader's tick entries bring the log time
-        // this close to each deadline before the deadline passes.
+        // `Duration::MAX`. The check misses no deadline: before a deadline passes, the leader's tick entries
+        // advance the log time to within `SOON` of it.
         const SOON: Duration = Duration::from_secs(2);
         if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {
             return Duration::MAX;
@@ -208,8 +208,8 @@ impl Applier {
                 Work::EndWaits => self.end_waits(),
                 Work::Snapshot { after } => self.snapshot(after)?,
                 Work::Stub => self.save_with_stub()?,
-                // The database already contained the entries that the core has handed out. So the applier has
-                // skipped these entries, and has nothing to save.
+                // At startup, the database already contained the entries that the core has handed out so far.
+                // So the applier has skipped these entries, and has nothing to save.
                 Work::Save if self.applied.index > self.handed_out => {}
                 Work::Save => _ = self.save_if_room()?,
                 Work::Commit => self.commit()?,

@@ -33,8 +33,8 @@ const READS_MAX: usize = 16;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// A backup ends after this time without a request.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// The time between two checks whether the disk has caught up. The task must poll, because the status does
-/// not notify its watchers of each write.
+/// How often a backup task checks whether all answered commands are durable. The task must poll, because the
+/// status does not notify its watchers of each write.
 const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
 type Read = (Chunk, Reply);
@@ -206,7 +206,8 @@ async fn answer_reads(source: Arc<Source>, mut reads: mpsc::Receiver<Read>, runt
             Ok(data) => reply.send(protocol::encode_response(Ok(&Bytes::from(data)))),
             Err(error) => refuse(reply, &with_causes(&error)),
         };
-        // If the runtime drops the work, the client learns that there is no answer.
+        // The error can be ignored. If the runtime drops the job, `reply` is dropped with it, which tells the
+        // client that no answer will come.
         let _ = Job::Backup.run(runtime, answer).await;
     }
 }

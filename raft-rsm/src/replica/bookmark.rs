@@ -1,13 +1,14 @@
-//! The replicated state apart from the state machine. A machine with a database keeps it there, as a
-//! *bookmark*. [`crate::StateMachine::save_with_bookmark`] gets the plain form:
+//! The format of a *bookmark*: the part of the replicated state that is outside the state machine, such as
+//! the last applied entry and the client sessions. A machine with a database stores its bookmark in that
+//! database. [`crate::StateMachine::save_with_bookmark`] gets the plain form:
 //!
 //! ```text
 //! plain = [checksum of base: u32 LE] base
 //! base  = [SnapshotMeta: postcard][header of an image][table of sessions][cluster id: u64 LE]
 //! ```
 //!
-//! The cluster id is absent if the storage has none, and in the bookmarks of release 0.1.1, which
-//! ignores it.
+//! The cluster id is absent if the storage has none, and in bookmarks written by release 0.1.1. That release
+//! ignores the id when it reads a bookmark.
 //!
 //! A [`crate::Database`] gets a frame with the base at each save, and a frame with a change at each
 //! commit. Each checksum continues that of the previous frame, so a missing frame is noticed.
@@ -36,7 +37,7 @@ pub(crate) struct Bookmark {
     pub(crate) frames: Option<Frames>,
 }
 
-/// The frames of a bookmark so far.
+/// The running checksum and the sizes of the frames that a bookmark has so far.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Frames {
     checksum: u32,
@@ -162,18 +163,18 @@ impl Bookmark {
         Ok(Bookmark { meta, header, sessions, cluster, frames })
     }
 
-    /// Returns the cluster of the bookmark if it is not among `own`. These are the present and the
-    /// former ids of the data directory, as far as they are known.
+    /// Returns the bookmark's cluster id if it is not in `own`. `own` holds the data directory's present and
+    /// former cluster ids, as far as they are known.
     pub(crate) fn other_cluster(&self, own: &[ClusterId]) -> Option<ClusterId> {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
     }
 
-    /// Checks whether a recovery has removed this bookmark's entry from the log, while the database may still
-    /// be used. If so, returns the last entry before that recovery, and the caller moves the bookmark to this
-    /// entry.
+    /// Checks whether a recovery has removed this bookmark's entry from the log, although the database is
+    /// still safe to use. If so, returns the last entry before that recovery, and the caller moves the
+    /// bookmark to this entry.
     ///
-    /// This applies only to a compacted `log` that ends with a recovery. `clusters` has the present id of the
-    /// data directory, followed by its former ids.
+    /// This applies only to a compacted `log` that ends with a recovery. `clusters` holds the data
+    /// directory's present cluster id, followed by its former ones.
     pub(crate) fn cut_off_at(
         &self,
         log: &Restored,
@@ -194,9 +195,10 @@ impl Bookmark {
         let is_in_log = log.terms.contains(self.meta.last)
             && (before_recovery(self.index()).is_none()
                 || self.meta.configuration == *configuration_at(log, self.index()));
-        // Whether the bookmark was written before the recovery. A former cluster id alone does not prove this:
-        // only a save writes the new id, so a bookmark that was only committed since the recovery still has the
-        // former one. So the bookmark's configuration must also differ from the log's latest one.
+        // Whether the bookmark was written before the recovery. A former cluster id alone does not prove
+        // this: a save writes the new id, but a database commit does not. So the bookmark keeps the former id
+        // until the first save after the recovery. Therefore the bookmark's configuration must also differ
+        // from the log's latest one.
         let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster)
             && self.meta.configuration != *configuration_at(log, log.terms.last().index);
         // Several recoveries can follow each other, and `cut` is the last entry before the first of them.

@@ -7,10 +7,10 @@ use crate::Context;
 use crate::codec::encode::Encode;
 use crate::deduplication::nanos;
 
-/// The checksum is reset to zero at each log index that is a multiple of this number. After a reset, a replica
-/// that has restored a snapshot without a checksum can take part in the comparison again. A reset also ends a
-/// false difference, which arises if a new version serializes one response in another way. The number is not
-/// configurable, because all replicas must use the same one.
+/// The checksum is reset to zero at each log index that is a multiple of this number. After a reset, a
+/// replica that has restored a snapshot without a checksum can take part in the comparison again. A reset
+/// also ends a false difference, which arises if a new version of the program serializes a response
+/// differently. The number is not configurable, because all replicas must use the same one.
 pub(crate) const ANEW_EACH_ENTRIES: u64 = 1 << 16;
 
 /// Data is collected up to this size, in bytes, before it is added to the checksum. A CRC of a few
@@ -45,7 +45,8 @@ pub(crate) struct RunningChecksum {
     /// Data that is not in `sum` yet. The buffer is reused, so that adding a command needs no
     /// allocation.
     pending: Vec<u8>,
-    /// The lowest index that can have the next checksum point. It saves a division for most entries.
+    /// A lower bound on the index of the next checksum point. For entries below it, `passed` returns early
+    /// and avoids a division.
     next_point: u64,
 }
 

@@ -90,7 +90,7 @@ const INLINE_MAX: Duration = Duration::from_millis(1);
 /// The time between two calls of [`Driver::shrink`].
 const SHRINK_EACH: Duration = Duration::from_secs(1);
 
-/// Where the state of the machine survives a restart.
+/// Where the machine's state is stored so that it survives a restart.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Home {
     /// In whole snapshots.
@@ -230,7 +230,7 @@ impl Driver {
         self.hosting.as_ref().map_or_else(|| node_span(node), |it| it.span(node))
     }
 
-    /// Answers all callers. The future waits for the work in progress, and then publishes `reason`.
+    /// Answers all callers at once. The returned future waits for unfinished work, then publishes `reason`.
     pub(super) fn stop(mut self: Box<Self>, reason: StopReason) -> impl Future<Output = ()> {
         let node = self.state.node.id();
         if reason == StopReason::Shutdown {
@@ -283,7 +283,8 @@ impl Driver {
         // replica's counts of refusals. They are taken here, so that the next replica does not count them.
         self.count_refused(&mut lists.batch);
 
-        // The callers are answered after the round, so the status usually shows their results.
+        // Answering after the round means that the status usually reflects a result before its caller gets
+        // it.
         let has_reports = self.applying.take_answers(cx);
         let answered = self.answer_callers();
         self.duties.leadership.settle(&self.state, &mut self.callers)?;
@@ -298,9 +299,9 @@ impl Driver {
         Ok(Visited { answered, deadline: self.next_deadline() })
     }
 
-    /// The order matters. The core gets the time before any other input. The duties follow the
-    /// requests, so that they see a new operation at once. They precede the effects, so that the
-    /// entries which they propose are written in the same round.
+    /// The order of the phases matters. The core gets the time before any other input. The duties follow the
+    /// requests, so that they see a new operation at once. They precede the effects, so that the entries
+    /// which they propose are written in the same round.
     fn round(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Result<(), StopReason> {
         self.take_inputs(lists)?;
         self.count_refused(&mut lists.batch);

@@ -120,8 +120,8 @@ impl Applier {
     }
 
     /// Reports a checksum point, combined with the result of `StateMachine::digest`. The digest changes only
-    /// this point, and is not added to the running checksum. Nodes may make their points at different indexes,
-    /// so they would add different digests, and their running checksums would differ.
+    /// this point, and is not added to the running checksum. If it were added, nodes that make their points
+    /// at different indexes would add different digests, and their running checksums would differ.
     #[cold]
     fn report_checksum(&self, mut point: ChecksumPoint) {
         let index = self.machine_index(point.index);

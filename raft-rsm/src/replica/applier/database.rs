@@ -29,7 +29,7 @@ use crate::versions::Rules;
 /// A database that has asked for a commit is expected to ask again within this many entries.
 const EAGER_ENTRIES: u64 = 1000;
 
-/// The longest time for which a query waits for a commit. The applier then answers the query from the
+/// The longest time that a query waits for a database commit. The applier then answers the query from the
 /// machine, instead of passing it to the database's reader.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
 
@@ -56,13 +56,13 @@ pub(super) struct Commits {
     marks_failures: bool,
     /// The result of [`crate::Database::uses_read_scopes`].
     uses_read_scopes: bool,
-    /// Whether the latest commit or save failed because the disk was full.
+    /// Whether the latest database commit or save failed because the disk was full.
     is_full: bool,
     /// Until the applier has reached this entry, a leader applies no entry before it is on the leader's own
     /// disk. The database can then commit as soon as it asks to.
     eager_until: LogIndex,
     reader: Option<Reader>,
-    /// The work that waits for the next commit, each with the time at which its wait ends.
+    /// The work that waits for the next database commit, each with the time at which its wait ends.
     waiting: VecDeque<(Read, Duration)>,
 }
 
@@ -145,7 +145,8 @@ impl Applier {
         self.write_bookmark_if_room(None)
     }
 
-    /// Commits, if the log on disk allows it. Returns whether the database has all applied entries.
+    /// Commits the database if the log is durable that far. Returns whether the database has all applied
+    /// entries.
     fn commit_if_durable(&mut self) -> Result<bool, StopReason> {
         let Some(commits) = &self.commits else { return Ok(false) };
         if commits.committed == self.applied.index && !commits.is_full {
@@ -169,8 +170,8 @@ impl Applier {
         }
     }
 
-    /// Ends the transaction of the database. If `after` has the frames of the bookmark so far, this is a
-    /// commit, which appends a change to them. Otherwise it is a save, which writes a whole bookmark.
+    /// Ends the transaction of the database. With `Some`, `after` describes the stored bookmark, and this
+    /// call is a commit that appends a change. With `None`, it is a save, which writes a whole bookmark.
     fn write_bookmark(&mut self, after: Option<Frames>) -> io::Result<()> {
         if !self.has_database {
             return Ok(());

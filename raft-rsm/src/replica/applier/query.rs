@@ -1,7 +1,7 @@
 //! Answers queries. A query may wait until the machine is ready for it ([`crate::StateMachine::is_ready`]).
 //! The poll of a subscription also waits for a state that its subscriber has not seen: see `subscription.rs`.
 //!
-//! If the machine's database has a [`crate::Reader`], that reader answers the queries that cannot wait, on
+//! If the machine's database has a [`crate::Reader`], that reader answers the queries that never wait, on
 //! other threads. If the database also uses a [`crate::ReadScope`], the reader answers the other queries too.
 
 use std::cell::Cell;
@@ -217,11 +217,11 @@ impl Applier {
     }
 }
 
-/// Returns the result of a poll whose query has this answer at `index`. `active` is the version in force.
+/// Builds a poll's result from `answer`, its query's answer at `index`. `active` is the version in force.
 fn compare(answer: Value, index: LogIndex, seen: Position, form: Form, active: u32) -> PollResult {
     let mut bytes = Vec::new();
-    // The digest covers the bytes that the subscriber would get. So if a new version comes into force and adds
-    // a field to these bytes, the answer counts as changed.
+    // The digest covers the bytes that the subscriber would get. So if a new machine version comes into force
+    // and adds a field to these bytes, the answer counts as changed.
     let written = match form {
         Form::Value => answer.append_to(&mut bytes),
         Form::Encoded(version) => {

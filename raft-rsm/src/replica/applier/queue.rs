@@ -82,7 +82,7 @@ pub(crate) enum Answer {
     Query(QueryId, Result<Output, String>),
 }
 
-/// Something that the applier tells the driver, apart from the answers for callers.
+/// A message from the applier to the driver, other than an answer for a caller.
 #[derive(Debug)]
 pub(crate) enum Report {
     /// The machine has applied all entries up to `last`. The report carries `entries` only so that the driver
@@ -115,7 +115,7 @@ pub(crate) struct Summary {
     /// Whether an entry with a time was applied since the last summary, or a snapshot was restored.
     /// `time` may be the same as before.
     pub(crate) has_new_time: bool,
-    /// The log time at which something in the machine expires next.
+    /// The machine's next deadline, in log time: see `StateMachine::due`.
     pub(crate) due: Option<Duration>,
     pub(crate) usage: TableUsage,
     /// The active version of the machine.
@@ -142,7 +142,7 @@ pub(crate) struct Queue {
     /// An index up to which the log is committed and on disk. The driver keeps it current only for a machine
     /// with a [`crate::Database`].
     durable: AtomicU64,
-    /// Whether work of the applier waits for a commit.
+    /// Whether the applier has work that waits for a database commit.
     awaits_commit: AtomicBool,
     /// Is set only for a machine with a [`crate::Database`].
     latest_commit: OnceLock<LatestCommit>,
@@ -320,7 +320,8 @@ impl Queue {
         lock(&self.inner).idle.is_some()
     }
 
-    /// Returns the last applied entry. A [`Report::Applied`] follows only after a whole batch.
+    /// Returns the last applied entry. This changes with each entry, whereas `Report::Applied` comes per
+    /// batch.
     pub(crate) fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Relaxed))
     }
@@ -343,7 +344,7 @@ impl Queue {
         self.awaits_commit.load(Ordering::Relaxed)
     }
 
-    /// Closes the queue, and drops all work except commits. Returns the applier if it is idle.
+    /// Closes the queue, and drops all work except `Work::Commit`. Returns the applier if it is idle.
     pub(crate) fn close(&self) -> Option<Box<Applier>> {
         let mut inner = lock(&self.inner);
         inner.closed = true;
@@ -379,8 +380,8 @@ impl Queue {
         self.latest_commit.get_or_init(LatestCommit::default)
     }
 
-    /// Runs the query `id` in a [`ReadScope`]. If `pins` is true, also returns the index of the commit that
-    /// the query has read.
+    /// Runs the query `id` in a [`ReadScope`]. If `pins` is true, also returns the log index of the database
+    /// commit that the query has read.
     pub(super) fn in_scope<T>(
         &self,
         id: QueryId,

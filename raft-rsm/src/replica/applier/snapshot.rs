@@ -19,8 +19,8 @@ use crate::{SnapshotView, Storage, versions};
 /// The size of the buffer for reading and writing the image of a snapshot.
 const IMAGE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The snapshot of a machine with a database leaves an eighth of the free space unused. The database may be on
-/// the same disk as the snapshot, and the node stops if a save of the database does not fit.
+/// If the machine has a database, a snapshot must leave an eighth of the free space unused. The database may
+/// be on the same disk as the snapshot, and the node stops if a save of the database does not fit.
 const FREE_LEFT_PART: u64 = 8;
 
 /// The whole replicated state at one entry, from which an image can be written.
@@ -227,8 +227,8 @@ fn write_image(
     }
 }
 
-/// Checks that the snapshot's version can hold every field that is set in the state. `needs` is the lowest such
-/// version.
+/// Checks that the snapshot's version can hold every field that is set in the state. `needs` is the lowest
+/// machine version that has all these fields.
 fn check_fields(needs: u32, header: ImageHeader) -> Result<(), StopReason> {
     let version = header.version.max(versions::FIRST);
     if needs <= version {

@@ -13,8 +13,8 @@ use super::commit_schedule::CommitSchedule;
 use super::state::State;
 use crate::replica::applier::{Answer, Applier, Progress, Query, Queue, Work};
 
-/// While the applier works, the driver takes its answers at least this often. So quick commands do
-/// not wait for a slow one in the same batch.
+/// While the applier works, the driver takes its answers at least this often. Otherwise the answers to quick
+/// commands would wait for a slow command later in the same batch.
 const ANSWERS_EACH: Duration = Duration::from_millis(5);
 
 /// While a database answers queries, the driver checks at this interval whether their callers still wait.
@@ -81,8 +81,8 @@ impl ApplySchedule {
         self.commits.as_ref().is_some_and(|it| it.waits_for_disk(state, self.queue.awaits_commit()))
     }
 
-    /// Returns the applier if it must start now. Also returns until when it may run in the driver's
-    /// task, or `None` if it must start on another thread.
+    /// Returns the applier if it must start now. The second value is the time until which the applier may run
+    /// in the driver's task, or `None` if it must start on another thread.
     pub(super) fn take_due(&mut self, state: &State) -> Option<(Box<Applier>, Option<Duration>)> {
         let can_wait =
             state.node.role() == Role::Follower && state.now < self.start_at && !state.is_behind();

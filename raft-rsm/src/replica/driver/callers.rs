@@ -82,8 +82,8 @@ impl Callers {
         self.proposed.add(id, deadline, caller);
     }
 
-    /// Returns the query without its caller. The time that the query may wait for the machine to
-    /// become ready is added to the request timeout.
+    /// Stores the caller, and returns the `Query` for the applier. `wait` is how long the query may wait for
+    /// the machine to become ready. This time is added to the request timeout.
     pub(super) fn add_query(
         &mut self,
         value: Value,

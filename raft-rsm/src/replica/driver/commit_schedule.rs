@@ -17,7 +17,8 @@ use super::state::State;
 const PAUSE: Duration = Duration::from_millis(5);
 /// How long a durable entry may wait for a commit before the leader stops applying early.
 const LAG_MAX: Duration = Duration::from_millis(100);
-/// While the disk lags behind, the applier checks at this interval whether a query has waited too long.
+/// While the log on disk lags behind the applier, the driver queues a `Work::Commit` at this interval. The
+/// applier cannot commit yet, but it then checks whether a query has waited too long.
 const CHECK_EACH: Duration = Duration::from_millis(100);
 /// The pause after a commit has failed because the disk was full.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
@@ -25,7 +26,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// All times are on the runtime's clock.
 #[derive(Default)]
 pub(super) struct CommitSchedule {
-    /// The queued commits include the entries up to this one.
+    /// The last entry that is covered by the commits queued so far.
     covered: LogIndex,
     /// Since when the applier has had entries after `covered`.
     uncovered_since: Option<Duration>,

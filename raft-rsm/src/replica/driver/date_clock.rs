@@ -1,4 +1,4 @@
-//! Decides which entries of a leader have a date.
+//! Decides into which entries a leader writes the date, which is the time on its wall clock.
 //!
 //! Most entries have no date. For these, the replicas take the latest date in the log, and add the log time
 //! that has passed since. This result can be wrong, because the log time stands still without a leader, and a
@@ -40,7 +40,8 @@ impl DateClock {
         }
     }
 
-    /// Returns the date for an entry with this log time, unless the replicas would compute it by themselves.
+    /// Returns the date to write into an entry with this log time. Returns `None` if the entry needs no date,
+    /// because the replicas would compute nearly the same one.
     #[inline]
     pub(super) fn correction(
         &self,

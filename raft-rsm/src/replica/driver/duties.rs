@@ -101,8 +101,8 @@ pub(crate) struct Duties {
     /// The earliest deadline that the duties returned in their last run. `None` if the duties must run again at
     /// once.
     deadline: Option<Duration>,
-    /// The earliest deadline for a replica that sleeps. It leaves out the periodic checks and requests to
-    /// peers.
+    /// The earliest deadline for a replica that sleeps. It leaves out the periodic storage check, and the
+    /// repeated requests to peers.
     deadline_asleep: Duration,
     /// When `versions.rs` next asks the members for their versions.
     versions_at: Duration,
@@ -227,13 +227,13 @@ impl Duties {
         self.deadline_asleep = firm_at
             .min(if needs_rounds { check_at } else { NEVER })
             .min(self.peers.as_ref().map_or(NEVER, |peers| peers.next_deadline_asleep()));
-        // Each of these cases needs the log on disk to catch up with the applier. Under steady load, that
-        // happens only if early apply is turned off.
+        // A database commit, a snapshot and a shutdown each need the log on disk to catch up with the
+        // applier. Under steady load, the log catches up only if early apply is turned off.
         let waits_for_disk =
             commit_waits || self.snapshots.waits_for_disk() || self.leadership.shuts_down();
         // Early apply is also off while the disk is full. Otherwise the state could get ahead of a log that
-        // cannot grow. The node may store no stub in that situation, so it could not compact its log to free
-        // space.
+        // cannot grow. The node must not store a stub while its state is ahead of its log, so it could not
+        // compact the log to free space.
         state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
     }
 

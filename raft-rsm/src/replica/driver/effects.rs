@@ -42,12 +42,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Takes the reports of an applier that has just run in the driver's task. If it has only applied
-    /// entries, this saves a further round.
+    /// Takes the reports of an applier that has just run in the driver's task. If all reports are
+    /// `Report::Applied`, taking them here saves a further round.
     fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
-        // The core may hold back committed entries until it gets this report, and delayed proposals may wait
-        // for the report too. Only a whole round passes these on. So in that case the report stays queued,
-        // which causes another round.
+        // The core may hold back committed entries until it gets the `Report::Applied`, and delayed proposals
+        // may wait for the report too. Only a whole round passes such entries and proposals on. So in that
+        // case the report stays queued, which causes another round.
         let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());

@@ -1,7 +1,8 @@
 //! The only interface between the driver and a host, which is a process that runs many groups.
 //!
-//! A single node has no [`Hosting`], so a reader of one group can skip each call of this trait. A host uses
-//! the calls to let idle groups sleep, and to keep all its replicas within common budgets.
+//! A single node has no [`Hosting`], so if you only want to understand a single node, you can skip all calls
+//! of this trait. A host uses the calls to let idle groups sleep, and to keep all its replicas within common
+//! budgets.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -54,14 +55,15 @@ pub(crate) trait Hosting: Send + Sync {
     /// Takes the inputs from the host. Returns `Ready` if they need a round.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
-    /// Is called before the core gets the time. May remove inputs from `batch`, and adds the lost peers to it.
+    /// Is called before the core gets the time. May remove inputs from `batch`, and adds each peer whose host
+    /// session has ended to `batch.disconnected`.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch);
 
     /// Gives the host a packet that has arrived while the `StartCheck` waits (`duties/peers.rs`). The driver
     /// would drop the packet, but the host may keep it for later.
     fn hold(&mut self, packet: Packet);
 
-    /// Returns the packet that [`Hosting::hold`] has kept, once the check has ended.
+    /// Returns the packet that [`Hosting::hold`] has kept, once the `StartCheck` has stopped waiting.
     fn take_held(&mut self) -> Option<Packet>;
 
     /// Reports a response of `follower` to this leader.
@@ -73,7 +75,7 @@ pub(crate) trait Hosting: Send + Sync {
     /// Returns whether the host is in contact with `peer`.
     fn has_session_with(&self, peer: NodeId) -> bool;
 
-    /// Returns when the present contact with `peer` has begun.
+    /// Returns when the current host session with `peer` began.
     fn in_contact_since(&self, peer: NodeId) -> Option<Duration>;
 
     /// Returns whether the driver must drop its messages to `peer` for now.
@@ -92,11 +94,11 @@ pub(crate) trait Hosting: Send + Sync {
     /// Returns the next deadline of the core, the duties and the host. A sleeping replica may have none.
     fn next_deadline(&self, state: &State, duties: &Duties) -> Duration;
 
-    /// Returns whether the driver should free its unused memory now, because the replica has finished some
-    /// work and expects no further round for it.
+    /// Returns whether the driver should free its unused memory now. This is so if the replica has been
+    /// active since it last freed memory, and expects no follow-up work, such as a commit.
     fn may_shrink(&self, state: &State) -> bool;
 
-    /// Frees the entries of a sleeping replica.
+    /// Frees the log entries that a sleeping replica holds in memory.
     fn shrink(&mut self, state: &mut State);
 
     /// Releases the replica's permits and its shares of the host's budgets. It is safe to call this twice.

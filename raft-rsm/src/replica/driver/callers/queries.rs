@@ -1,4 +1,4 @@
-//! The callers of queries, and the queries that the applier must not get yet.
+//! Holds the callers of queries, and the queries that must not be passed to the applier yet.
 //!
 //! A linearizable query first waits for a read index (diss. §6.4). It then waits until the applier's queue
 //! contains the entry at that index, and follows this entry into the queue.

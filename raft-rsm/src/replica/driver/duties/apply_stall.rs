@@ -1,13 +1,12 @@
-//! Notices that the state machine takes too long for an entry. A leader then transfers its
-//! leadership: its heartbeats would keep the other nodes from electing a leader whose state machine
-//! works.
+//! Notices that the state machine takes too long for an entry. A leader then transfers its leadership.
+//! Otherwise its heartbeats would keep the other nodes from electing a leader whose state machine works.
 //!
 //! If the entry takes long on every node, leadership must not move around for ever:
 //!
 //! - If a node becomes the leader again while it applies the same entry, it waits four times as long before the
 //!   next transfer. The node does not stop transferring, because perhaps only its own state machine hangs.
-//! - If the state machine completes the entry after all, the node doubles its timeout. All nodes
-//!   apply the same entries, so all of them do this.
+//! - If the state machine completes the entry after all, the node doubles its timeout. All nodes apply the
+//!   same entries, so an entry that is slow everywhere doubles the timeout on every node.
 
 use std::time::Duration;
 

@@ -93,7 +93,7 @@ impl CatchUps {
         }
     }
 
-    /// Records that the transfer of a snapshot has ended after `received_bytes`.
+    /// Records that a snapshot transfer has ended. The follower had confirmed `received_bytes` of the image.
     pub(crate) fn transfer_ended(
         &mut self,
         to: NodeId,
@@ -109,8 +109,9 @@ impl CatchUps {
         self.followers.iter_mut().find(|watched| watched.id == id)
     }
 
-    /// Returns whether a node is catching up, or a sample is due. A leader sends heartbeats as long as a
-    /// follower is behind.
+    /// Returns whether a node is catching up, or a sample is due. A sample is due only once a heartbeat or
+    /// its response has arrived. This misses no lagging follower, because a leader keeps sending heartbeats
+    /// as long as a follower is behind.
     pub(super) fn has_work(&self, state: &State) -> bool {
         !self.shown.is_empty() || (self.has_heartbeat && state.now >= self.sample_at)
     }

@@ -17,8 +17,8 @@ use crate::replica::driver::state::{Action, State};
 use crate::storage::room::Claim;
 
 const MEASURE_EACH: Duration = Duration::from_millis(500);
-/// The node measures the free space again once its writes have used an eighth of the last result. Subtracting
-/// its own writes is not enough, because snapshots and other programs use the same disk.
+/// The node measures the free space again once its writes have used an eighth of the space last measured.
+/// Subtracting its own writes is not enough, because snapshots and other programs use the same disk.
 const MEASURE_EACH_PART: u64 = 8;
 /// How long a member's report that its disk is full stays valid. A node repeats its report after each
 /// measurement.
@@ -35,7 +35,7 @@ pub(crate) struct DiskSpace {
     /// This replica's share of a disk that it uses together with other replicas. If it is set, it provides
     /// the free space, and the replica measures nothing itself.
     claim: Option<Claim>,
-    /// The size of the entries that were written since that measurement began.
+    /// The size of the entries that were written since the measurement of `measured_bytes` began.
     written_bytes: u64,
     /// The size of the commands that this leader has accepted, and has not written yet.
     unwritten_bytes: u64,
@@ -125,7 +125,7 @@ impl DiskSpace {
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>, state: &mut State) {
         self.measured_bytes = free_bytes.or(self.measured_bytes);
         self.written_bytes -= self.measuring.take().unwrap_or(0);
-        // The proposals of this round must see whether the disk is still full.
+        // Updates `is_full` at once, so that this round's proposals are checked against the new measurement.
         self.run(state);
     }
 
@@ -163,8 +163,8 @@ impl DiskSpace {
         self.measuring.is_none() && self.measured_bytes.is_some_and(is_due)
     }
 
-    /// Measures the free space if that is due, and acts on a full disk. An idle node writes nothing,
-    /// so the measurement sets no timer.
+    /// Measures the free space if that is due, and acts on a full disk. No timer is set for the next
+    /// measurement, because an idle node writes nothing and so needs none.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         let now = state.now;
         let node = state.node.id();

@@ -1,4 +1,4 @@
-//! Compares the states of the replicas at the same indexes of the log.
+//! Compares the replicas' states at regular log indexes: see `Options::divergence_check_entries`.
 //!
 //! At each such index, a replica sends a checksum of its state once to each
 //! other replica. If a replica receives a checksum that differs from its own, it answers with its own
@@ -245,11 +245,11 @@ fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
     [configuration.voters(), configuration.outgoing()].into_iter().filter(|set| !set.is_empty())
 }
 
-/// Returns whether the divergence of a member is over: the member differed from this node at the index `since`,
-/// and agrees with it at `own`. Once the checksums of two nodes differ, they stay different while both nodes
-/// only apply entries. So one of the two nodes must have replaced its state, for example by that of a snapshot.
-/// If the checksum was reset between the two indexes, the agreement does not prove this, and the divergence is
-/// not over.
+/// Returns whether the divergence of a member is over: the member differed from this node at the index
+/// `since`, and agrees with it at `own`. Once the checksums of two nodes differ, they stay different while
+/// both nodes only apply entries. So if the checksums agree again, one of the two nodes must have replaced
+/// its state, for example by restoring a snapshot. If the checksum was reset between the two indexes, the
+/// agreement does not prove this, and the divergence is not over.
 fn is_over(since: LogIndex, own: ChecksumPoint) -> bool {
     let run = |index: LogIndex| index.0.saturating_sub(1) / ANEW_EACH_ENTRIES;
     since <= own.index && run(since) == run(own.index)

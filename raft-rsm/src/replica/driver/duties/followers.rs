@@ -17,7 +17,7 @@ pub(crate) struct Followers {
     leads_in: Option<Term>,
     /// The other members, sorted by id.
     watched: Vec<Watched>,
-    /// Whether a follower has returned or has lost its connection since the last run.
+    /// Whether, since the last run, a follower has lost its connection or has begun to answer again.
     has_news: bool,
     /// The earliest time at which a follower with `is_in_contact == false` will count as silent.
     deadline: Duration,

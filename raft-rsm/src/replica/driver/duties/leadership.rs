@@ -21,12 +21,13 @@ pub(crate) struct LeadershipTransfer {
 
 struct Transfer {
     to: NodeId,
-    /// Whether the caller has chosen `to`. Otherwise any other leader is a success.
+    /// Whether the caller has chosen `to`. If not, the transfer succeeds when any other node becomes the
+    /// leader.
     is_chosen: bool,
 }
 
 impl Transfer {
-    /// `successor` is the current leader, unless that is this node.
+    /// `successor` is the current leader. It is `None` if no leader is known, or if this node leads.
     fn result(&self, successor: Option<NodeId>) -> Result<NodeId, TransferError> {
         let successor = successor.filter(|successor| !self.is_chosen || *successor == self.to);
         successor.ok_or(TransferError::TimedOut { to: self.to })
@@ -59,9 +60,9 @@ impl LeadershipTransfer {
         state.send(to, PeerMessage::Chosen);
     }
 
-    /// Begins the shutdown. A leader first transfers its leadership, for at most one election
-    /// timeout, and keeps answering callers during this time. Meanwhile, a node also writes the
-    /// entries that it has applied early. Any other node stops at once.
+    /// Begins the shutdown. A leader first transfers its leadership, for at most one election timeout, and
+    /// keeps answering callers during this time. A node that has applied entries early also uses this time to
+    /// write them to its disk. A node that has to do neither stops at once.
     pub(crate) fn shut_down(
         &mut self,
         preferred: Option<NodeId>,
@@ -86,9 +87,9 @@ impl LeadershipTransfer {
         self.leaving_until.unwrap_or(NEVER)
     }
 
-    /// Answers the caller of a transfer that has ended. Returns [`StopReason::Shutdown`] if the
-    /// node is shutting down and may stop now. The driver calls this after the round, so the status
-    /// shows the new leader.
+    /// Answers the caller of a transfer that has ended. Returns [`StopReason::Shutdown`] if the node is
+    /// shutting down and may stop now. The driver calls this after the round, so that the status already
+    /// shows the new leader when the caller gets its answer.
     pub(crate) fn settle(
         &mut self,
         state: &State,

@@ -1,8 +1,8 @@
 //! Checks and begins membership changes. The core carries them out.
 //!
 //! A change first waits until the leader knows the incarnations of its nodes
-//! (`membership/incarnation_lookup.rs`). The core then adds new voters as learners, and promotes them
-//! only after their programs are checked (`membership/new_voters.rs`).
+//! (`membership/incarnation_lookup.rs`). The core then adds new voters as learners, and promotes them only
+//! after the leader has checked which versions their programs support (`membership/new_voters.rs`).
 
 mod incarnation_lookup;
 mod new_voters;

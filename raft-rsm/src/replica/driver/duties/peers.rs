@@ -36,7 +36,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 pub(crate) struct Peers {
     history: History,
     sole_voter: SoleVoter,
-    /// Whether the node has led on an old copy of its data. It then takes no part in Raft any more.
+    /// Whether the node has led while running on an old copy. If so, it never takes part in Raft again.
     has_forked: bool,
     check: StartCheck,
     calls: CallSchedule,
@@ -77,7 +77,7 @@ impl Peers {
         peers
     }
 
-    /// Takes the result of a call, and passes its consequences to the core.
+    /// Handles the result of a status call to `peer`, and updates the core. `None` means the call failed.
     pub(crate) fn take_status(&mut self, peer: NodeId, status: Option<Status>, state: &mut State) {
         self.calls.ended(peer, state.now);
         let Some(status) = status.filter(|status| status.id == peer) else {
@@ -165,8 +165,8 @@ impl Peers {
             || (state.node.leader().is_some() && state.node.durable() < reported_commit)
     }
 
-    /// Returns the next deadline for a sleeping replica. Unlike the result of [`Peers::run`], it leaves out
-    /// the repetition of calls.
+    /// Returns the next deadline for a sleeping replica. Unlike the result of [`Peers::run`], it ignores the
+    /// times at which status calls are retried.
     pub(super) fn next_deadline_asleep(&self) -> Duration {
         self.check.next_deadline()
     }

@@ -73,7 +73,8 @@ impl Lag {
     }
 }
 
-/// A node that is slower than this could not complete a transfer within an election timeout.
+/// The longest lag that a preferred node is allowed. A slower node could not complete a leadership transfer
+/// within an election timeout.
 fn lag_max(state: &State) -> Duration {
     state.election_timeout() / 2
 }
@@ -190,7 +191,8 @@ impl Priorities {
         }
     }
 
-    /// The peer may have crashed, so the leader restarts its wait for that peer.
+    /// Forgets the peer's offers, because the peer may have crashed. Its wait starts over with its next
+    /// offer.
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
         self.candidates.retain(|candidate| candidate.id != peer);
     }

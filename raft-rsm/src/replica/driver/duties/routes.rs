@@ -54,8 +54,8 @@ impl Routes {
         self.leaving.iter().map(|(_, until)| *until).min().unwrap_or(NEVER)
     }
 
-    /// Lets the transport accept any incarnation of these members, and connect to them at these
-    /// addresses. Replaces the members of the previous call.
+    /// Lets the transport accept any incarnation of these members, and connect to them at these addresses.
+    /// `members` replaces the list from the previous call.
     fn accept_any_incarnation(&mut self, members: &[Member]) {
         if self.any_incarnation != members {
             self.any_incarnation = members.to_vec();

@@ -48,8 +48,8 @@ pub(crate) struct Snapshots {
     building_since: Duration,
     /// Whether the snapshot in progress is a stub.
     builds_stub: bool,
-    /// The node begins no whole snapshot by itself before this time, because the last attempt has
-    /// stored nothing.
+    /// After an attempt that has stored nothing: the earliest time at which the node begins another whole
+    /// snapshot, unless a caller asks for one.
     paused_until: Duration,
     /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
     database: Option<Database>,
@@ -116,7 +116,7 @@ impl Snapshots {
             }
         }
         state.actions.extend(work.map(|work| Action::Queue(Box::new(work))));
-        // This duty needs no timer: its pauses last seconds, and the storage check wakes the driver.
+        // This duty needs no timer: its pauses last seconds, and the storage check runs it every second.
         NEVER
     }
 
@@ -262,7 +262,7 @@ impl Snapshots {
         callers.snapshot_ended(&whole.ok_or(SnapshotError::NothingApplied));
     }
 
-    /// Records that the snapshot in progress has filled the disk after `unfit_bytes`.
+    /// Records that the disk became full when the snapshot in progress had reached the size `unfit_bytes`.
     pub(crate) fn does_not_fit(&mut self, unfit_bytes: u64, state: &State, callers: &mut Callers) {
         warn_of_full_disk(state);
         let took = state.now.saturating_sub(self.building_since);

@@ -1,5 +1,6 @@
-//! Proposes a tick entry, which only advances the log time, if something in the machine waits for
-//! the log time and no other entry has advanced it. `log_clock.rs` computes when.
+//! Proposes a tick entry, which only advances the log time, if the machine has a deadline
+//! (`StateMachine::due`) and no other entry has advanced the log time. `log_clock.rs` computes when a tick
+//! entry is due.
 
 use std::mem;
 use std::time::Duration;
@@ -15,11 +16,12 @@ use crate::replica::driver::state::State;
 pub(crate) struct TickEntries {
     /// When each connected follower last answered this leader, on the runtime's clock.
     heard_at: NodeMap<Duration>,
-    /// Whether a follower has returned since the last run. It may have restarted.
+    /// Whether, since the last run, a follower has answered again after a silence or a lost connection. Such
+    /// a follower may have restarted.
     has_returned: bool,
     /// The latest term in which this node's `LogClock` was running.
     term: Term,
-    /// When the next tick entry was due at the end of the last run.
+    /// When the next tick entry is due, as computed at the end of the last run.
     tick_at: Option<Duration>,
 }
 
@@ -68,10 +70,10 @@ impl TickEntries {
         if is_disturbed {
             state.clock.disturbed(term, now);
         }
-        // The expiry of sessions and names needs no regular tick entries, because any later entry triggers it.
-        // But each node counts the log time since the last entry only in memory, and loses this count in a
-        // restart. So after a change of leader or the return of a follower, the leader proposes one tick entry,
-        // which gives all nodes the current log time.
+        // The expiry of client sessions and command names needs no regular tick entries, because any later
+        // entry triggers it. But each node counts the log time since the last entry only in memory, and loses
+        // this count in a restart. So after a change of leader or the return of a follower, the leader
+        // proposes one tick entry, which gives all nodes the current log time.
         let passes_time_on = is_disturbed
             && state.usage.sessions + state.usage.names > 0
             && state.clock.is_ahead_of_log(term, now);

@@ -62,7 +62,7 @@ struct Waiting {
 }
 
 impl Transfers {
-    /// The ids begin at a random number, so that a follower does not mistake a transfer for one from
+    /// The transfer ids begin at a random number, so that a follower does not mistake a transfer for one from
     /// before a restart of this node.
     pub(super) fn new(random: u64) -> Transfers {
         Transfers { last_id: random, ..Transfers::default() }
@@ -99,8 +99,8 @@ impl Transfers {
         if let SnapshotStatus::Continue { offset, .. } = response.status {
             let Progress { received_bytes, image_bytes } = &mut running.progress;
             *received_bytes = offset.max(*received_bytes);
-            // The offset exceeds the size if the task has opened a newer snapshot than the driver knew. The
-            // size is then unknown.
+            // The offset can exceed `image_bytes` if the task has opened a newer snapshot than the driver
+            // knew of. The size is then unknown.
             image_bytes.take_if(|bytes| *bytes < offset);
         }
         running.answers.put(response.status);

@@ -5,8 +5,8 @@
 //! that activates the lowest of them. The active version never goes back: the log and the snapshots
 //! then contain values that earlier programs cannot read.
 //!
-//! Programs that know no versions never answer the question. So as long as one of them is a member,
-//! no version is activated.
+//! Old releases without version support never answer the question. So as long as a member runs one, no
+//! version is activated.
 
 use std::time::Duration;
 
@@ -28,17 +28,17 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 pub(crate) struct Versions {
     /// The term in which this node has asked the other members.
     term: Term,
-    /// The versions that each member has reported, and whether the report came after the latest question. Only
-    /// such a report can raise the version, because the member may have restarted with another program since an
-    /// older one.
+    /// The versions that each member has reported, and whether the report came after the latest question.
+    /// Only such a report can raise the version, because the member may have restarted with another program
+    /// since an earlier report.
     told: NodeMap<(Program, bool)>,
     /// When the leader asks next.
     ask_at: Duration,
-    /// Until this time, members that have just started may not have answered yet.
+    /// Until this time, a missing answer proves nothing, because the leader has only just begun to ask.
     young_until: Duration,
     /// The entry that activates the next version, until it is applied or lost.
     proposed: Option<EntryId>,
-    /// Whether the latest run has found later versions that all members have.
+    /// Whether all members have a version above the active one, or the entry that activates it is pending.
     is_raising: bool,
 }
 
@@ -155,7 +155,7 @@ impl Versions {
         }
         let missing = self.members_without(needs, state);
         if !self.is_settled(state) || (own >= needs && missing.is_empty()) {
-            // The version may be active in a moment.
+            // The needed version may become active soon, so the client should try again.
             return Err(ProposeError::Busy);
         }
         let reason = if own < needs {
@@ -170,8 +170,8 @@ impl Versions {
         Err(ProposeError::NotAdmitted { problem })
     }
 
-    /// Returns the members that keep `version` from being activated. Only a leader that has this
-    /// version itself knows them.
+    /// Returns the members that keep `version` from being activated. The list is empty unless this node
+    /// leads, and has `version` itself.
     pub(super) fn members_without(&self, version: u32, state: &State) -> Vec<NodeId> {
         if version <= state.active_version || version > state.own_version || !state.leads() {
             return Vec::new();

@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// message is in transit, so it allows each message the time that it takes at this speed.
 const LINK_BYTES_PER_SECOND_MIN: u64 = 16_000;
 
-/// How long a follower may take to make a complete snapshot durable.
+/// The time that a follower is allowed for making a fully received snapshot durable.
 const SYNC_MAX: Duration = Duration::from_secs(60);
 
 /// This many failed transfers in a row cause a warning.
@@ -110,8 +110,8 @@ pub(super) struct Follower {
     /// When the follower has last stored entries, or has had none to store.
     stored_at: Duration,
     rounds: Rounds,
-    /// The size of the largest message with entries in the current round, and in the previous one.
-    /// The follower has acknowledged the entries of all earlier messages.
+    /// The size of the largest message with entries in the current catch-up round (see `Rounds`), and in the
+    /// previous one. The follower has acknowledged the entries of all earlier messages.
     message_bytes: [usize; 2],
     /// The number of snapshots that the follower has got since it last kept up.
     delivered: u32,
@@ -122,8 +122,8 @@ pub(super) struct Follower {
 #[derive(Debug, Default)]
 struct Failed {
     count: u32,
-    /// The most bytes that one of these transfers has delivered. A transfer that gets further ends the
-    /// warning.
+    /// The most bytes that one of these transfers has delivered. The warning about failed transfers ends once
+    /// a new transfer has delivered more bytes than that.
     received_bytes: u64,
     /// Whether the follower refused the latest transfer because the image was too long.
     is_too_long: bool,
@@ -219,7 +219,8 @@ impl Follower {
         }
     }
 
-    /// Whether a step that began at `since`, and is expected to take up to `step`, is overdue.
+    /// Whether progress is overdue. The follower last made progress at `since`, and its next step, such as
+    /// receiving one chunk, is expected to take up to `step`.
     fn is_overdue(&self, since: Duration, step: Duration) -> bool {
         self.clock.saturating_sub(since) >= PATIENCE.saturating_add(step)
     }

@@ -8,8 +8,9 @@ use raft_core::LogIndex;
 /// A growing lag is reported only if the catch-up rounds (see `Rounds`) take at least this long.
 const LONG_ROUND: Duration = Duration::from_secs(10);
 
-/// In each *round*, the node gets the entries that the leader had when the round began (diss. §4.2.1).
-/// The rounds become shorter if the node gets entries faster than the leader appends them.
+/// Tracks catch-up rounds. In each such round, the node receives the entries that the leader had when the
+/// round began (diss. §4.2.1). The rounds become shorter if the node gets entries faster than the leader
+/// appends them.
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
     /// The last entry of the current round.

@@ -1,4 +1,4 @@
-//! Refuses a new voter whose program is too old for the active version.
+//! Refuses a new voter whose program is too old for the active version of the state machine or the library.
 //!
 //! Such a node stores and acknowledges entries, but stops when it has to apply them. As a voter, it
 //! could cost the cluster its majority. So the leader asks each new voter for its version while the
@@ -15,7 +15,7 @@ use crate::replica::driver::peer_message::{PeerMessage, Program};
 use crate::replica::driver::state::State;
 use crate::versions;
 
-/// The leader repeats its question after this time.
+/// The leader repeats its `VersionQuestion` after this time.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
 
 /// An answer is valid only for this long, because the node may restart with another program.

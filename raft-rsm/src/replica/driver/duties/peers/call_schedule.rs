@@ -26,7 +26,7 @@ impl CallSchedule {
         CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
     }
 
-    /// Returns when the next of the nodes from the last [`CallSchedule::begin`] may be asked again.
+    /// Returns when the first pause ends, among the `unanswered` nodes of the last [`CallSchedule::begin`].
     pub(super) fn next_deadline(&self) -> Duration {
         self.next_deadline
     }

@@ -39,7 +39,8 @@ pub(super) struct History {
     /// The last leader that this node followed while it could not yet tell clusters apart. This
     /// node's log may still lack the configuration that names this leader.
     first_leader: Option<Named>,
-    /// The *suspects*: nodes that may belong to another cluster, each with whether its status confirms this.
+    /// The *suspects*: nodes that may belong to another cluster, each with `true` if its status confirms
+    /// this.
     suspects: BTreeMap<NodeId, (Incarnation, bool)>,
 }
 
@@ -112,7 +113,7 @@ impl History {
         let from = packet.from();
         let is_admitted = match packet {
             Packet::Raft(envelope) => self.admits_message(envelope),
-            // The other packets contain no incarnation.
+            // Unlike Raft messages, the packets below do not carry the sender's incarnation.
             Packet::SnapshotChunk(chunk) => {
                 !self.is_guarded()
                     || leader == Some(from)

@@ -1,9 +1,10 @@
-//! Notices that a sole voter has led on an old copy of its data.
+//! Notices that a sole voter has acted as leader while running on an old copy of its data.
 //!
-//! Suppose that a cluster has grown from one voter, and that this voter starts from a copy of the time when it
-//! was alone. If its list of nodes lacks the other voters too, the node elects itself before any of them has
-//! connected. The entries that it then appends can have the same ids as different entries in the real cluster,
-//! and Raft would treat them as equal. So the node must never follow a leader of that cluster again.
+//! Suppose that a cluster has grown from one voter, and that this voter starts from a copy that was made
+//! while it was alone. If its connector's list of nodes lacks the other voters too, the node elects itself
+//! before any of them has connected. The entries that it then appends can have the same ids as different
+//! entries in the real cluster, and Raft would treat them as equal. So the node must never follow a leader of
+//! that cluster again.
 
 use std::time::Duration;
 
@@ -55,9 +56,9 @@ impl SoleVoter {
     }
 
     /// Whether the status of `peer` proves that this node has led on an old copy, while the cluster had other
-    /// voters. It is not enough that the peer's configuration has other voters: a peer that was removed before
-    /// this node became the sole voter has such a configuration too. But the commit index of a removed peer is
-    /// at most `since`, so the peer's commit index must be greater.
+    /// voters. It is not enough that the peer's configuration has other voters: a peer that was removed
+    /// before this node became the sole voter has such a configuration too. But a removed peer's commit index
+    /// is at most `since`. So only a commit index above `since` counts as proof.
     pub(super) fn is_refuted_by(&self, peer: &Status) -> bool {
         let theirs = &peer.configuration;
         let (id, incarnation) = self.own;

@@ -49,8 +49,8 @@ pub(super) struct StartCheck {
     preferred_for: Duration,
     phase: Phase,
     witnesses: NodeMap<Witness>,
-    /// The nodes that a sole voter has counted as witnesses, although they may belong to another cluster. They
-    /// are asked again, because the node of this cluster may later return to the same address.
+    /// The nodes that a sole voter has counted as witnesses, although they may belong to another cluster.
+    /// They are asked again, because this cluster's real member may later return to the same address.
     strangers: BTreeSet<NodeId>,
     /// The nodes whose first call has ended. The value is the incarnation that has answered, if any. Once the
     /// start is verified, a failed call resets the value, for [`StartCheck::failed_holders`].
@@ -84,7 +84,8 @@ struct Witness {
 enum Phase {
     /// The node takes no part in Raft.
     Waiting,
-    /// The node takes part, and keeps asking. A late answer may still come before the next election.
+    /// The node takes part in Raft, but keeps asking the other nodes, because a late answer can still raise
+    /// the vote limit before the next election.
     Asking,
     /// Only the answers to calls in progress still count.
     Done,
@@ -132,8 +133,8 @@ impl StartCheck {
     }
 
     /// Records that `peer` has sent a packet. If this node is the sole voter in its own log, the check then
-    /// asks `peer` too. The list of nodes may be as old as the data, and so may lack members that were added
-    /// later.
+    /// asks `peer` too. The connector's list of nodes may be as old as the data, and so may lack members that
+    /// were added later.
     pub(super) fn heard(&mut self, peer: NodeId, now: Duration) {
         if votes_alone(&self.start_configuration, self.own)
             && self.dialers.len() < Configuration::MEMBERS_MAX
@@ -214,7 +215,8 @@ impl StartCheck {
         }
     }
 
-    /// Takes the status of a peer. Returns a term in which this node may have voted.
+    /// Takes the status of a peer. Returns the peer's term if this node may have voted in that term and
+    /// forgotten the vote.
     pub(super) fn answered(
         &mut self,
         status: Status,
@@ -326,7 +328,7 @@ impl StartCheck {
         self.wait_until.is_none() && self.phase != Phase::Done
     }
 
-    /// Computes the vote limit. While the node waits, no candidate can reach it.
+    /// Computes the vote limit. While the node waits, the limit is so high that no candidate can reach it.
     fn limit_at(&self, now: Duration) -> (EntryId, LogIndex) {
         if self.is_waiting() {
             return (EntryId::ZERO, LogIndex(u64::MAX));

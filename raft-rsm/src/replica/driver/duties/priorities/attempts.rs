@@ -1,5 +1,6 @@
-//! Counts each member's recent *attempts*: how often it has led, or has begun a trial. A preferred node that
-//! keeps losing the leadership has to wait longer each time.
+//! Counts each member's recent *attempts*: how often it has become the leader, or has begun a trial for the
+//! leadership (see `priorities.rs`). A preferred node that keeps losing the leadership has to wait longer
+//! each time.
 //!
 //! A node does not count its own attempts, because it would forget them in a crash. Instead, all other nodes
 //! count the attempts of that node. The followers do so too, because any follower may be the next leader.

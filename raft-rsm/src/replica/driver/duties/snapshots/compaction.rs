@@ -87,8 +87,8 @@ impl Compaction {
     pub(crate) fn is_due(&self, log: &LogExtent) -> bool {
         let growth = log.bytes.saturating_sub(self.floor_bytes);
         // The next image may be as large as the present image and the log together. So `ratio` applies only
-        // while an image of that size fits twice into the free space. Otherwise the ratio is 1, with which a
-        // disk of three times the size of the state is enough.
+        // while an image of that size fits twice into the free space. Otherwise the ratio is 1. With that
+        // ratio, the disk needs to be only three times as large as the state.
         let used_bytes = self.image_bytes.saturating_add(log.bytes);
         let has_room = log.free_bytes.is_some_and(|free| free / 2 >= used_bytes);
         let ratio = if has_room { self.ratio.into() } else { 1 };

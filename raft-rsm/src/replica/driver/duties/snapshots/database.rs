@@ -1,11 +1,11 @@
 //! Decides when a machine with a database of its own saves its state, and what it then stores as
 //! its snapshot.
 //!
-//! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot only in three
-//! cases: a caller asks for one, a follower that answers needs one, or the node may still return to an older
-//! program without a database. A little later, the node replaces the whole snapshot with a stub, because a
-//! stored snapshot would have to be verified at each start. While the whole snapshot stays, the log is not
-//! compacted, but the database is still saved regularly.
+//! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot only in
+//! three cases: a caller asks for one, a follower that answers needs one, or the node could still be rolled
+//! back to an older program without a database. A little later, the node replaces the whole snapshot with a
+//! stub, because a stored snapshot would have to be verified at each start. While the whole snapshot stays,
+//! the log is not compacted, but the database is still saved regularly.
 //!
 //! A [`crate::Database`] in the data directory needs no whole snapshot for a follower, because the leader sends
 //! the image straight from a read view. During such a transfer, the leader stores no stub. A stub would compact
@@ -20,8 +20,8 @@ use crate::codec::image::STUB_BYTES;
 use crate::options::Options;
 use crate::versions;
 
-/// How long a whole snapshot stays after it was written or sent. In this time, a follower gets the
-/// entries after the snapshot, or a backup begins.
+/// How long a whole snapshot stays after it was written or sent. This leaves time for a follower to get the
+/// entries after the snapshot, or for a backup to begin.
 const KEPT: Duration = Duration::from_secs(60);
 /// The shortest time between two attempts to replace a whole snapshot by a stub.
 const REPLACE_AGAIN: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ pub(super) struct Database {
     unsaved_bytes_max: u64,
     /// The size of the payloads that the applier has received since its last save, in bytes.
     unsaved_bytes: u64,
-    /// While one of these versions is active, the node may return to an older program. That
+    /// While one of these machine versions is active, the node can be rolled back to an older program. That
     /// program may have no database, so the node stores no stub.
     rollback_versions: Range<u32>,
     /// When a stub may replace the newest snapshot although the log has not grown.
@@ -70,9 +70,9 @@ impl Database {
     /// `version` is the version of the program's state machine. `is_new` tells whether the node has
     /// started without any entry.
     pub(super) fn new(options: &Options, version: u32, is_new: bool) -> Database {
-        // A new cluster has the version `UNKNOWN` until all members have started. For a new node, `UNKNOWN` is
-        // left out of `rollback_versions`, because there is no older program to return to. Otherwise one member
-        // that never starts would force this node to write whole snapshots for ever.
+        // A new cluster has the machine version `UNKNOWN` until all members have started. For a new node,
+        // `UNKNOWN` is left out of `rollback_versions`, because there is no older program to return to.
+        // Otherwise one member that never starts would force this node to write whole snapshots for ever.
         let has_no_old_program = is_new && options.version_max >= version;
         let oldest = if has_no_old_program { versions::FIRST } else { versions::UNKNOWN };
         Database {
@@ -85,7 +85,8 @@ impl Database {
         }
     }
 
-    /// Records that the node has started with a stub. So its previous program had a database too.
+    /// Records that the node has found a stub at startup. The stub shows that the previous program had a
+    /// database too, so a rollback to that program needs no whole snapshot.
     pub(super) fn found_stub(&mut self) {
         self.rollback_versions = 0..0;
     }

@@ -8,7 +8,7 @@ use raft_core::{LogIndex, NodeId};
 
 use crate::replica::driver::state::State;
 
-/// How long a follower may take to catch up.
+/// The longest time for which the leader keeps its log for a follower that has received a streamed snapshot.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
