@@ -56,15 +56,15 @@ mod tests {
     use super::*;
 
     quickcheck! {
-        fn median_matches_a_sorted_list(changes: Vec<(u8, bool)>) -> bool {
+        fn median_matches_a_sorted_list(changes: Vec<(u8, Option<usize>)>) -> bool {
             let mut median = Median::default();
             let mut plain = Vec::new();
-            changes.into_iter().zip(0u32..).all(|((took, is_removed), task)| {
+            changes.into_iter().zip(0u32..).all(|((took, removed), task)| {
                 let took = Duration::from_secs(took.into());
                 plain.push((took, task));
                 median.insert(task, took);
-                if is_removed {
-                    let (took, task) = plain.remove(usize::from(took.subsec_nanos() == 1));
+                if let Some(position) = removed.filter(|it| it % 2 == 0) {
+                    let (took, task) = plain.remove(position / 2 % plain.len());
                     median.remove(task, took);
                 }
                 plain.sort_unstable();

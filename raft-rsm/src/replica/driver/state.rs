@@ -67,7 +67,8 @@ pub(crate) struct State {
     pub(crate) may_offer: bool,
     /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
     pub(crate) commit_notice_delay: Duration,
-    /// Whether the replica waits for its turn on a host. If so, this round retries no message or call.
+    /// Whether the replica waits for its turn on a host. If so, this round retries no message, and only the
+    /// calls that a starting replica waits for.
     pub(crate) is_throttled: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
