@@ -1,5 +1,5 @@
-//! The names with which the examples of release 0.1.2 start a node and read a command line. Their sources
-//! must go on compiling. Newer code uses [`NodeProcess`] and [`crate::NodeSettings`].
+//! The API that the examples of release 0.1.2 use to start a node and parse a command line. It is kept so
+//! that those examples still compile. Newer code uses [`NodeProcess`] and [`crate::NodeSettings`].
 
 use std::net::SocketAddr;
 

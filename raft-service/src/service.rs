@@ -102,7 +102,7 @@ struct Group {
     has_json_errors: bool,
 }
 
-/// Takes the matches of the whole command line, and the definition of the program.
+/// Starts a subcommand. The arguments are the parsed command line and clap's definition of the whole program.
 type Start = Box<dyn FnOnce(&ArgMatches, &Command) -> Result<Running, clap::Error>>;
 type Running = LocalBoxFuture<'static, Result<(), Failure>>;
 
@@ -110,7 +110,7 @@ type Running = LocalBoxFuture<'static, Result<(), Failure>>;
 struct NoArgs {}
 
 impl Service {
-    /// Returns the program whose command `node` runs `node`.
+    /// Creates a program whose `node` subcommand runs the given `Node`.
     pub fn new<M: StateMachine>(node: Node<M>) -> Service {
         // Two closures need the node, so they share it in a `Cell`. A process runs only one command, so at
         // most one of them takes the node.
@@ -122,10 +122,11 @@ impl Service {
         )
     }
 
-    /// Returns the program whose command `node` has the further options `A`, and runs the result of
-    /// `make`. Other commands do not call `make`, so it can open a database or read a secret. For the same
-    /// reason, `backup --data` cannot verify the database of a stopped node, and warns of that. `backup` and
-    /// `restore` also cannot convert a plain database file.
+    /// Creates a program whose `node` subcommand takes the additional options `A`, and runs the node that
+    /// `make` returns. No other subcommand calls `make`, so `make` is free to open a database or read a
+    /// secret. In return, the other subcommands have no state machine: `backup --data` cannot verify the
+    /// database of a stopped node, and prints a warning. `backup` and `restore` also cannot convert a plain
+    /// database file.
     ///
     /// ```no_run
     /// # use raft_service::raft_rsm::StateMachine;
@@ -179,12 +180,12 @@ impl Service {
         }
     }
 
-    /// Returns the program of a [host of many groups](raft_rsm::host). Its command `host` calls
-    /// `configure`, which adds the state machines. An option on the command line overrides the changes of
-    /// [`HostOptions::options`] and [`HostOptions::groups_max`].
+    /// Returns the program of a [host of many groups](raft_rsm::host). Its command `host` calls `configure`,
+    /// which adds the state machines. An option on the command line overrides any value that `configure` sets
+    /// with [`HostOptions::options`] or [`HostOptions::groups_max`].
     ///
-    /// The program also has the commands `hosts`, `group`, `drain`, `inspect`, `certs` and `token`. Add
-    /// those of its clients with [`Service::commands`] and [`crate::ClientArgs::connect_hosts`].
+    /// The program also has the commands `hosts`, `group`, `drain`, `inspect`, `certs` and `token`. Add your
+    /// own client commands with [`Service::commands`] and [`crate::ClientArgs::connect_hosts`].
     ///
     /// ```no_run
     /// # use raft_service::{Service, raft_rsm::StateMachine};
@@ -225,8 +226,8 @@ impl Service {
         Service { about: "Operates a replicated service", groups, ..Service::named() }
     }
 
-    /// Sets the name that is shown with the [version](Service::version). Default: the name of the
-    /// running program, which the help always uses.
+    /// Sets the name that is shown with the [version](Service::version). Default: the name of the running
+    /// program. The help always uses the running program's name, whatever is set here.
     pub fn name(self, name: &'static str) -> Service {
         Service { name, ..self }
     }

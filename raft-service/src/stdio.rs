@@ -39,8 +39,8 @@ pub(crate) static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 
 struct Stream {
     items: SyncSender<Item>,
-    /// The number of dropped lines that no note has reported yet. A line is dropped if the queue is
-    /// full or the write fails.
+    /// The number of dropped lines that the output has not yet reported as missing. A line is dropped if the
+    /// queue is full or the write fails.
     missing: Arc<AtomicU64>,
 }
 
@@ -109,12 +109,12 @@ pub fn tell(line: &str) {
     STDERR.write(format!("{line}\n").into_bytes());
 }
 
-/// Prints the error with which the program ends, in the form of the log.
+/// Prints the error with which the program ends: as JSON if the log is JSON, and otherwise as plain text.
 pub(crate) fn tell_error(message: &str) {
     tell(&as_json("ERROR", message).unwrap_or_else(|| format!("error: {message}")));
 }
 
-/// Returns a message as a line of the log, if the log is JSON.
+/// Formats a message as a JSON log line. Returns `None` if the program does not log as JSON.
 fn as_json(level: &str, message: &str) -> Option<String> {
     let line = || json!({ "level": level, "message": message }).to_string();
     LOGS_JSON.load(Ordering::Relaxed).then(line)

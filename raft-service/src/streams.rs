@@ -1,5 +1,6 @@
-//! The streams of the whole process. They are global, because the parsers of the command line must know which
-//! addresses are valid, and clap gives them no context.
+//! Holds the `Streams` (the application's own connections) that the process uses in place of TCP ports. The
+//! value is global because it determines which addresses are valid, and clap cannot pass any context to the
+//! functions that parse an address.
 
 use std::sync::{PoisonError, RwLock};
 

@@ -1,9 +1,9 @@
 //! The options `--tls` and `--cluster-id` for the whole process.
 //!
-//! Most programs need only [`ClientArgs`](crate::ClientArgs) and [`NodeArgs`](crate::NodeArgs), which
-//! have these options themselves. This module is for a command that declares its own `--cluster`, such as
-//! a worker without a time limit, and that creates its clients far from the command line. [`parse`]
-//! stores the two options, and [`client_options`] applies them.
+//! Most programs need only [`ClientArgs`](crate::ClientArgs) and [`NodeArgs`](crate::NodeArgs), which have
+//! these options themselves. This module is for a command that declares its own `--cluster`, such as a
+//! long-running worker, and that creates its clients in code without access to the parsed arguments.
+//! [`parse`] stores the two options, and [`client_options`] applies them.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -53,7 +53,7 @@ pub fn positive_size(text: &str) -> Result<u64, String> {
     Some(size(text)?).filter(|bytes| *bytes > 0).ok_or_else(|| "expected at least 1".to_owned())
 }
 
-/// Parses the size of something in memory.
+/// Parses a number of bytes that must fit into a `usize`, such as the size of a buffer.
 #[doc(hidden)]
 pub fn memory_size(text: &str) -> Result<usize, String> {
     usize::try_from(size(text)?).map_err(|_| format!("expected at most {}", usize::MAX))
@@ -76,7 +76,7 @@ pub(crate) fn days(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Parses a time with units, or a number whose unit has `unit_seconds`.
+/// Parses a time with units, or a bare number, which is multiplied by `unit_seconds` to give seconds.
 fn time(text: &str, unit_seconds: f64) -> Option<Duration> {
     match text.parse::<f64>() {
         Ok(number) => Duration::try_from_secs_f64(number * unit_seconds).ok(),

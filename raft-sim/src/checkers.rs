@@ -40,8 +40,8 @@ pub use self::stored::{Log, State, Stored, Writing};
 pub use self::view::{Committed, NodeView, View};
 use crate::event::Event;
 
-/// The name of the checker that examines the clients' history after a run, and the confirmations of
-/// reads during it.
+/// The name of the checker that examines the clients' history after a run. During the run, it also checks how
+/// leaders confirm reads.
 pub const LINEARIZABILITY: &str = "linearizability";
 
 /// The name of the checker that examines the answers to stale reads after a run.
@@ -71,7 +71,7 @@ pub const NAMES: [&str; 13] = [
 ];
 
 /// Identifies the checkers that other parts of the simulator treat specially. [`Checker::name`] and a
-/// violation identify a checker only by its name, which [`CheckerKind::of`] converts.
+/// violation identify a checker only by its name, and [`CheckerKind::of`] converts that name to a kind.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CheckerKind {
     ElectionSafety,
@@ -118,8 +118,8 @@ pub trait Checker: Send + 'static {
     /// Examines the state of the cluster at the end of the run.
     ///
     /// # Errors
-    /// Something that had to happen during the run did not happen. The text describes it in one
-    /// sentence.
+    /// The run has ended without reaching a required state, for example because a member has not caught up.
+    /// The text describes the violation in one sentence.
     fn finish(&mut self, _now: Duration, _end: &View) -> Result<(), String> {
         Ok(())
     }

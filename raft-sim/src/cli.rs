@@ -41,11 +41,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const VIOLATED: u8 = 1;
 const USAGE: u8 = 2;
 
-/// Runs the command line for a state machine and a workload. `command` is what a user types before
-/// the options; the printed replay commands begin with it. Returns exit code 0 if there was no
-/// violation, 1 if there was one, and 2 if the arguments were invalid. If a range of seeds has a
-/// violation, the function writes the [`Timeline`] of the first failing seed to a file and prints
-/// its name.
+/// Runs the command line for a state machine and a workload. `command` is what a user types before the
+/// options; the printed replay commands begin with it. Returns exit code 0 if there was no violation, 1 if
+/// there was one, and 2 if the arguments were invalid. If a range of seeds has a violation, the function
+/// writes the [`Timeline`] of the first failing seed to a file and prints the file's name.
 ///
 /// ```no_run
 /// use raft_sim::registers::{ReadsAndWrites, Registers};
@@ -180,7 +179,8 @@ fn many<W: Workload>(
             let _ = writeln!(std::io::stderr(), "{done} of {total} seeds, {violations} violations");
         }
     };
-    // The summary repeats all violations, but a run that is stopped early never prints it.
+    // Prints each violation as soon as it is found. The summary lists the violations too, but is never
+    // printed if the user interrupts the program.
     let found = |bad: &SeedViolation| {
         let text = show::violation(bad, &bounds, command);
         bar.suspend(|| show::note(&text));

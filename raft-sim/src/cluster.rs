@@ -9,7 +9,7 @@
 //! - `rot.rs`: flips bits on the disks of nodes that start again.
 //! - `upgrades.rs`: chooses the version of the program at each start of a node.
 //! - `databases.rs`: decides whether the state of a node is in a database.
-//! - `own_storage.rs`: decides whether a node has a storage of the user, which is `minimal_storage.rs`.
+//! - `own_storage.rs`: decides whether a node uses a user-defined storage (`minimal_storage.rs`).
 //! - `priorities.rs`: draws priorities, and checks that the leadership follows them.
 //! - `node_tasks.rs`: tasks of the service in the process of each node.
 //! - `controls.rs`: starts the tasks of a scenario, and waits for a leader.
@@ -85,8 +85,9 @@ pub struct NodeSetup {
     /// this range. The times are virtual times, so the drift of the node's clock does not change
     /// them.
     ///
-    /// Work in the node's own task takes no time. If this range ends at 1 ms or earlier, a node learns
-    /// at half of its starts that its machine [never blocks](StateMachine::never_blocks).
+    /// If this range ends at 1 ms or less, then at half of the node's starts the simulator passes on the
+    /// state machine's claim that it [never blocks](StateMachine::never_blocks). Commands that the node then
+    /// applies in its own task take no virtual time.
     pub apply_time: Range<Duration>,
     /// Whether the node is a spare one: it starts without a configuration and waits to be added as
     /// a member.
@@ -564,9 +565,9 @@ impl<M: StateMachine> Cluster<M> {
     }
 }
 
-/// Returns a function that gets the name of a piece of blocking work and returns how long it takes.
-/// The work `apply` and `query` calls the machine, and its time is drawn from [`NodeSetup::apply_time`]. The
-/// time of all other work depends on the disk.
+/// Returns a function that gets the name of a piece of blocking work and returns how long it takes. Work
+/// named `apply` or `query` calls the state machine, so its duration is drawn from [`NodeSetup::apply_time`].
+/// The duration of disk work depends on the disk, and any other work takes no time.
 fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Random) -> WorkTime {
     let disk = node.disk.clone();
     let now = executor.clone();
@@ -581,8 +582,9 @@ fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Rando
     })
 }
 
-/// The configuration with which all nodes except the spare ones start. It contains no incarnations,
-/// because a node chooses its incarnation when it first starts. The first leader adds them.
+/// The configuration with which all nodes except the spare ones start. It contains no incarnations, because a
+/// node chooses its incarnation when it first starts. The first leader adds the incarnations to the
+/// configuration.
 fn first_members<M: StateMachine>(nodes: &BTreeMap<NodeId, Node<M>>) -> Configuration {
     let members = nodes.iter().filter(|(_, node)| !node.setup.is_spare);
     Configuration::of_members(members.map(|(id, _)| Member::new(*id, "")), [], [])

@@ -126,8 +126,8 @@ impl Disk {
         self.lock().end_life(crash);
     }
 
-    /// Interrupts the process in the middle of a change (see [`Operation::is_change`]), after
-    /// `changes` further changes. The process is killed, or the power fails. From then on, all
+    /// Lets `changes` further changes to the disk (see [`Operation::is_change`]) proceed, and interrupts the
+    /// process in the middle of the next one. The process is killed, or the power fails. From then on, all
     /// operations of the process fail, until [`Disk::end_life`] is called.
     pub fn cut_within_work(&self, changes: u32, crash: Crash) {
         self.lock().faults.cut_after = Some((changes, crash));
@@ -139,8 +139,8 @@ impl Disk {
         self.lock().faults.cut
     }
 
-    /// Makes the next `times` operations of the kind `what` fail with the error `kind`, even if the
-    /// node restarts in the meantime. With 0 `times`, the operations no longer fail.
+    /// Makes the next `times` operations of the kind `what` fail with the error `kind`, even if the node
+    /// restarts in the meantime. If `times` is 0, cancels the planned failures of this kind of operation.
     ///
     /// A failed write may have written a part of its data. A failed sync of a file makes some of
     /// the unsynced changes durable. The others stay visible but never become durable, because the
@@ -167,8 +167,8 @@ impl Disk {
         self.lock().faults.speed = speed;
     }
 
-    /// Blocks the disk until the virtual time `time`. Work that begins before that time ends after
-    /// it. `None`: the disk is not blocked.
+    /// Blocks the disk until the virtual time `time`. Disk work that begins earlier is delayed until then.
+    /// `None`: the disk is not blocked.
     pub fn set_stuck_until(&self, time: Option<Duration>) {
         self.lock().faults.stuck_until = time;
     }

@@ -27,7 +27,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// A file, and its place in the store.
+/// A local file, and the key under which it is uploaded.
 pub(super) struct Item {
     pub(super) path: PathBuf,
     pub(super) key: Key,
@@ -36,15 +36,15 @@ pub(super) struct Item {
 
 pub(super) struct Upload<'a> {
     pub(super) store: &'a dyn ObjectStore,
-    /// Completes with the name of a signal that interrupts the upload.
+    /// Completes when a signal interrupts the upload, and yields the signal's name, such as `SIGTERM`.
     pub(super) signal: Shared<BoxFuture<'static, &'static str>>,
-    /// Called with each number of further bytes that the store has confirmed.
+    /// Called each time the store confirms a part or a small file, with its size in bytes.
     pub(super) progress: &'a (dyn Fn(u64) + Sync),
 }
 
 impl Upload<'_> {
-    /// Uploads the items in order. The last item marks the backup as complete. After an error or a
-    /// signal, deletes the uploaded items, so that the same place can be used again.
+    /// Uploads the items in order. The last item marks the backup as complete. After an error or a signal,
+    /// deletes the uploaded items, so that another attempt can use the same keys.
     pub(super) async fn run(&self, items: &[Item]) -> Outcome<()> {
         for (at, item) in items.iter().enumerate() {
             if let Err(error) = self.send_file(item).await {
@@ -135,7 +135,7 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Runs `work`, but for at most `grace` after a signal.
+    /// Runs `work`. If a signal arrives, waits at most `grace` longer for `work`, and then returns an error.
     async fn until_signal<T>(
         &self,
         grace: Duration,

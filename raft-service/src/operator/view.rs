@@ -52,7 +52,7 @@ pub(super) enum Reachable {
     TlsRefusal,
     /// The node runs, but has no free connection.
     Busy,
-    /// The node runs with `--auto`, and waits for its place in a cluster.
+    /// The node runs with `--auto`, and has no data yet, because it still waits to create or join a cluster.
     NoData,
     /// A node answers, but its incarnation (the id of its data directory) differs from the one in
     /// the configuration. The node has lost its disk, so its state is ignored.
@@ -190,7 +190,8 @@ pub(super) fn in_words(configuration: &Configuration) -> String {
 /// Asks all nodes that the client knows for their status. Their answers may name members that the
 /// client does not know yet. These members are asked next, in at most three rounds altogether.
 ///
-/// Fails only if the list has no ids, and the client cannot learn them.
+/// Fails only if the client's address list has no node ids, and the client cannot learn the ids from the
+/// nodes.
 pub(super) async fn ask_all(client: &Client) -> Result<Statuses, ClientError> {
     const ROUNDS_MAX: usize = 3;
     if client.nodes().is_empty() {
@@ -219,9 +220,9 @@ pub(super) async fn ask_all(client: &Client) -> Result<Statuses, ClientError> {
 /// Returns the status of the leader of the newest term. If no such leader answered, returns the
 /// status of the most up-to-date node.
 ///
-/// The nodes may belong to separately bootstrapped clusters ([`foundings`]), whose terms cannot be
-/// compared. So this function uses only one of these groups. It prefers a group with a leader, and
-/// then the largest group.
+/// The nodes may belong to separately bootstrapped clusters ([`foundings`]), whose terms cannot be compared.
+/// So this function considers the nodes of only one such cluster. It prefers a cluster with a leader, and
+/// then the one with the most answering nodes.
 pub(super) fn freshest(statuses: &Statuses) -> Option<&Status> {
     let freshness = |status: &&Status| (status.term, status.role == Role::Leader, status.last);
     let has_leader = |group: &[&Status]| group.iter().any(|status| status.role == Role::Leader);

@@ -26,16 +26,16 @@ const PACKET_BYTES: usize = 256;
 /// The limits of a run.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Budgets {
-    /// The greatest length of a packet, in bytes. If a single command is longer, a packet with this
-    /// command or with its answer can be longer too.
+    /// The greatest length of a packet, in bytes. If a single command exceeds this limit, a packet with this
+    /// command or with its answer is allowed to exceed it too.
     pub packet_bytes_max: usize,
     /// The greatest size of a node's log on disk at the end of the run, in bytes. The limit only
     /// applies to members, and only if all faults have ended. If the snapshot image is large, the
     /// limit is its size times ([`Options::snapshot_log_ratio`] + 1), because a node does not write
     /// a large snapshot to compact a small log.
     pub log_bytes_max: u64,
-    /// A node holds the end of its log in memory. This is the greatest size of that part, in bytes.
-    /// If a single command is longer, the part can be larger too.
+    /// A node holds the end of its log in memory. This is the greatest size of that part, in bytes. The
+    /// checker adds room for the longest command, because an entry cannot be split.
     pub tail_bytes_max: u64,
     /// The greatest number of heartbeats that a leader sends to one peer within a second.
     /// Heartbeats that only announce a commit index do not count. The limit grows by one for each
@@ -94,8 +94,8 @@ impl Longest {
 }
 
 impl BudgetsChecker {
-    /// Adapts the checker to a restored cluster. Its log has the entries of an earlier run, whose sizes are
-    /// in `longest`.
+    /// Adapts the checker to a restored cluster, whose log still has entries from an earlier run. `longest`
+    /// holds the sizes of that run's longest command and configuration.
     pub(crate) fn after_restore(self, longest: Longest) -> BudgetsChecker {
         BudgetsChecker { longest, ..self }
     }
@@ -186,7 +186,7 @@ fn configuration_bytes(configuration: &Configuration) -> usize {
     members.map(|member| MEMBER_BYTES + member.address.len()).sum()
 }
 
-/// Reads and new configurations, which may each cause a round of heartbeats.
+/// Tracks reads and new configurations, because each of them can cause an extra heartbeat round.
 #[derive(Debug, Default)]
 struct Causes {
     /// The calls of all queries, except stale reads. A query stays here after its client has given
@@ -194,8 +194,7 @@ struct Causes {
     queries: BTreeSet<CallId>,
     /// The packets in which followers have asked the leader for a read index.
     sent_on: BTreeSet<ParcelId>,
-    /// For each node: the times at which a read reached it, or at which it changed the
-    /// configuration as leader.
+    /// For each node: the times at which the node received a read, or changed the configuration as leader.
     reached: BTreeMap<NodeId, VecDeque<Duration>>,
     /// The paused nodes, each with the time at which its pause began. A node handles the reads that
     /// reach it during a pause only after the pause.
@@ -272,8 +271,8 @@ impl Checker for BudgetsChecker {
             Event::Sent { packet, bytes, .. } => {
                 self.packet(packet, *bytes)?;
                 let Packet::Raft(envelope) = &**packet else { return Ok(()) };
-                // A heartbeat without a `round` only announces a commit index. Such heartbeats do
-                // not count, because the leader sends only one to each peer for each commit.
+                // A heartbeat without a `round` only announces a commit index. Such heartbeats do not count,
+                // because the leader sends only one to each peer each time its commit index advances.
                 if let Message::Heartbeat { round: Some(_), .. } = envelope.message {
                     return self.heartbeat(now, envelope.from, envelope.to, envelope.term);
                 }

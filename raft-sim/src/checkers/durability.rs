@@ -23,14 +23,14 @@ pub struct Durability {
     nodes: BTreeMap<NodeId, (Term, LogIndex)>,
     /// The terms that each node has led since its start.
     led: BTreeSet<(NodeId, Term)>,
-    /// Each node, with the last entry of each snapshot that was sent to it. A node stores a received snapshot
+    /// The snapshots sent so far, each as its receiver and its last entry. A node stores a received snapshot
     /// before it replaces its log, so such a snapshot may be ahead of the log.
     sent: BTreeSet<(NodeId, EntryId)>,
 }
 
 impl Durability {
     /// Checks the rule of early apply. A node may apply entries that are not durable on its own disk only if
-    /// it has led the term of its last durable entry.
+    /// it was the leader in the term of its last durable entry.
     fn applied(&self, view: &View, node: NodeId, applied: LogIndex) -> Result<(), String> {
         let Some(known) = view.node(node) else { return Ok(()) };
         let durable = known.stored.durable.log.last();

@@ -12,9 +12,9 @@ use raft_rsm::raft_core::LogIndex;
 use super::{Checker, View};
 use crate::event::{CallId, CallOutcome, Digest, Event, RequestKind};
 
-/// Counts how often each command was sent, answered and applied. Equal commands share their counts,
-/// so an error in one of them can be hidden by the others. The checker finds the most errors if all
-/// commands differ.
+/// Counts how often each command was sent, answered and applied. Equal commands share their counts, so one
+/// that is applied twice can go unnoticed if an equal one is never applied. The checker finds the most errors
+/// if all commands differ.
 #[derive(Debug, Default)]
 pub struct ExactlyOnce {
     commands: BTreeMap<Digest, Count>,

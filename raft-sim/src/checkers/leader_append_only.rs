@@ -13,9 +13,9 @@ use raft_rsm::transport::Packet;
 use super::{Checker, View};
 use crate::event::{EntrySummary, Event};
 
-/// Checks that a leader's log does not get shorter and that the leader does not overwrite an entry.
-/// Also checks that the leader writes entries of its own term only after the last entry that its
-/// log had when it was elected.
+/// Checks that a leader's log does not get shorter and that the leader does not overwrite an entry. Also
+/// checks that each entry of the leader's own term has a higher index than the last entry that the leader had
+/// at its election.
 #[derive(Debug, Default)]
 pub struct LeaderAppendOnly {
     leads: BTreeMap<NodeId, Lead>,

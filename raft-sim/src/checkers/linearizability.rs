@@ -25,11 +25,11 @@
 //! - *No place is searched twice* (Lowe 2017). If two places only differ in their unknown
 //!   operations, and those of the first place are a subset of those of the second, only the first
 //!   place is searched. Every continuation of the second place is also possible from the first.
-//! - *An operation that changes nothing*, such as a read or a refused write, is added at the first
-//!   state in which its answer is right. No later point is better, because the operation does not
-//!   restrict the others. If the model does not say which operations change nothing, a first search
-//!   assumes that they are those that leave the current state as it is. If the first search finds
-//!   no order, a second search works without this assumption.
+//! - *An operation that changes nothing*, such as a read or a refused write, is added at the first state in
+//!   which its answer is right. No later point is better, because the operation cannot affect other answers.
+//!   If the model does not say which operations change nothing, a first search assumes that they are those
+//!   that leave the current state as it is. If the first search finds no order, a second search works without
+//!   this assumption.
 //! - *Equal unknown operations* are interchangeable. The search lets them take effect in the order
 //!   of their calls, so only their number matters. The search tries places with few unknown
 //!   operations first.
@@ -80,15 +80,15 @@ pub enum Verdict {
     Linearizable,
     /// No order of the operations explains all answers.
     Violation(Box<Violation>),
-    /// The search reached its limit of steps before it found an answer.
+    /// The search reached its limit of steps before it could decide whether an order exists.
     Undecided(Undecided),
 }
 
 /// A search that took too long.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Undecided {
-    /// The key whose operations the search could not order, because there are too many in total or
-    /// at the same time. `None` if the operations were not separated by key.
+    /// The key whose operations the search could not order, because there are too many of them, or too many
+    /// are concurrent. `None` if the operations were not separated by key.
     pub key: Option<String>,
     /// The number of operations on this key.
     pub operations: usize,

@@ -29,9 +29,8 @@ pub struct Liveness {
     healed_at: Option<Duration>,
     /// The commit index at `healed_at`.
     healed_commit: LogIndex,
-    /// When a node last applied an entry up to `healed_commit`. A restarted node that still replays
-    /// its log may answer queries too late, which is no violation. A node that has stopped making
-    /// progress gets no such allowance.
+    /// When a node last applied an entry up to `healed_commit`. A restarted node that still replays its log
+    /// is allowed to answer queries too late. A node that has stopped making progress gets no such allowance.
     catching_up_at: Option<Duration>,
     /// Whether the cluster has had a leader since `healed_at`.
     led_since: bool,

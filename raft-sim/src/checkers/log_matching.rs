@@ -1,8 +1,9 @@
 //! Log matching: if two logs contain an entry with the same index and term, both are identical up
 //! to this entry (Raft paper, §5.3).
 //!
-//! A follower relies on this when it checks only the one entry before the new ones. Without the property, it
-//! could acknowledge a log that differs from the leader's in an earlier entry.
+//! A follower relies on this property, because it compares only the entry that precedes the new ones with its
+//! own log. Without the property, the follower could acknowledge a log that differs from the leader's in an
+//! earlier entry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

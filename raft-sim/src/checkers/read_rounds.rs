@@ -34,7 +34,7 @@ struct Leader {
     sent: Option<u64>,
     /// The latest round that each peer has answered while a read was pending.
     answered: BTreeMap<NodeId, u64>,
-    /// The pending reads by sender and context, each with the value of `sent` at its arrival.
+    /// The pending reads by sender and `context`, each with the value that `sent` had when the read arrived.
     reads: BTreeMap<(NodeId, u64), Option<u64>>,
 }
 
@@ -54,7 +54,7 @@ impl ReadRounds {
                 self.in_flight.insert(parcel, envelope.clone());
             }
             Message::ReadIndexResponse { context, outcome } => {
-                // The view may not have the leader's latest configuration yet, which can have one voter less.
+                // The leader might already use a newer configuration than `view` shows, with one voter fewer.
                 // So `needed` is the number of peers that a majority needs in that smaller configuration.
                 let voters = view.node(from).map_or(0, |node| node.configuration.voters().len());
                 let needed = voters.saturating_sub(1) / 2;

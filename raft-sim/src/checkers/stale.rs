@@ -10,7 +10,7 @@ use raft_rsm::raft_core::NodeId;
 
 use crate::model::Model;
 
-/// An answered stale read: the node that answered it, and when it was called and answered.
+/// An answered stale read: the node that served it, and the times of the call and of the answer.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct StaleRead {
     /// The node that answered.
@@ -48,8 +48,8 @@ impl StaleReads {
         }
     }
 
-    /// Checks that the versions in a node's answers about a key never decrease within one life.
-    /// Answers to overlapping reads are not compared.
+    /// Checks that the state versions (`Model::version`) in a node's answers about a key never decrease
+    /// within one life. Answers to overlapping reads are not compared.
     ///
     /// # Errors
     /// A later answer showed an older version. The text names the node, the key and both versions.

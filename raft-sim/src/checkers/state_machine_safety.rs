@@ -110,8 +110,8 @@ impl Checker for StateMachineSafety {
             {
                 Ok(())
             }
-            // The state machine has failed, or the node cannot read its log. No fault that the
-            // simulator injects may cause this stop.
+            // The state machine has failed, or the node cannot read its log. This stop is a violation,
+            // because none of the faults that the simulator injects justifies it.
             Event::Stopped {
                 node,
                 reason:

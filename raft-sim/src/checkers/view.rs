@@ -19,8 +19,8 @@ pub struct View {
     committed: BTreeMap<LogIndex, Committed>,
     /// The greatest commit index that any node has reported.
     commit: LogIndex,
-    /// Each entry up to this index is in `committed`, unless it was compacted before the view
-    /// learned of its commit.
+    /// Each entry up to this index is in `committed`, unless it was compacted before the view learned that it
+    /// was committed.
     learned: LogIndex,
 }
 

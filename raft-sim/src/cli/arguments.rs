@@ -118,7 +118,8 @@ impl Arguments {
         }
     }
 
-    /// Returns the file of `--html`. Its name is checked now, because the run can take hours.
+    /// Returns the file of `--html`. The path is checked before the simulation starts, so that a mistake does
+    /// not show up only after hours.
     pub(super) fn html(&self) -> Result<Option<&Path>, String> {
         let Some(file) = &self.html else { return Ok(None) };
         let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());

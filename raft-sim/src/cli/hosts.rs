@@ -94,11 +94,11 @@ fn replay(setup: &Setup) -> String {
     command
 }
 
-/// Runs the command, whose name is the first argument of the program.
+/// Runs `raft-sim hosts`. Expects the program's first argument to be the word `hosts`.
 pub fn run_hosts() -> ExitCode {
     let arguments = Arguments::parse_from(std::env::args_os().skip(1));
     let Arguments { seeds, trace, jobs, .. } = &arguments;
-    // A panic is reported as a violation.
+    // A panic is reported as a violation, so the default panic message is turned off.
     std::panic::set_hook(Box::new(|_| ()));
     let began = Instant::now();
     let count = seeds.end - seeds.start;

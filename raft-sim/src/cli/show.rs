@@ -26,8 +26,8 @@ pub(super) fn note(text: &str) {
 }
 
 fn print(mut to: impl Write, text: &str) {
-    // In tests, print through `println!`, which the test harness captures. Otherwise planted
-    // violations would look like real ones in the output.
+    // In tests, print through `println!`, which the test harness captures. Otherwise the violations that
+    // tests cause on purpose would look like real ones in the output.
     if cfg!(test) {
         println!("{text}");
     } else {
@@ -121,7 +121,7 @@ pub(super) fn summary(
     summary.violations.iter().for_each(|bad| line(&violation(bad, bounds, command)));
 }
 
-/// Formats a violation of one of many seeds, with the command that replays it.
+/// Formats a violation found in a range of seeds, with the command that replays the failing seed.
 pub(super) fn violation(bad: &SeedViolation, bounds: &Bounds, command: &str) -> String {
     let SeedViolation { seed, violation: Violation { checker, problem, at: _ } } = bad;
     let replay = replay(command, *seed, bounds);

@@ -23,7 +23,7 @@ use crate::executor::ProcessId;
 /// The address of a node in the list of members is this prefix, followed by the node's id.
 pub(super) const HOST: &str = "node:";
 
-/// How long a starting node waits for one answer. The value is that of the default options.
+/// How long a starting node waits for one answer from another node. This equals the library's default.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the node that has this address in the list of members.

@@ -30,7 +30,7 @@ impl Seen {
         }
     }
 
-    /// Reports how `status` differs from this earlier one.
+    /// Emits an event for each way in which `status` differs from the earlier status in `self`.
     pub(crate) fn changes(self, status: &Status, mut emit: impl FnMut(Event)) {
         let node = status.id;
         let before = self;
@@ -56,8 +56,8 @@ impl Seen {
                 changed,
             });
         }
-        // A compaction after the last entry changes only `log_bytes`. It must be reported too, or the
-        // checkers would keep the old size of the log.
+        // If the node compacts its log while no new entries arrive, only `log_bytes` changes. That change
+        // must be reported too, or the checkers would keep the old size of the log.
         if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last)
             || now.log_bytes < before.log_bytes
         {

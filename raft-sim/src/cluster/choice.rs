@@ -40,15 +40,15 @@ struct Choice {
     /// How many foreign nodes had started when the client chose its cluster. The next foreign node
     /// cancels the choice, so that the client must choose again, as if it had just started.
     holds_for: Option<u64>,
-    /// The recent rounds, by their start time. There can be several, because clients can share a
-    /// connector.
+    /// The recent rounds of `identify` calls, by their start time. There can be several, because clients can
+    /// share a connector.
     rounds: BTreeMap<Duration, Round>,
 }
 
 /// The requests that a client has sent at one moment to identify the nodes.
 #[derive(Default)]
 struct Round {
-    /// The longest wait for an answer.
+    /// The longest timeout among the requests of this round.
     wait: Duration,
     has_foreign_node: bool,
     /// How many nodes of the cluster have neither answered nor failed.
@@ -66,7 +66,8 @@ impl Round {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Lets the clients that are created from now on compare the clusters of their nodes.
+    /// Makes each client that is created from now on ask its nodes for their cluster ids, and choose one
+    /// cluster.
     pub(crate) fn compare_clusters(&self) {
         self.ports().arrivals.get_or_insert(0);
     }

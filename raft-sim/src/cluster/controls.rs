@@ -22,7 +22,7 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Starts a task outside the nodes. It goes on if the receiver of its result is dropped.
+    /// Starts a task outside the nodes. The task keeps running even if the returned receiver is dropped.
     #[doc(hidden)]
     pub fn spawn<T: Send + 'static>(
         &self,

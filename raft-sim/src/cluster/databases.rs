@@ -1,7 +1,8 @@
 //! Decides at each start of a node whether its state is in a database.
 //!
-//! The simulator provides the database, so a seed can give one to any state machine. A state
-//! machine that declares a database of its own gets one in every run, of the kind that it declares.
+//! The simulator provides the database, so any state machine can get one, depending on the seed. A state
+//! machine that declares a database of its own gets one in every run, of the declared kind (see
+//! `Databases::commit`).
 
 use std::io;
 use std::path::Path;
@@ -20,8 +21,8 @@ use crate::observed::{Database, FOLDER_FILE, Features, Folder, ObservedMachine, 
 
 const WITHOUT: &str = "program without the database";
 
-/// How long a node keeps a snapshot that an operator has requested. The node keeps it for a minute
-/// after writing it, by its own clock, so this value has a margin.
+/// How long a node keeps a snapshot that an operator has requested. The node itself counts one minute from
+/// the end of the write, on a clock that can drift, so this value adds a margin.
 const REQUESTED_KEPT: Duration = Duration::from_secs(70);
 
 /// The databases of a run.
@@ -46,8 +47,8 @@ impl Databases {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Gives the nodes databases in half of the runs. In two thirds of these runs, the databases have
-    /// commits.
+    /// Gives the nodes databases in half of the runs. In two thirds of these runs, the databases support
+    /// database commits as well as saves.
     pub(crate) fn draw_databases(&self) {
         let mut random = self.shared.random.fork("databases");
         let mut drawn = random
@@ -80,8 +81,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Returns a machine through which a starting node looks at the database in its directory. Returns
-    /// `None` if the node's program has no such database.
+    /// Returns a state machine with which a starting node inspects the database in its data directory.
+    /// Returns `None` if the node's program has no such database.
     pub(super) fn machine_to_look(
         &self,
         options: &Options,
@@ -95,7 +96,7 @@ impl<M: StateMachine> Cluster<M> {
             .then(|| self.machine_for_folder(options.core.id, disk))
     }
 
-    /// Returns a machine that only looks at the database on `disk`.
+    /// Returns a state machine that serves only to inspect the database on `disk`.
     pub(crate) fn machine_for_folder(&self, node: NodeId, disk: &Disk) -> ObservedMachine<M> {
         let shared = &self.shared;
         let listener = Arc::clone(&shared.listener);
@@ -107,8 +108,9 @@ impl<M: StateMachine> Cluster<M> {
         ObservedMachine::new(Arc::new(Mutex::new((shared.machine)())), observer).with_folder(folder)
     }
 
-    /// Draws whether the node runs an old program, which has no database. A node that offers an old version
-    /// can also be running the new program, limited by `version_max`.
+    /// Draws whether the node runs an old program, which has no database. This is drawn at random, because a
+    /// node that offers an old state machine version could equally be the new program with a low
+    /// `version_max`.
     fn is_old_program(
         &self,
         databases: Databases,
@@ -132,8 +134,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Waits until the nodes with a database have released their requested snapshots. Their logs
-    /// can grow until then.
+    /// Waits until the nodes with a database have released their requested snapshots. Until then, the logs of
+    /// these nodes can grow.
     pub(crate) async fn requested_snapshots_end(&self) {
         let until =
             || Duration::from_secs(self.shared.snapshot_kept_until_seconds.load(Ordering::Relaxed));

@@ -121,8 +121,8 @@ impl<M: StateMachine> Cluster<M> {
                 Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await.map(drop)
             };
             // The copy can detect the original only if it knows the original's address, which it takes from
-            // the configuration on its disk. So its start is a violation only if that configuration contains
-            // the node.
+            // the configuration on its disk. So it is a violation for the copy to start only if that
+            // configuration lists the original.
             let has_address =
                 status.configuration.contains(id) && status.durable == status.last.index;
             if opened.is_ok() && has_address && cluster.life(id) == life {
@@ -184,8 +184,9 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Returns the node `second` of a second founding, if the node `id` of the real cluster can reach it. The
     /// manual says that a node cannot always tell the two clusters apart. The simulator therefore connects
-    /// them only if node `id` can: it knows a committed command, its configuration names its own incarnation,
-    /// and `second` either is no member there or has a known incarnation.
+    /// them only if node `id` is able to tell them apart. For this, node `id` must know a committed command,
+    /// and its configuration must name its own incarnation. If that configuration lists `second`, it must
+    /// name an incarnation for `second` too.
     pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Endpoint> {
         let endpoint = {
             let ports = self.ports();

@@ -1,9 +1,9 @@
 //! A storage as a user writes it: it has only the required methods of [`Storage`]. So it repairs no
 //! damage, does not know its free space, and does not notice that its files were replaced.
 //!
-//! It keeps its data in a [`FileStorage`] without background work. Writes take the time of the disk.
-//! Reads return at once, because a backup waits for them within blocking work, and the simulator has only
-//! one thread.
+//! It keeps its data in a [`FileStorage`] without background work. A write takes as long as the simulated
+//! disk needs. A read returns at once, because a backup blocks its thread while it waits for a read. The
+//! simulator has only one thread, so a delayed read could never complete.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -106,7 +106,7 @@ impl Storage for MinimalStorage {
     }
 }
 
-/// Runs `work`, which never waits, as the blocking work `name` of a node.
+/// Runs `work` as blocking work with the given `name`. The future must complete at its first poll.
 async fn on_disk<T: Send + 'static>(
     runtime: &dyn Runtime,
     name: &str,

@@ -34,8 +34,9 @@ impl<M: StateMachine> Cluster<M> {
         tasks.iter().for_each(|task| self.spawn_on(id, task));
     }
 
-    /// Reports a linearizable query at node `at`, after a step of a task of that node. The step may have
-    /// begun a query or a confirmation, so the checkers must allow one more round of heartbeats.
+    /// Reports a linearizable query at node `at`, after each step of one of the service's tasks on that node.
+    /// The step might have begun a query or called `Leadership::confirm`, so the checkers must allow one more
+    /// heartbeat round.
     pub(super) fn node_task_ran(&self, at: NodeId) {
         let call = self.network().local_call();
         let kind = RequestKind::Query(Consistency::Linearizable);
@@ -43,8 +44,8 @@ impl<M: StateMachine> Cluster<M> {
         self.emit(Event::RequestArrived { call, at });
     }
 
-    /// Drops the registered tasks. A task can hold a clone of the cluster, which would otherwise never be
-    /// freed.
+    /// Drops the registered tasks. A task can hold a clone of the cluster, and this reference cycle would
+    /// keep the cluster from being freed.
     pub(crate) fn forget_node_tasks(&self) {
         self.node_tasks().clear();
     }

@@ -76,15 +76,14 @@ impl<M: StateMachine> Cluster<M> {
         node.life.as_ref().map(|_| node.lives)
     }
 
-    /// Marks the node's next leadership transfers as requested by the operator, for
-    /// `Event::HandingOver`.
+    /// Makes `Event::HandingOver` report the node's next leadership transfers as requested by the operator.
     pub(crate) fn mark_transfer_requested(&self, id: NodeId) {
         if let Some(life) = self.nodes().get_mut(&id).and_then(|node| node.life.as_mut()) {
             life.is_to_hand_over = true;
         }
     }
 
-    /// Marks the node's next leadership transfers as its own decision, for `Event::HandingOver`.
+    /// Makes `Event::HandingOver` report the node's next leadership transfers as the node's own decision.
     pub(crate) fn clear_transfer_requested(&self, id: NodeId) {
         if let Some(life) = self.nodes().get_mut(&id).and_then(|node| node.life.as_mut()) {
             life.is_to_hand_over = false;

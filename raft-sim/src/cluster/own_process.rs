@@ -57,7 +57,7 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Hands `command` to a node, which forwards it to the leader, for the examples' workloads.
+    /// Hands `command` to a node, which forwards it to the leader. The examples' workloads use this method.
     #[doc(hidden)]
     pub async fn forward_with_key(
         &self,

@@ -1,5 +1,5 @@
-//! Decides at each start of a node whether it has a storage of its own, as with
-//! `ServeOptions::own_storage`. `minimal_storage.rs` has that storage.
+//! Decides at each start of a node whether the node uses a user-defined storage (an "own storage"), as with
+//! `ServeOptions::own_storage`. `minimal_storage.rs` implements that storage.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::disk::Disk;
 /// The share of the runs in which nodes may have their own storage.
 const SHARE: f64 = 0.25;
 
-/// The file that names the owner of such a storage.
+/// The file that records which node a user-defined storage belongs to.
 pub(super) const OWNER: &str = "own-storage";
 
-/// The name under which a report counts such a run.
+/// The name under which a report counts the runs with a user-defined storage.
 pub(super) const COUNTED_AS: &str = "runs with storages of the user";
 
 #[derive(Copy, Clone)]
@@ -30,7 +30,7 @@ enum Since {
     Never,
     FirstStart,
     /// At some restart, the node moves its data from the library's files into its own storage. If a crash
-    /// interrupts the move, the node may use the files again.
+    /// interrupts the move, the node might go back to the library's files at its next start.
     SomeRestart,
 }
 

@@ -58,8 +58,8 @@ struct NodeTransport<M: StateMachine> {
 struct NodeConnector<M: StateMachine> {
     cluster: Cluster<M>,
     id: NodeId,
-    /// Whether the node uses this connector to check its start. If so, the answers are recorded for
-    /// `witnesses.rs`.
+    /// Whether the node uses this connector at its start, to ask the other nodes for their status. If so, the
+    /// answers are recorded for `witnesses.rs`.
     checks_start: bool,
     inner: Arc<dyn Connector>,
 }
@@ -181,8 +181,7 @@ impl<M: StateMachine> Connector for NodeConnector<M> {
             None if is_apart => Err(unreachable(to)),
             None => self.inner.call(to, request, wait).await,
         };
-        // The code below concerns only the calls with which a node checks its start, and not forwarded
-        // commands.
+        // The code below concerns only the status requests of a starting node, and not forwarded commands.
         if is_forwarded {
             return result;
         }

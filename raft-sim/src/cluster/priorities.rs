@@ -17,12 +17,12 @@ const SHARE: f64 = 0.25;
 const CHANGE_CHANCE: f64 = 0.25;
 
 /// The number of election timeouts within which the leadership must settle. A leader that the operator has
-/// chosen keeps its role for 120 timeouts. Each hand-over to a higher priority then takes at most 194. There
-/// are three priorities, so two hand-overs can follow each other.
+/// chosen keeps its role for 120 timeouts. Each hand-over to a voter with a higher priority then takes at
+/// most 194 timeouts. There are three priorities, so two hand-overs can follow each other.
 const SETTLED_WITHIN_TIMEOUTS: u32 = 600;
 
-/// For how many election timeouts the leader must then keep its role. This is twice the time that a first
-/// hand-over would take, so a needless one is noticed.
+/// For how many election timeouts the leader must keep its role once the leadership has settled. This is
+/// twice the time that a first hand-over would take, so the check notices a needless hand-over.
 const STAYS_TIMEOUTS: u32 = 16;
 
 #[derive(Default)]
@@ -51,8 +51,9 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Reports the start of a transfer. The status does not show the reason, so each transfer that
-    /// a leader begins by itself to a higher priority counts as a hand-over by priority.
+    /// Reports the start of a leadership transfer. The status does not show the reason. So the transfer
+    /// counts as a hand-over by priority if the operator did not ask for it, and the target has a higher
+    /// priority than the leader.
     pub(super) fn emit_transfer(&self, leader: &Status, to: NodeId, was_asked: bool) {
         self.priorities().transfers += 1;
         let node = leader.id;
@@ -66,8 +67,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Waits until a voter with the highest priority leads and stays. Call it after all faults have
-    /// ended. The priorities no longer change from then on.
+    /// Waits until a voter with the highest priority is the leader and keeps that role. Call it after all
+    /// faults have ended. The priorities no longer change from then on.
     pub(crate) async fn settle_leadership(&self) {
         self.priorities().are_drawn = false;
         if !self.has_priorities() {

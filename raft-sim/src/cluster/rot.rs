@@ -1,8 +1,8 @@
 //! Flips a bit on the disk of a node that is about to start again.
 //!
-//! The node either repairs the damage with the data of other nodes, or refuses to start. After a
-//! refusal, the simulator restores the bit, and the checkers expect the node to have all its data.
-//! So a bit can flip in a cluster of any size, and during any other fault.
+//! The node either repairs the damage with the data of other nodes, or refuses to start. After a refusal, the
+//! simulator restores the bit, and the checkers expect the node to have all its data. No data is lost either
+//! way, so it is safe to flip a bit in a cluster of any size, and during other faults.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;

@@ -22,17 +22,17 @@ pub(super) struct Versions {
     offered: u32,
     /// The version that the running node offers.
     now: u32,
-    /// Whether the node was not a member when a version came into force. The cluster did not wait
-    /// for this node, so the node may be too old when it becomes a member.
+    /// Whether the node was outside the configuration when a state machine version came into force. The
+    /// cluster did not wait for this node, so the node may be too old when it becomes a member.
     was_outside: bool,
     /// Set while the node joins: the leader's last index when its configuration first listed the node. It is
     /// cleared when the leader has applied that index. Until then, an earlier entry may still put a version
     /// in force that the node lacks.
     joins_at: Option<LogIndex>,
-    /// Whether the leader has listed the node in its latest status.
+    /// Whether the configuration in the leader's latest status contains the node.
     is_listed: bool,
-    /// A version that the node will offer at its next start by mistake: a later one is already in
-    /// force.
+    /// An outdated version that the node will offer at its next start, although a later version is already in
+    /// force. This simulates an operator's mistake.
     mistaken: Option<u32>,
 }
 
@@ -93,7 +93,7 @@ impl<M: StateMachine> Node<M> {
     /// any node has reported as being in force. A program that lacks this version can no longer
     /// start.
     ///
-    /// Without a limit in its options, the node always runs the newest program.
+    /// If the node's options do not set `version_max`, the node always runs the newest program.
     pub(super) fn install(&mut self, random: &mut Random, in_force: u32) {
         let newest = M::version();
         let limit = &mut self.setup.options.version_max;

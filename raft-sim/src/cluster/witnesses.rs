@@ -13,8 +13,9 @@ use raft_rsm::transport::Packet;
 
 use super::Cluster;
 
-/// For how many election timeouts the simulator relies on the node's vote limit. The node itself
-/// respects the uncommitted entries of its peers for four timeouts, but its clock can be fast.
+/// For how many election timeouts the simulator relies on the node's vote limit. The node's vote limit covers
+/// the uncommitted entries of its peers for four timeouts, but this value is lower because the node's clock
+/// can be fast.
 const CAREFUL_TIMEOUTS: u32 = 3;
 
 /// How long the simulator relies on the node to wait for answers. The node itself waits for a
@@ -24,8 +25,8 @@ const WAITS_FOR: Duration = Duration::from_millis(800);
 /// The other members, which may know what the watched node has forgotten, and their answers so far.
 pub(super) struct Witnesses {
     members: BTreeSet<NodeId>,
-    /// Whether the node may believe that it is the only voter. It can then do harm without sending
-    /// a packet, so the operator must stop it while it still waits for answers.
+    /// Whether the node might believe that it is the only voter. It can then do harm without sending a
+    /// packet, so the operator must stop it while it still waits for answers.
     pub(super) may_lead_alone: bool,
     /// When the node began to accept connections. `None` before that.
     started_at: Option<Duration>,

@@ -1,8 +1,8 @@
 //! The file in which a state machine keeps its database.
 //!
-//! The file is in the data directory, so it is copied and lost with that directory. The simulator
-//! does not test the engine of a database: each change of the file is atomic. But a change can fail,
-//! a crash can interrupt it, and a power loss can undo a commit.
+//! The file is in the data directory, so it is copied and lost with that directory. The simulator does not
+//! test the engine of a database: each change of the file is atomic. But a change can fail, a crash can
+//! interrupt it, and a power loss can undo a database commit.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,8 @@ use crate::disk::directory::{NameChange, Node};
 use crate::disk::faults::{Course, cut_off};
 use crate::disk::{Disk, Inode, Operation, State, split};
 
-/// The probability that the operating system writes a commit to the disk before the next one.
+/// The probability that a database commit becomes durable without a sync, because the operating system writes
+/// it back before the next database commit.
 const WRITTEN_BACK: f64 = 0.3;
 
 /// The open file of a database.

@@ -83,7 +83,8 @@ pub(super) struct Faults {
     pub(super) capacity_bytes: Option<u64>,
     /// See [`Disk::hide_names`](super::Disk::hide_names).
     pub(super) names_are_hidden: bool,
-    /// Whether the running process writes to files that copies have replaced.
+    /// Whether an operator has replaced the files with copies, while the running process still writes to the
+    /// originals.
     pub(super) files_are_replaced: bool,
     pub(super) speed: Speed,
     pub(super) stuck_until: Option<Duration>,

@@ -8,14 +8,14 @@ pub(super) struct Inode {
     bytes: Vec<u8>,
     /// For each change that is not durable, the data that undoes it. The oldest change comes first.
     pending: Vec<Undo>,
-    /// The durable bytes. Usually `None`, because undoing the `pending` changes in `bytes` gives
-    /// them. That no longer works after a failed sync, when some changes stay visible but never
-    /// become durable.
+    /// The durable bytes. Usually `None`, because the durable bytes can be computed by undoing the `pending`
+    /// changes in `bytes`. That computation no longer works after a failed sync, when some changes stay
+    /// visible but never become durable.
     durable: Option<Vec<u8>>,
     /// How many changes each recent sync falsely reported as durable, the oldest sync first.
     /// Together, these are the oldest changes in `pending`.
     acknowledged: VecDeque<usize>,
-    /// Whether the file was synced before.
+    /// Whether the file has been synced at least once.
     pub(super) was_synced: bool,
     /// How many times the file is open.
     pub(super) handles: u32,
@@ -188,7 +188,7 @@ impl Inode {
         self.bytes[byte] ^= 1 << bit;
     }
 
-    /// Zeroes up to `length` bytes, without a trace among the pending changes.
+    /// Zeroes up to `length` bytes. This is not recorded in `pending`, so a power loss does not undo it.
     pub(super) fn zero(&mut self, start: usize, length: usize) {
         self.bytes.iter_mut().skip(start).take(length).for_each(|byte| *byte = 0);
     }

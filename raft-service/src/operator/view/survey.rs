@@ -35,8 +35,8 @@ pub(crate) struct Survey {
     pub(crate) cluster: Option<ClusterId>,
     /// The statuses of the nodes of `cluster`.
     pub(crate) statuses: Statuses,
-    /// For each listed address that answers: its listed id, or else the id in its answer, the address,
-    /// and the identity of the node there. Sorted by the id.
+    /// The id, address and identity of each node that answers at an address in `--cluster`, sorted by id. The
+    /// id is the one in `--cluster`, or the node's own if `--cluster` has no ids.
     found: Vec<(NodeId, String, Identity)>,
     /// The addresses without a listed id that do not answer, with the reason.
     silent: Vec<(String, ClientError)>,

@@ -32,15 +32,15 @@ pub(super) enum Found {
     },
 }
 
-/// Which operations the search adds to the order early. It adds them as soon as their answers are
-/// right in the current state, without waiting until it reaches these answers.
+/// Which operations the search adds to the order early. Such an operation is added as soon as its recorded
+/// answer is right in the current state, even if the answer comes later in the timeline.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum AtOnce {
     /// Each operation that leaves the current state unchanged. The search can then miss an order,
     /// because the same operation might change the state at a later place in the order.
     Any,
-    /// Only operations that change no state at all, according to the model. The search then misses
-    /// no order.
+    /// Only operations that, according to the model, leave every possible state unchanged. The search then
+    /// misses no order.
     Sure,
 }
 
@@ -70,7 +70,8 @@ pub(super) struct Prefix {
     pub(super) state: StateId,
     /// The operations that are in the order although their answers come after `position`.
     pub(super) early: SetId,
-    /// For each kind of operation: how many operations of unknown outcome are in the order.
+    /// For each kind in `Timeline::unknown` (a group of equal operations of unknown outcome): how many of its
+    /// operations are in the order.
     used: CountsId,
     /// The total number of operations of unknown outcome in the order.
     pub(super) used_count: u32,
@@ -105,8 +106,8 @@ enum Stage {
 struct Task {
     position: u32,
     used_count: Reverse<u32>,
-    /// The number of operations that the task puts between the last explained answer and the next one, except
-    /// for an unknown operation that makes the next answer right.
+    /// The number of operations that the task puts between the last explained answer and the next one. An
+    /// unknown operation that makes the next answer right is not counted.
     detour: Reverse<u32>,
     /// The order of creation. Among otherwise equal tasks, the oldest comes first.
     number: Reverse<u64>,
@@ -260,7 +261,7 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         self.steps + (self.sets.len() + self.counts.len()) as u64
     }
 
-    /// Fills `pending`. Returns false if that alone reaches the limit of steps.
+    /// Fills `pending`. Returns false if this preparation already exceeds the limit of steps.
     fn list_pending(&mut self) -> bool {
         let mut pending = SetId::default();
         for (called, answer) in self.timeline.called.iter().zip(&self.timeline.answers) {
@@ -371,9 +372,9 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         false
     }
 
-    /// Extends a prefix while there is no choice, and then queues it. It adds the operations of
-    /// `may_fit` that keep the state, and skips the answers whose operation is already in the order.
-    /// Returns true if the order is complete.
+    /// Extends a prefix as far as possible without branching, and then queues the prefix for the search. To
+    /// extend it, this method adds the operations selected by `may_fit` that leave the state unchanged, and
+    /// skips the answers whose operation is already in the order. Returns true if the order is complete.
     fn enter(&mut self, mut prefix: Prefix, mut may_fit: Fits) -> bool {
         loop {
             if prefix.position as usize == self.timeline.answers.len() {
@@ -480,8 +481,8 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
 /// leaves the state unchanged.
 #[derive(Copy, Clone)]
 enum Fits {
-    /// All called operations that are not in the order yet. The state is new, so none of them was
-    /// tried in it.
+    /// All called operations that are not in the order yet. The state has just changed, so none of these
+    /// operations has been tried in the new state.
     All,
     /// The operations called since the previous answer. The state has not changed since then, so
     /// all earlier operations were already tried in this state.

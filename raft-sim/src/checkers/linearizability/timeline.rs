@@ -10,9 +10,9 @@ use crate::model::Model;
 
 pub(super) type OperationOf<M> = Operation<<M as Model>::Input, <M as Model>::Output>;
 
-/// The operations of one partition. The search goes through their answers in the order of their
-/// times. A *position* is an index in this order. Position 2, for example, is the time when the
-/// first two answers have reached their clients and the third has not.
+/// The operations of one partition. The search goes through the answers in chronological order. A *position*
+/// is an index in this order. Position 2, for example, is the time when the first two answers have reached
+/// their clients and the third has not.
 pub(super) struct Timeline<'h, M: Model> {
     /// The answered operations in the order of their calls. All other lists and the search refer to
     /// them by their indexes here.
@@ -25,8 +25,8 @@ pub(super) struct Timeline<'h, M: Model> {
     /// The operations of unknown outcome in groups of equal operations. These groups are called
     /// kinds, and are sorted by their first call.
     pub(super) unknown: Vec<Unknown<'h, M>>,
-    /// For each [`Model::mark`]: the kinds of unknown operations that can change only states with
-    /// this mark, as indexes into `unknown`.
+    /// For each [`Model::mark`] (a number that distinguishes states): the kinds of unknown operations that
+    /// can change only states with this mark, as indexes into `unknown`.
     marked: BTreeMap<u64, Vec<u32>>,
     /// The kinds of unknown operations that may change any state, as indexes into `unknown`.
     unmarked: Vec<u32>,

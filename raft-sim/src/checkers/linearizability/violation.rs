@@ -30,10 +30,10 @@ pub struct Violation {
     pub misfit: Shown,
     /// The number of earlier answers, all of which are explained.
     pub explained: usize,
-    /// The last operations that changed the state, in one of the orders that explain the earlier
-    /// answers.
+    /// The last operations that changed the state. They are taken from one of the orders that explain the
+    /// earlier answers.
     pub changes: Vec<Shown>,
-    /// The states after the orders that explain the earlier answers, at most four. The most likely
+    /// Up to four states, each the result of an order that explains the earlier answers. The most likely
     /// state comes first.
     pub states: Vec<Reached>,
     /// The number of further states, which are not in `states`.
@@ -143,9 +143,9 @@ impl Violation {
     }
 }
 
-/// Returns the state after the operations of a prefix (the first part of a possible order of the
-/// operations). Runs the operations again with their real inputs, because the search may have
-/// replaced these by equivalent ones ([`Model::stand_ins`]).
+/// Returns the state after the operations of a prefix (the first part of a possible order of the operations).
+/// Runs the operations again with their real inputs, because the search may have used equivalent inputs in
+/// their place ([`Model::stand_ins`]).
 fn state_of<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> M::State {
     let Search { model, .. } = search;
     let moves: Vec<_> = search.moves(prefix).collect();
@@ -156,8 +156,8 @@ fn state_of<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> M::State {
     replayed.unwrap_or_else(|| search.state(prefix.state).clone())
 }
 
-/// Returns the last operations of a prefix (the first part of a possible order of the operations)
-/// that changed the state.
+/// Returns the last state-changing operations of a prefix (the first part of a possible order of the
+/// operations).
 fn changes<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> Vec<Shown> {
     let mut after = prefix.state;
     let changes = search.moves(prefix).filter_map(|(before, by)| {

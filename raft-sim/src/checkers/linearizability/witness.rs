@@ -24,8 +24,8 @@ pub struct Applications {
     applications: Vec<Application>,
     /// The greatest index that a node has applied.
     last: LogIndex,
-    /// The number of calls and ends of operations so far. A history counts the same way: see
-    /// [`Instant::sequence`].
+    /// How many times an operation has been called or has ended so far. A history numbers its events in the
+    /// same way: see [`Instant::sequence`].
     sequence: u64,
 }
 
@@ -100,9 +100,9 @@ pub(super) fn is_linearization<M: Model>(
         .all(|(operation, is_placed)| is_placed || operation.answer().is_none())
 }
 
-/// Guesses an order of `operations` that explains all answers: the commands as they were applied,
-/// with each read where it fits. `operations` are sorted by call. Returns `None` if a read fits
-/// nowhere.
+/// Guesses an order of `operations` that explains all answers: the commands in the order of the log, with
+/// each read inserted at a point where its answer is right. `operations` must be sorted by call time. Returns
+/// `None` if there is no such point for a read.
 pub(super) fn find<M: Model>(
     model: &M,
     operations: &[&OperationOf<M>],
@@ -111,7 +111,7 @@ pub(super) fn find<M: Model>(
     Commands::find(model, operations, applications).with_reads(model, operations)
 }
 
-/// The operations to which the applied commands belong.
+/// The applied commands, each matched with the client operation that sent it.
 struct Commands<S> {
     /// The indexes of the operations, in the order of the log.
     order: Vec<usize>,
@@ -126,12 +126,12 @@ impl<S> Commands<S> {
     /// was answered first. If no candidate has such an answer, `find` takes a candidate of unknown
     /// outcome.
     ///
-    /// This choice assigns all answered operations if any choice can. Proof by exchange: compare it
-    /// with another choice that assigns all of them, at the first command where the two differ. The
-    /// operation that `find` takes here was answered, so the other choice assigns it to a later
-    /// command. Exchange the two operations in the other choice. This is possible because both were
-    /// called by now, both have the same answer, and the exchanged one is unknown or answered
-    /// later. The result still assigns all answered operations.
+    /// This choice assigns all answered operations if any choice can. Proof by exchange: compare it with
+    /// another choice that assigns all of them, at the first command where the two differ. The operation that
+    /// `find` takes here was answered, so the other choice assigns it to a later command. Exchange the two
+    /// operations in the other choice. This is possible because both were called by now, both have the same
+    /// answer, and the operation that moves to the later command is unknown or was answered later. The result
+    /// still assigns all answered operations.
     fn find<M: Model<State = S>>(
         model: &M,
         operations: &[&OperationOf<M>],

@@ -16,8 +16,8 @@ pub(crate) const SLOW_CATCH_UP: &str = "catch-up on a slow link";
 /// The rate of the slowest link: 250 kbit/s.
 pub(crate) const SLOW_LINK_BYTES_PER_SECOND_MIN: u64 = 31_250;
 
-/// How long a heartbeat may wait behind the data of a full send window. The checker adds the time that the
-/// link needs for two of the longest commands.
+/// How long a heartbeat is allowed to wait behind the data of a full send window. The checker adds twice the
+/// time that the link needs to carry the longest command.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
@@ -27,7 +27,8 @@ pub(super) struct SlowCatchUp {
     request_bytes_max: u64,
     /// The heartbeats in flight, each with its receiver and the time of its departure.
     heartbeats: BTreeMap<ParcelId, (NodeId, Duration)>,
-    /// The chunks in flight, each with its receiver, transfer and offset.
+    /// The snapshot chunks in flight, each with its receiver, the ID of its snapshot transfer, and its
+    /// offset.
     chunks: BTreeMap<ParcelId, (NodeId, u64, u64)>,
     /// The nodes that have answered a heartbeat during the catch-up.
     followers: BTreeSet<NodeId>,
