@@ -37,8 +37,8 @@ pub struct CallId(pub u64);
 /// a client.
 pub const OWN_PROCESS: u64 = u64::MAX;
 
-/// The id in an [`Event::RequestArrived`] that stands for a read by the node's own process. It has no
-/// other events.
+/// The id in an [`Event::RequestArrived`] that stands for a read by the node's own process. No other kind of
+/// event is reported for such a read.
 pub(crate) const OWN_READ: CallId = CallId(u64::MAX);
 
 /// The outcome in [`Event::OperationEnded`] of an operation that has no effect.
@@ -237,9 +237,9 @@ pub enum Event {
         /// The node.
         node: NodeId,
     },
-    /// A node that had lost its disk has its earlier role back: it is a voter or a learner again,
-    /// with the incarnation of its new data directory. The event is also reported if the node is no
-    /// longer a member.
+    /// A node that had lost its disk has its earlier role back: it is a voter or a learner again, with the
+    /// incarnation of its new data directory. If the node has been removed from the cluster in the meantime,
+    /// the event is reported all the same.
     Readmitted {
         /// The node.
         node: NodeId,
@@ -408,7 +408,8 @@ pub enum Event {
     OldCopy {
         /// The node.
         node: NodeId,
-        /// Whether the disk was rolled back. If so, the node is not running.
+        /// True if the disk was rolled back, in which case the node is not running. False if the disk was
+        /// copied.
         is_restored: bool,
     },
 }

@@ -136,14 +136,15 @@ impl Executor {
         Executor { shared: Arc::new(Shared { state: Mutex::new(state), ready: Arc::default() }) }
     }
 
-    /// Returns the virtual time. It is also called true time, because the clock of a process can
-    /// run faster or slower.
+    /// Returns the virtual time. It is also called true time, in contrast to the time on a process's own
+    /// clock, which can run faster or slower.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.lock().now
     }
 
-    /// Lets the current step take `time`. No other task runs meanwhile, so timers may fire late.
+    /// Advances the virtual time by `time`, as if the current step took that long. No other task runs
+    /// meanwhile, so timers may fire late.
     pub(crate) fn stall(&self, time: Duration) {
         let mut state = self.lock();
         state.now = state.now.saturating_add(time);

@@ -40,9 +40,9 @@ pub struct Faults {
     pub failing_disks: bool,
     /// Clocks run faster or slower than true time, by at most this many millionths.
     pub clock_drift_ppm: u32,
-    /// A bit flips on the disk of a node before the node starts again, so this fault needs another
-    /// one that stops nodes. The node repairs its data, one node at a time. If it refuses to start
-    /// instead, the simulator restores the bit.
+    /// A bit flips on the disk of a node before the node starts again, so this fault occurs only together
+    /// with a fault that stops nodes. Only one node is damaged at a time, and that node repairs its data. If
+    /// the node refuses to start instead, the simulator restores the bit.
     pub bit_rot: bool,
     /// A node restarts from an old copy of its disk, one node at a time. The node runs with
     /// `verify_start` in the cases in which the manual requires it.
@@ -72,9 +72,9 @@ pub struct Faults {
     pub slow_links: bool,
 }
 
-/// The names of most kinds of faults, as users type them on the command line. Programs may depend
-/// on the length of this array, so it does not grow. [`Faults::names`] also returns the newer
-/// kinds.
+/// The names of most kinds of faults, as users type them on the command line. New kinds are not added here,
+/// because users' code might depend on the length of this array. Call [`Faults::names`] on [`Faults::all`]
+/// for the complete list.
 pub const KINDS: [&str; 12] = [
     "kills",
     "power-losses",

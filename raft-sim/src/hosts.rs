@@ -64,7 +64,7 @@ use crate::runtime::{Clock, ProcessRuntime, WorkTime};
 /// notices.
 pub const BEATS: GroupId = GroupId(u64::MAX);
 
-/// A machine may panic with this text. Any other panic is a violation.
+/// The message of a panic that a test deliberately causes in a state machine. Any other panic is a violation.
 pub const PLANNED_PANIC: &str = "a planned panic";
 
 /// The simulated network treats a host that calls another host as a client. The number of this client is this
@@ -93,7 +93,8 @@ pub struct World {
     backups: Arc<dyn FileSystem>,
     /// The current process of each host. A host that has crashed has no entry.
     lives: Mutex<BTreeMap<NodeId, Life>>,
-    /// Whether a starting host may draw the old program, which offers only version 1 of its machines.
+    /// Whether a starting host can be chosen at random to run the old program, which offers only version 1 of
+    /// its state machines.
     allows_old_versions: AtomicBool,
     /// The hosts that need a restart when the current faults end.
     restarts: Mutex<BTreeSet<NodeId>>,
@@ -102,12 +103,12 @@ pub struct World {
     /// The hosts in `verifying` that no longer need that option, because [`World::check`] has succeeded since
     /// their start on an old copy.
     verified: Mutex<BTreeSet<NodeId>>,
-    /// The hosts that have lost data in a run without healing. They may lack replicas until an operator
-    /// places the groups again.
+    /// The hosts that have lost data in a run without healing. The checks accept that these hosts lack
+    /// replicas, because only an operator can bring the replicas back, by placing the groups again.
     lost_replicas: Mutex<BTreeSet<NodeId>>,
     /// The hosts that have lost data at some time.
     victims: Mutex<BTreeSet<NodeId>>,
-    /// The only host that may lose data at present: see `losses.rs`.
+    /// The only host that is currently allowed to lose data: see `losses.rs`.
     unreliable: Mutex<Option<NodeId>>,
     /// The capacity in bytes of each disk that stays limited after [`World::heal`].
     capacities: Mutex<BTreeMap<NodeId, u64>>,
@@ -339,7 +340,7 @@ impl World {
         self.start(id);
     }
 
-    /// Sets a filter for all further packets. `passes` may change a packet, and returns whether it is sent.
+    /// Sets a filter for all further packets. `passes` can modify a packet, and returns false to drop it.
     pub fn filter_packets(
         &self,
         passes: impl FnMut(GroupId, &mut Packet) -> bool + Send + 'static,

@@ -49,24 +49,24 @@ pub trait Model: Send + Sync + 'static {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// Hint: whether an operation with this answer, or with an unknown answer, can change *any*
-    /// state. Return `false` for reads and refusals. The checker looks for an order of all
-    /// operations that explains the answers. It puts an operation that changes nothing at the first
-    /// place where its answer is correct, and tries no other place.
+    /// Hint: whether an operation with this answer, or with an unknown answer, can change at least one state.
+    /// Return `false` for reads and refusals. The checker looks for an order of all operations that explains
+    /// the answers. If an operation changes nothing, the checker puts it at the first place where the
+    /// operation's answer is correct, and tries no other place.
     fn may_change(&self, _input: &Self::Input, _output: Option<&Self::Output>) -> bool {
         true
     }
 
-    /// A hint for [`Model::changes_only_at`]. Returns a number that distinguishes states, such as a
-    /// version.
+    /// A hint for [`Model::changes_only_at`]. Returns a number that distinguishes states, such as the version
+    /// of a key in a versioned store.
     fn mark(&self, _state: &Self::State) -> u64 {
         0
     }
 
-    /// Hint for an operation with an unknown outcome. Returns the [`Model::mark`] that a state must
-    /// have for this operation to change it. An example is a write that names the version that it
-    /// replaces. The checker then tries the operation only in these states, which saves much time
-    /// if thousands of outcomes are unknown. `None`: the operation can change any state.
+    /// Hint for an operation with an unknown outcome. Returns the [`Model::mark`] that a state must have for
+    /// this operation to change it. An example is a conditional write, which takes effect only if its key has
+    /// a given version. The checker then tries the operation only in these states, which saves much time if
+    /// thousands of outcomes are unknown. `None`: the operation can change any state.
     fn changes_only_at(&self, _input: &Self::Input) -> Option<u64> {
         None
     }
@@ -91,9 +91,9 @@ pub trait Model: Send + Sync + 'static {
         None
     }
 
-    /// Returns the version of the state that an answer shows. A later state must never have a lower
-    /// version. The checker of stale reads uses it: a running replica must not return an older
-    /// version than before. `None`: the answer shows no version.
+    /// Returns the version of the data that an answer shows, such as the version of a key. A later state must
+    /// never have a lower version. The checker of stale reads uses the result: a running replica must not
+    /// return an older version than before. `None`: the answer shows no version.
     fn version(&self, _input: &Self::Input, _output: &Self::Output) -> Option<u64> {
         None
     }

@@ -14,7 +14,7 @@ pub(crate) enum TaskKind {
     Start,
     /// A task of the service, in the process of a node.
     Service,
-    /// The simulator's delivery of something from the network to a process.
+    /// The simulator's delivery of a packet, a request or the notice of a closed connection to a process.
     Delivery,
     /// The library's driver of a replica.
     Driver,

@@ -331,8 +331,8 @@ impl<M: StateMachine> Nemesis<M> {
         }
     }
 
-    /// Gives the network the conditions of the latest network fault that is still active. Without
-    /// such a fault, it gets the conditions of the plan.
+    /// Gives the network the conditions of the latest network fault that is still active. Without such a
+    /// fault, the network gets the plan's baseline conditions.
     fn set_conditions(&self) {
         let last = self.active().conditions.last().map(|(_, conditions)| conditions.clone());
         self.cluster.network().set_conditions(last.unwrap_or_else(|| self.baseline.clone()));

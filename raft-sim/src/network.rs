@@ -399,9 +399,9 @@ impl Network {
         current.endpoint.clone()
     }
 
-    /// Calls `take` to deliver something to a process, in a separate step of the executor. A paused
-    /// process gets the delivery after it resumes, and a dead process never does. Deliveries keep
-    /// their order.
+    /// Runs `take` in `process`, in a separate step of the executor. `take` hands the process a packet, a
+    /// request or the notice of a closed connection. A paused process gets the delivery after it resumes, and
+    /// a dead process never does. Deliveries keep their order.
     fn deliver_to(&self, process: ProcessId, take: impl FnOnce() + Send + 'static) {
         self.shared.executor.work_after(process, DELIVERY_TASK, Duration::ZERO, Box::new(take));
     }
@@ -423,8 +423,9 @@ impl Network {
         let Some(entry) = state.nodes.get_mut(&node) else { return };
         let is_meant = |current: &mut Life| life.is_none_or(|life| life == current.id);
         let ended = entry.life.take_if(is_meant);
-        // Even without a life to end, the state changes if the machine had lost power. A process that is
-        // killed before it accepts connections shows that its machine has power again.
+        // A process can be killed before it has got its transport, so there is no life to end. If the machine
+        // had lost power earlier, `absence` must still change, because that process shows that the machine
+        // has power again.
         let has_power_again = life.is_none() && matches!(entry.absence, Absence::Silent);
         if ended.is_none() && !has_power_again {
             return;

@@ -4,7 +4,8 @@
 //! - `machine.rs`, `storage.rs`: the wrappers.
 //! - `ledger.rs`: the log entries that the state machines have received.
 //! - `database.rs`: keeps the saved state of a state machine on the simulated disk.
-//! - `folder.rs`: the same for a state machine that commits, in the folder that its node provides.
+//! - `folder.rs`: the same for a state machine that makes database commits, in the folder that its node
+//!   provides.
 
 mod database;
 mod folder;

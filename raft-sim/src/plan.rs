@@ -24,8 +24,8 @@ pub const NODES_MAX: usize = 9;
 /// The number of spare nodes, which membership changes can add as members.
 pub const SPARES: usize = 2;
 
-/// The maximum duration of the faults. All faults are drawn before the run, so a longer run would
-/// need more memory.
+/// The maximum duration of the faults. The limit bounds the memory of a plan, because all faults are drawn
+/// before the run.
 pub const DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The limits within which a seed's plan is drawn. If a number is `None`, the seed decides it.

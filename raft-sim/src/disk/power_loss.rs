@@ -42,7 +42,7 @@ impl State {
         self.drop_lost_directories();
     }
 
-    /// Drops the directories that have lost their name, with their content.
+    /// Drops each directory that its parent no longer lists, together with its content.
     fn drop_lost_directories(&mut self) {
         // The map is sorted, so a directory comes after its parent. If the parent is dropped, the
         // directory is dropped too.
@@ -61,7 +61,7 @@ impl State {
     }
 }
 
-/// Fills the sector that contains `offset` with zeroes, or with another byte.
+/// Fills the sector that contains `offset` with zeroes or with the byte `0xa5`, chosen at random.
 fn destroy_sector(inode: &mut Inode, offset: usize, random: &mut Random) {
     let offset = offset - offset % PHYSICAL_SECTOR_BYTES;
     let length = inode.bytes().len().saturating_sub(offset).min(PHYSICAL_SECTOR_BYTES);

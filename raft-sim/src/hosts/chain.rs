@@ -110,8 +110,8 @@ impl Checks {
     /// is the first one to do so.
     fn applies(&self, group: GroupId, before: State, index: LogIndex, command: u64) {
         self.of(group, |history| {
-            // A restored group may start from a snapshot that has more commands than the minimum that
-            // `inherit` has put into `commands`. The further commands are then taken from `inherited`.
+            // `inherit` has put into `commands` only the commands that the backup is sure to contain. If the
+            // restored group starts from a snapshot with more commands, the rest come from `inherited`.
             if history.indexes.is_empty() {
                 let in_snapshot = history.inherited.get(history.commands.len()..before.0);
                 history.commands.extend(in_snapshot.unwrap_or_default());

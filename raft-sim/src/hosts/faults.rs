@@ -115,7 +115,7 @@ pub(super) fn any_crash(random: &mut Random) -> Crash {
 }
 
 impl World {
-    /// Injects faults while the world is busy. Afterwards all hosts run the newest version.
+    /// Injects faults while the world is busy. Then upgrades each host that still runs the old program.
     pub async fn faults(&self) {
         let mut random = self.random("faults");
         // An early fault hits the creation of the groups.
@@ -162,8 +162,8 @@ impl World {
         id
     }
 
-    /// Gives a drawn fault the next number, and returns whether `Setup::keep` lets it happen. If so, also
-    /// reports the fault.
+    /// Assigns the next fault number to a drawn fault, and returns whether `Setup::keep` lets that fault
+    /// happen. If so, also reports the fault.
     pub(super) fn happens(&self, kind: &'static str, id: NodeId) -> bool {
         let number = self.drawn_faults.fetch_add(1, Ordering::Relaxed);
         let happens = self.setup.keep.as_ref().is_none_or(|keep| keep.contains(&number));

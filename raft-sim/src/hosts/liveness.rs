@@ -36,8 +36,8 @@ impl World {
             let explain = |problem| format!("group {id} {problem}{}", self.describe(*id));
             while let Err(problem) = self.is_settled(*id, down) {
                 assert!(self.now() < ends_at, "{}", explain(problem));
-                // A full disk can stop a replica during `restore`, and the stop may be reported only after
-                // the fault has ended.
+                // A full disk can stop a replica during `restore`. `heal` restarts the hosts of such
+                // replicas, but misses a stop that is reported after the fault has ended.
                 self.restart_stopped_restores();
                 if self.now() + within / 2 > ends_at {
                     self.end_needless_verification(*id);
@@ -47,8 +47,8 @@ impl World {
         }
     }
 
-    /// Returns the additional time that a group may need. If a host has few turns, the group may have to wait
-    /// until the groups of the crowd have had theirs.
+    /// Returns the additional time that a group may need. If a host allows only a few turns at a time, the
+    /// group might have to wait until the additional groups of `Setup::crowd` have had their turns.
     fn time_for_turns(&self) -> Duration {
         Duration::from_secs(self.setup.crowd / (2 * self.setup.turns_max as u64))
     }
@@ -141,8 +141,8 @@ impl World {
     }
 
     /// Waits until each group has had a period without any packet. This can take minutes: a voter with a
-    /// higher priority keeps offering to lead, and each of its recent attempts doubles the time that the
-    /// leader lets it wait.
+    /// higher priority keeps offering to lead, and each recent attempt to hand it the leadership doubles the
+    /// time that the leader waits before the next attempt.
     pub async fn await_no_packets(&self, groups: &[GroupId]) {
         self.await_none(groups, Duration::from_secs(2), Duration::from_secs(300), |it| it.packets)
             .await;

@@ -1,9 +1,9 @@
 //! The faults that destroy data. The simulator never undoes a loss: the hosts must recover by themselves, or
 //! with the steps that the manual gives to an operator.
 //!
-//! Only one host at a time may lose data. Another host takes over this role only when `hosts --check` would
-//! succeed. Otherwise two of a group's three voters could lose a committed entry, and the checkers would
-//! report a loss that Raft cannot prevent.
+//! Only one host at a time, called the unreliable host, is allowed to lose data. Another host becomes the
+//! unreliable one only when `hosts --check` would succeed. Otherwise two of a group's three voters could lose
+//! a committed entry, and the checkers would report a loss that Raft cannot prevent.
 //!
 //! One gap remains. A *founder* is one of the first voters of a group, and `hosts --check` cannot see a
 //! founder that has not started yet. So a new group can still lose its majority: see
@@ -38,12 +38,13 @@ const OPENS_WITHIN: Duration = Duration::from_millis(20);
 /// The interval at which the operator looks for hosts that wait needlessly because of `verify_start`.
 const VERIFIES_WITHIN: Duration = Duration::from_secs(15);
 
-/// Returns whether a host must start although this file is damaged in one place.
+/// Returns whether a host must still be able to start if this file is damaged in one place.
 fn may_be_damaged(path: &Path) -> bool {
     path != Path::new("/shared/identity")
 }
 
-/// Returns whether the file belongs to the shared log or its lists, to a snapshot or to a database.
+/// Returns whether the file belongs to the shared log (including its folder `lists`), to a snapshot or to a
+/// database.
 fn has_data(path: &Path) -> bool {
     ["/shared/log", "/shared/lists", "/groups"].iter().any(|folder| path.starts_with(folder))
 }
@@ -193,8 +194,8 @@ impl World {
         *lock(&self.copy) = Some(self.disks[&id].copy());
     }
 
-    /// Restarts the host on the result of [`World::copy_disk`]. If `verifies` is set, it has the option
-    /// `verify_start` from now on, which makes an old copy safe under any other fault.
+    /// Restarts the host on the copy that [`World::copy_disk`] has made. If `verifies` is set, the host has
+    /// the option `verify_start` from now on, which makes an old copy safe under any other fault.
     pub fn roll_back(&self, id: NodeId, verifies: bool) {
         self.crash(id, Crash::Killed);
         self.disks[&id].restore(lock(&self.copy).take().unwrap());
@@ -216,11 +217,13 @@ impl World {
         }
     }
 
-    /// Restarts without `verify_start` each host that waits needlessly in this group.
+    /// Finds the hosts whose replica of this group waits needlessly because of `verify_start`, and restarts
+    /// them without that option.
     ///
-    /// Suppose that a host still has the option from an earlier rollback, and another host then loses a
-    /// voter. After a restart, the first host waits for this voter, because it cannot know that its own data
-    /// is current. The operator does know this, and removes the option, as the host's status advises.
+    /// Suppose that a host still has the option from an earlier rollback, and another host then loses its
+    /// voter of the group. When the first host restarts, it waits for the lost voter, because the host cannot
+    /// know that its own data is current. The operator does know this, and removes the option, as the host's
+    /// status advises.
     pub(super) fn end_needless_verification(&self, group: GroupId) {
         for (id, status) in self.watch.statuses(group) {
             if status.waits_for.is_some() && lock(&self.verified).remove(&id) {

@@ -165,7 +165,8 @@ impl Dialer {
         if !is_learned && self.listed.as_ref().is_some_and(|listed| listed.get(&to) != present) {
             return Err("no process listens at its address");
         }
-        // These are the texts of the TCP transport, by which a client recognises the two limits.
+        // The two error texts below must match those of the TCP transport, because a client recognises from
+        // the text which limit was reached.
         match directory.reached_limit(to).map(|limit| limit.enforced_by) {
             Some(Enforcer::Host) => {
                 return Err("it is busy: it has reached its limit of connections");

@@ -32,8 +32,8 @@ pub struct Setup {
     pub segment_bytes: u64,
     pub snapshot_log_bytes: u64,
     pub tail_bytes_max: usize,
-    /// Scales the limits on turns: on how many replicas of a host may work at a time without a request. A
-    /// small value lets a run with few groups reach these limits.
+    /// Scales the limits on how many replicas of a host can have a turn at the same time. A small value lets
+    /// a run with few groups reach these limits.
     pub turns_max: usize,
     pub batch_delay_max: Duration,
     /// How long the clients and the operators work.
@@ -127,7 +127,7 @@ pub(crate) fn sweep(
 }
 
 /// Runs the seeds of a test, and panics if one of them fails. With at least the default number of seeds, it
-/// also panics if a kind of fault or an event named in `work` has occurred in no run.
+/// also panics unless every kind of fault, and every event named in `work`, has occurred in at least one run.
 pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, String> + Sync) {
     let seeds = std::env::var("HOST_SEEDS").map_or(0..SEEDS, |text| {
         let (first, end) = text.split_once("..").unwrap();

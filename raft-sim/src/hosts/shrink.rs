@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Counts, Setup};
 
-/// The most runs that a search tries.
+/// The maximum number of smaller runs that `shrink` tries.
 const TRIES_MAX: usize = 150;
 
 /// An upper bound for the number of faults that a run draws.

@@ -1,5 +1,5 @@
 //! The run of one seed. First clients and operators work under faults. Then faults hit the sleeping groups.
-//! At last an operator follows one procedure of the manual.
+//! Finally, an operator follows one procedure of the manual.
 
 mod departure;
 mod operations;
@@ -37,7 +37,8 @@ const DELETES_WITHIN: Duration = Duration::from_secs(25);
 /// The time within which a replica must recover from a loss of data, if it can recover at all.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(25);
 
-/// Runs the story of a seed. A test of the checkers can `plant` an error before it begins.
+/// Runs the story of a seed. `plant` is called first, so that a test can inject an error that the checkers
+/// must find.
 pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
     let checks = Arc::<Checks>::default();
     let shared = Arc::clone(&checks);
@@ -388,9 +389,9 @@ impl Story<'_> {
                 "backup of {id} from host {from}: {:?}",
                 backup.as_ref().map(|it| it.as_ref().err())
             ));
-            // `source` is a status from before the backup. If a replica has started since then, the backup
-            // may have a shorter log than `source` shows, and the checks would expect too many commands. So
-            // such a backup is not used.
+            // `source` is a status from before the backup. If a replica of the group has started since that
+            // status was read, the backup might have a shorter log than `source` shows, and the checks would
+            // expect too many commands. So such a backup is not used.
             if !matches!(backup, Some(Ok(_))) || world.watch.totals(id).starts > starts {
                 continue;
             }

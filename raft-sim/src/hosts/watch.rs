@@ -1,9 +1,9 @@
 //! Gives each group its own [checkers](crate::checkers), and reports the events of its replicas to them.
 //!
 //! The checkers were written for a cluster of single nodes, so they see each replica as a node with the id of
-//! its host. But a host can delete its replica of a group and later get a new one. The checkers must learn of
-//! this as of a lost disk. Otherwise they would expect the entries of the old replica in the new one, and
-//! report a false violation.
+//! its host. But a host can delete its replica of a group and later get a new one. This must be reported to
+//! the checkers as a lost disk. Otherwise the checkers would expect the entries of the old replica in the new
+//! one, and report a false violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -94,10 +94,10 @@ impl Default for Group {
 }
 
 impl Group {
-    /// Returns the hosts of the voters that have never started, because the creation of the group was
-    /// interrupted, and that a repeated creation can no longer start. This is the case if the group's voters
-    /// have changed since, or if the host has had another replica of the group. Only a leader can replace
-    /// such a voter.
+    /// Returns the hosts of the missing founders. These are voters that have never started, because the
+    /// creation of the group was interrupted, and that a repeated `create` cannot start either. `create`
+    /// cannot start a voter if the group's voters have changed since the creation, or if the voter's host has
+    /// had another replica of the group. Only a leader can replace such a voter.
     fn missing_founders(&self) -> Vec<NodeId> {
         let Some((first, latest)) = &self.configurations else { return Vec::new() };
         let has_moved = first.voters() != latest.voters();
@@ -278,8 +278,8 @@ impl Watch {
         self.with(id, |group| member.incarnation.is_none_or(|it| group.started.contains(&it)))
     }
 
-    /// Returns whether `host` may lose its data. It may not while a group has a missing founder on another
-    /// host, because that group would then lack two voters.
+    /// Returns whether `host` is allowed to lose its data. The result is false while a group has a missing
+    /// founder on another host, because that group would then lack two voters.
     pub(super) fn tolerates_loss_of(&self, host: NodeId) -> bool {
         lock(&self.groups).values().flat_map(Group::missing_founders).all(|it| it == host)
     }

@@ -319,7 +319,8 @@ pub(crate) fn save<M: StateMachine>(machine: &mut M) -> io::Result<()> {
     machine.saved_bookmark().map_or(Ok(()), |_| machine.save_with_bookmark(b"simulated"))
 }
 
-/// Creates a machine in its initial state. If it has a [`raft_rsm::Database`], that is in memory.
+/// Creates a machine in its initial state. If the machine has a [`raft_rsm::Database`], the database is
+/// opened in memory.
 pub(crate) fn create<M: StateMachine>(factory: &(impl Fn() -> M + ?Sized)) -> M {
     let mut machine = factory();
     if let Some(Err(error)) = machine.database().map(|database| database.open(None)) {

@@ -1,7 +1,7 @@
 //! The texts of the errors that the simulated operator receives.
 //!
-//! The digest of a run covers these texts. They are separate from the error messages of `raft-rsm`,
-//! so that a seed keeps its digest when such a message changes.
+//! The digest of a run covers these texts. They are separate from the error messages of `raft-rsm`, so that a
+//! seed keeps its digest when `raft-rsm` rewords a message.
 
 use raft_rsm::{MembershipError, TransferError, Uncertain};
 

@@ -16,7 +16,8 @@ use raft_rsm::{Identity, StateMachine};
 use super::Nemesis;
 use crate::executor::WORLD;
 
-/// The run id of the clone. The run id of the original is its number of starts.
+/// The clone's run id, which is the number by which a peer tells two processes of the same node apart. The
+/// original uses the number of its starts as its run id.
 const CLONE: u64 = u64::MAX;
 
 const DIAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,13 +35,13 @@ struct Peer {
 }
 
 impl Peer {
-    /// Lets the clone dial this peer. Then lets the original dial, if `original` has its run id.
-    /// `None` means that the original cannot reach the peer.
+    /// Lets the clone dial this peer. Then lets the original node dial, unless it is already connected.
+    /// `original` is that node's run id, or `None` if that node cannot reach the peer.
     fn dial(&mut self, own: Identity, original: Option<u64>, now: Duration) -> Result<(), &str> {
         self.original.take_if(|(life, _)| Some(*life) != original);
-        // The manual says that a peer cannot detect a new clone while the original is not
-        // connected. The peer may accept the clone then, and the connection is closed again at
-        // once.
+        // The manual says that a peer cannot detect a new clone while the original is not connected. So it is
+        // no violation if the peer accepts the clone in that case. The simulator closes such a connection
+        // again at once.
         if self.runs.simulate(own, CLONE, now).is_none() {
             self.refusals += 1;
         } else if self.original.is_some() || self.refusals >= KNOWN_AFTER {

@@ -1,6 +1,6 @@
 //! Lets the leader give up its leadership in a planned way, after all faults have ended and while the clients
-//! work. The liveness checker demands an answer to each operation of a client, so no operation may end with
-//! the outcome *maybe*.
+//! work. The liveness checker demands an answer to each operation of a client, so the run fails if an
+//! operation ends with an unknown outcome.
 
 use std::time::Duration;
 

@@ -11,7 +11,8 @@ use super::Nemesis;
 use super::operator::POLL_INTERVAL;
 use crate::event::{Crash, Event};
 
-/// How long a node may run without its directory. Pauses do not count.
+/// How long a node is allowed to keep running without its directory. Time in which the node is paused does
+/// not count.
 const NOTICE_WITHIN: Duration = Duration::from_millis(1500);
 
 impl<M: StateMachine> Nemesis<M> {
@@ -43,8 +44,8 @@ impl<M: StateMachine> Nemesis<M> {
     async fn expect_stop(&self, id: NodeId, kind: &'static str, end: Duration) {
         let cluster = &self.cluster;
         self.emit(Event::Fault { kind, what: format!("node {id}") });
-        // A node with a storage of the user cannot notice replaced files. That needs an optional method of
-        // `Storage`, which `minimal_storage.rs` does not implement.
+        // A node that runs on the user-defined storage in `minimal_storage.rs` cannot notice replaced files,
+        // because that storage does not implement the optional method `Storage::check`.
         let can_notice = !(cluster.has_own_storage(id) && cluster.disk(id).files_are_replaced());
         let life = cluster.life(id);
         let mut ran_for = Duration::ZERO;

@@ -22,7 +22,8 @@ const CHANCE: f64 = 0.3;
 /// The maximum number of faults while the cluster is being created.
 const FAULTS_MAX: usize = 8;
 
-/// The longest pause between two faults. Creating a cluster without faults takes about as long.
+/// The longest pause between two faults. It is about the time that the nodes need to create a cluster if no
+/// fault occurs.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// A crash comes after at most this many steps of the node. A node needs about as many steps to

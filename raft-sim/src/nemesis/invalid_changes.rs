@@ -108,8 +108,8 @@ impl<M: StateMachine> Nemesis<M> {
         until: Duration,
     ) -> Option<()> {
         let (leader, replica) = self.leading()?;
-        // The old program gets the version before the one in force. Every program can run version 1, so no
-        // program is too old while that version is in force.
+        // The old program offers only the state machine versions below the one in force. Every program can
+        // run version 1, so no program is too old while that version is in force.
         let version = replica.status().version.checked_sub(1).filter(|version| *version > 0)?;
         let mut others = self.cluster.running();
         others.retain(|id| !configuration.is_voter(*id));
@@ -126,8 +126,8 @@ impl<M: StateMachine> Nemesis<M> {
         Some(())
     }
 
-    /// Reports a violation if the leader's configuration becomes harmful before the leader answers,
-    /// or before the time `until`.
+    /// Watches the leader until it answers, but at most until the time `until`. Reports a violation if
+    /// `is_harmful` returns true for the leader's configuration during that time.
     async fn watch_invalid_change(
         &self,
         leader: NodeId,

@@ -1,7 +1,8 @@
 //! Restarts nodes from old copies of their disks. A copy can have any age, and any other fault can
 //! be in effect.
 //!
-//! The checkers demand safety in every run. The manual promises it in three cases: see [`Start`].
+//! The checkers demand safety in every run. The manual promises safety in three cases, so each rollback uses
+//! one of them: see [`Start`].
 
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ enum Start {
     /// The other members answer the node in time. If they do not, the operator restarts it with
     /// `verify_start`.
     Witnessed,
-    /// A majority of the voters, not counting this node, has all of its entries. So it does not
-    /// matter which nodes answer.
+    /// A majority of the voters, not counting this node, has all of this node's entries. So it does not
+    /// matter which members answer when the node starts.
     Dispensable,
 }
 
@@ -85,8 +86,8 @@ impl<M: StateMachine> Nemesis<M> {
         if !before.configuration.member(node).is_some_and(is_named)
             && now.configuration.contains(node)
         {
-            // The node may have forgotten that it is a member. It then votes only if it runs with
-            // `verify_start`.
+            // The copy may be from before the node became a member. A node on such a copy refuses to vote
+            // unless it runs with `verify_start`.
             start = Start::Verified;
         } else if start == Start::Dispensable
             && (now.configuration != before.configuration || !now.configuration.contains(node))

@@ -41,8 +41,8 @@ pub(super) struct Operator {
     /// true for a former voter.
     pub(super) wiped: BTreeSet<(NodeId, bool)>,
     /// The incarnations that leaders have filled in when a request added a member without one. Refused
-    /// requests do not count. A leader takes the incarnation of the process that answers. This can be the
-    /// wrong one, because that process may be running without the node's disk.
+    /// requests do not count. A leader fills in the incarnation of whichever process answers as the new
+    /// member. This incarnation can be wrong, because that process may be running without the node's disk.
     chosen: BTreeSet<Incarnation>,
     /// The addresses that requests have given to nodes, apart from refused requests.
     addresses: BTreeSet<(NodeId, String)>,
@@ -230,8 +230,8 @@ impl<M: StateMachine> Nemesis<M> {
     /// - Any other node has the same configuration too, or its log is too old to win an election.
     fn settled(&self) -> Option<Configuration> {
         let cluster = &self.cluster;
-        // A node that starts automatically has no data until it is added as a member. So such a node is left
-        // out while it waits and is no member.
+        // A node that starts automatically has no data until it is added as a member. So `statuses` leaves
+        // out a non-member that is still waiting to be added.
         let members = self.committed()?;
         let is_outside = |id: &NodeId| cluster.is_waiting(*id) && !members.contains(*id);
         let statuses: Option<Vec<Status>> =
@@ -333,8 +333,8 @@ impl<M: StateMachine> Nemesis<M> {
         }
     }
 
-    /// Returns the learner with its real address or incarnation, if an earlier request of the operator has
-    /// given it a wrong one. The manual says to add such a node again.
+    /// If an earlier request of the operator has given `learner` a wrong address or incarnation, returns the
+    /// learner with the correct value. The manual says to add such a node again.
     fn corrected(&self, learner: &Member) -> Option<Member> {
         if let Some(address) = self.cluster.address_of_waiting(learner.id) {
             let was_given =

@@ -1,5 +1,5 @@
-//! Slows down the disk of each leader, so that it applies entries before they are on its disk. Some
-//! leaders crash in that state.
+//! Slows down the disk of each leader, so that the leader applies entries before it has made them durable.
+//! Some leaders crash in that state.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::faults::{Fault, Moment, Target};
 use crate::plan::Plan;
 use crate::random::Random;
 
-/// The share of the runs with slow disks that also have slow leaders.
+/// The probability that a run with slow disks also has slow leaders.
 const CHANCE: f64 = 0.6;
 
 const SLOW_LEADER: &str = "slow leader";

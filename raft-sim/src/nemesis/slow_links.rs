@@ -18,10 +18,12 @@ const CHANCE: f64 = 0.125;
 
 const SLOW_LINK: &str = "slow link";
 
-/// The link of the last catch-up carries the leader's snapshot and log within this many seconds.
+/// The link for the last catch-up gets enough bandwidth to carry the leader's snapshot and log within this
+/// many seconds.
 const PAYLOAD_SECONDS_MAX: u64 = 10;
 
-/// How long the last catch-up may take. Short chunks and tight limits need many round trips.
+/// The time limit for the last catch-up. It is generous, because a catch-up with small snapshot chunks and
+/// small message limits needs many round trips.
 const CATCH_UP_MAX: Duration = Duration::from_secs(200);
 
 impl<M: StateMachine> Nemesis<M> {
@@ -54,8 +56,8 @@ impl<M: StateMachine> Nemesis<M> {
         true
     }
 
-    /// Stops a follower that the cluster does not need while `work` runs. The follower then has to
-    /// catch up over a slow link, and the liveness checker watches it.
+    /// Chooses a follower that is not needed for a majority, and keeps it down while `work` runs. The
+    /// follower then has to catch up over a slow link, and the liveness checker watches it.
     pub(crate) async fn catch_up_slowly(&self, mut random: Random, work: impl Future<Output = ()>) {
         let cluster = &self.cluster;
         let Some(leader) = cluster.leader().and_then(|id| cluster.status(id)) else { return };

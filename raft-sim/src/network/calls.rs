@@ -276,7 +276,7 @@ impl Network {
         let _ = call.end.send(end);
     }
 
-    /// Refuses new calls to this life of a node, and waits a moment for the open ones.
+    /// Refuses new calls to this life of a node, and waits up to `FINISH_WITHIN` for the open calls to end.
     pub(super) async fn finish_calls(&self, node: NodeId, life: u64) {
         let has_open_calls = || {
             let mut state = self.lock();

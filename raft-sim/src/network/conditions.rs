@@ -199,8 +199,8 @@ impl Delay {
             }
             Delay::LongTail { usual, longest } => {
                 let body = *usual / 2 + random.duration(&(Duration::ZERO..*usual));
-                // Uses only integers. The last bit of a floating-point logarithm depends on the
-                // machine, but a seed must give the same run on every machine.
+                // The tail is computed with integers, not with a floating-point logarithm. The last bit of a
+                // logarithm depends on the machine, but a seed must give the same run on every machine.
                 let zeros = random.next().leading_zeros();
                 let doublings = (zeros + 1).saturating_sub(TAIL_BITS).min(u32::BITS - 1);
                 body.saturating_mul(1 << doublings).min(*longest)

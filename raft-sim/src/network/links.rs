@@ -21,8 +21,8 @@ pub(super) struct Link {
     /// The latest arrival time of all data that was sent so far. If the link keeps the order, later
     /// data does not arrive before this time.
     last_arrival: Duration,
-    /// The time at which the link has transmitted all data so far. Further data has to wait until
-    /// then, because the bandwidth can be limited.
+    /// The time at which the link will have transmitted all data that was sent so far. Further data has to
+    /// wait until then, because the bandwidth can be limited.
     pub(super) busy_until: Duration,
     /// The highest id of the packets that have arrived. A packet that arrives with a lower id was
     /// overtaken.

@@ -8,7 +8,7 @@ use super::links::Departure;
 use super::{Network, State};
 use crate::event::Site;
 
-/// A transport repeats the last heartbeat once this many bytes of a packet have arrived.
+/// The receiving transport begins to repeat the last heartbeat when this many bytes of a packet have arrived.
 const LONG_PACKET_BYTES: usize = 1024;
 
 /// The shortest time between two deliveries of the same heartbeat.
@@ -23,8 +23,8 @@ pub(crate) struct SlowLink {
 }
 
 impl Network {
-    /// Puts a node behind a slow link, or with `None` makes all links fast again. New packets then
-    /// overtake those that still wait on the slow link.
+    /// Puts a node behind a slow link, or with `None` makes all links fast again. If the call ends an earlier
+    /// slow link, new packets overtake those that still wait on that link.
     pub(crate) fn set_slow_link(&self, slow: Option<SlowLink>) {
         let now = self.now();
         let mut state = self.lock();

@@ -17,7 +17,7 @@ pub(crate) const DATABASE_FAILED: &str = "the disk of the database has failed";
 #[derive(Debug)]
 pub(crate) struct Database {
     file: DatabaseFile,
-    /// Whether the node must remain able to return to a program without a database. `None` if the
+    /// Whether the simulator is allowed to downgrade the node to a program without a database. `None` if the
     /// database is new.
     pub(crate) may_return: Option<bool>,
     pub(super) bookmark: Vec<u8>,
@@ -61,7 +61,8 @@ impl Database {
     }
 }
 
-/// Marks an error of the simulated disk.
+/// Prefixes an error of the simulated disk with `DATABASE_FAILED`, so that the simulator can recognize it
+/// later.
 pub(super) fn failed(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{DATABASE_FAILED}: {error}"))
 }

@@ -1,7 +1,8 @@
 //! A [`Folder`] gives any state machine a [`raft_rsm::Database`] on the simulated disk of its node.
 //!
-//! Each commit and each save stores the bookmark with an image of the machine. A machine that has a
-//! database of its own keeps that one in memory, and gets the same calls.
+//! Each database commit and each save stores the bookmark with an image of the machine. If the machine has a
+//! database of its own, that database is opened in memory, and the folder passes each commit and save on to
+//! it.
 
 use std::io;
 use std::path::Path;
@@ -24,7 +25,8 @@ pub(crate) const FOLDER_FILE: &str = "/data/state/database";
 pub(crate) struct Folder<M> {
     disk: Disk,
     factory: Factory<M>,
-    /// Holds only [`Database::may_return`], which must outlast a damaged database. The first save writes it.
+    /// A separate file that holds only [`Database::may_return`], because this flag must survive damage to the
+    /// database's file. The first save writes the separate file.
     marker: Option<Database>,
     pub(super) features: Features,
     /// The number of commands since the latest commit or save.
@@ -182,8 +184,9 @@ fn decode(content: &[u8]) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
     Ok(Some((bookmark.to_vec(), image.to_vec())))
 }
 
-/// Returns the entry in the last frame of a bookmark. A frame has a checksum, and then a body that begins
-/// with the entry.
+/// Returns the entry in the last frame of a bookmark. A bookmark is a series of frames: one from the latest
+/// save, and one from each database commit since. A frame has a checksum, and then a body that begins with
+/// the entry's id.
 fn last_of(mut bookmark: &[u8]) -> Option<EntryId> {
     let mut body: &[u8] = &[];
     while !bookmark.is_empty() {

@@ -38,7 +38,8 @@ struct Inner {
     entries: BTreeMap<LogIndex, (u32, Told<Bytes>)>,
     dates: BTreeMap<LogIndex, Option<SystemTime>>,
     difference: Option<String>,
-    /// How often something has happened at the state machines, by its name in the report.
+    /// Counters of events at the state machines, such as "failed commits". The key is the counter's name in
+    /// the report.
     counts: BTreeMap<&'static str, u64>,
 }
 

@@ -21,8 +21,8 @@ use crate::random::Random;
 
 const RESTART: &str = "restart from a bookmark";
 
-/// The duration of some of the commands that a node applies in its own task. It is long enough to make the
-/// node move the state machine's work to another thread.
+/// The virtual time that a slow command takes when a node applies it inline, in the driver's task. It is long
+/// enough to make the node move the state machine's work to another thread.
 const STALL: Duration = Duration::from_millis(2);
 const STALL_PROBABILITY: f64 = 0.02;
 
@@ -36,7 +36,7 @@ pub struct ObservedMachine<M> {
     /// state in memory.
     database: Option<Database>,
     folder: Option<Folder<M>>,
-    /// If `false`, the node does not learn that the state machine never blocks.
+    /// If `false`, `never_blocks` returns false regardless of the inner machine.
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
     stalls: Option<Random>,
@@ -61,8 +61,9 @@ impl<M> ObservedMachine<M> {
         }
     }
 
-    /// Draws whether the node learns that the state machine never blocks. Unless `is_quick` is set, the node
-    /// never learns it.
+    /// Draws whether this wrapper passes the inner machine's `never_blocks` on to the node, or always returns
+    /// false. Without `is_quick`, which says that commands take little virtual time, the wrapper always
+    /// returns false.
     pub(crate) fn draw_inline(self, is_quick: bool, mut random: Random) -> ObservedMachine<M> {
         let may_run_inline = is_quick && random.chance(0.5);
         ObservedMachine { may_run_inline, stalls: Some(random), ..self }
@@ -85,8 +86,8 @@ impl<M: StateMachine> ObservedMachine<M> {
         Ok(ObservedMachine { database: Some(database), ..self })
     }
 
-    /// Saves a state machine that expects saves, if the node has no database and so does not save
-    /// it.
+    /// Saves the inner machine if this wrapper offers the node no database. The node then requests no saves,
+    /// but an inner machine with its own database still expects them.
     fn save_without_node(&self) -> io::Result<()> {
         let is_saved = self.database.is_some() || self.folder.is_some();
         if is_saved { Ok(()) } else { save(&mut *self.machine()) }

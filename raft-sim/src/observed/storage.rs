@@ -19,7 +19,7 @@ use crate::event::{Digest, EntrySummary, Event};
 pub struct ObservedStorage {
     inner: Arc<dyn Storage>,
     observer: Observer,
-    /// Whether the checkers have not seen the writes of the stored entries.
+    /// True if the storage may already hold entries whose writes the checkers have not seen.
     is_unknown: bool,
 }
 

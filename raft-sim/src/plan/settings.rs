@@ -81,9 +81,9 @@ fn draw_sizes(random: &mut Random, setups: &mut [NodeSetup]) {
     }
 }
 
-/// In half of the clusters, the nodes begin with older programs, and the operator upgrades them
-/// when they restart. A program is older if it does not offer all versions of the state machine.
-/// The oldest program offers version 0, like a release of the library without versions.
+/// In half of the clusters, the nodes begin with older programs, and the operator upgrades them when they
+/// restart. A program is older if it does not offer all versions of the state machine. The oldest program
+/// offers version 0, like a release of the library that does not support versions of the state machine.
 fn draw_programs(random: &mut Random, setups: &mut [NodeSetup]) {
     let begin_old = random.chance(0.5);
     for setup in setups {

@@ -1,5 +1,5 @@
-//! Lets the leader of a group give up its leadership in a planned way, after all faults have ended. No
-//! command that is proposed meanwhile may end with the outcome *maybe*.
+//! Lets the leader of a group give up its leadership in a planned way, after all faults have ended. The run
+//! fails if a command that is proposed meanwhile ends with an unknown outcome.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +13,9 @@ use super::{Machine, Story};
 use crate::Random;
 use crate::hosts::chain::State;
 
-/// The number of the first writer. A command contains its writer's number, so these commands differ from all
-/// earlier ones.
+/// An offset for the numbers of the writers, which are the tasks that propose commands during a departure.
+/// Each command contains its writer's number, so the offset makes it differ from all earlier commands of the
+/// run.
 const FIRST_WRITER: u64 = 100;
 
 /// How a leader departs.
@@ -87,7 +88,8 @@ impl Story<'_> {
             }
             Kind::Removal => client.place(id, others).await.unwrap(),
             Kind::Drain => {
-                // The drain may return an error: it cannot move a group that has a voter on every host.
+                // An error is tolerated here, because a drain cannot move a group that has a voter on every
+                // host.
                 let drained = client.drain(&[leader]).await;
                 world.trace(format_args!("drain of host {leader}: {drained:?}"));
                 if others.len() + 1 == world.ids.len() {

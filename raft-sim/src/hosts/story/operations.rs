@@ -17,7 +17,8 @@ use crate::hosts::faults::any_crash;
 /// The number of the client that drains a host.
 const OPERATOR: u64 = 20;
 
-/// The first command of the procedures. It is so large that their commands differ from all earlier ones.
+/// The first command that the procedures append. Commands are numbers, and this one is large enough that the
+/// procedures repeat no earlier command of the run.
 const FIRST_COMMAND: u64 = 200 << 32;
 
 /// The id under which a group without a majority is restored.
@@ -73,7 +74,8 @@ impl Story<'_> {
         join_all(groups.iter().map(|id| self.append(*id, FIRST_COMMAND + round))).await;
     }
 
-    /// Drains a host during a fault. If the drain reports success, no group may need this host any more.
+    /// Drains a host during a fault. If the drain reports success, crashes the host and checks that no group
+    /// still needs it.
     async fn drain_and_lose(&self, groups: &[GroupId], random: &mut Random) {
         use Trouble::{Down, Glitch, HangingDisk, NoLink, Restart};
         let world = self.world;
@@ -141,8 +143,8 @@ impl Story<'_> {
         let redundant = self.redundant(groups);
         let commits = || Vec::from_iter(redundant.iter().map(|id| (*id, self.commit(*id))));
         let mut answered = commits();
-        // A host that has kept running may lag for a moment. So after a restart, only the restarted host must
-        // have the latest entries.
+        // A host that has kept running may lag for a moment. So after a restart, `assert_caught_up` demands
+        // the latest entries only from the restarted host.
         let mut restarted = world.ids.clone();
         for round in 0..2 {
             world.until(HEALS_WITHIN, || world.check()).await;
@@ -168,7 +170,8 @@ impl Story<'_> {
         self.assert_caught_up(&answered, &restarted);
     }
 
-    /// Checks that each voter of these groups runs. On `hosts`, it must have a durable log up to the given entry.
+    /// Checks that each voter of these groups runs. A voter on one of `hosts` must also have a durable log up
+    /// to the index that `groups` gives for its group.
     fn assert_caught_up(&self, groups: &[(GroupId, LogIndex)], hosts: &[NodeId]) {
         for (id, answered) in groups {
             let statuses = self.world.watch.statuses(*id);
@@ -185,8 +188,8 @@ impl Story<'_> {
         }
     }
 
-    /// Wipes three hosts, one after the other. Before the next one, the operator only waits until the wiped
-    /// host reports that it is ready. No acknowledged command may be lost.
+    /// Wipes three hosts, one after the other. The operator wipes the next host as soon as the previous one
+    /// reports that it is ready. The groups must keep all acknowledged commands.
     async fn replace_in_turn(&self, groups: &[GroupId], random: &mut Random) {
         let world = self.world;
         let place = |id: GroupId| self.client.place(id, &world.ids[..3]);

@@ -1,4 +1,5 @@
-//! The disk of a host stays full. When groups leave this host, it must free the space that they have used.
+//! The disk of a host stays full. When groups leave this host, the host must free the space that those groups
+//! used.
 
 use std::time::Duration;
 

@@ -43,7 +43,7 @@ pub(super) struct Replay<'h, M: StateMachine> {
     open: Vec<Open<'h>>,
     /// The commands of unknown outcome that were called by now, and have not appeared in the log.
     unknown: BTreeMap<&'h Bytes, VecDeque<&'h Recorded>>,
-    /// The operations of the applied commands.
+    /// The clients' operations whose commands the copy has applied.
     applied: Vec<&'h Recorded>,
     /// The number of explained answers.
     explained: usize,
@@ -104,9 +104,9 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         Ok(self.explain_until(Duration::MAX)?.unwrap_or(Verdict::Linearizable))
     }
 
-    /// Removes the operations whose answers the current state of the copy explains. The next entry
-    /// was applied at the time `until`, so it cannot explain an earlier answer. Returns a verdict
-    /// if such an answer remains unexplained.
+    /// Removes the operations whose answers the current state of the copy explains. `until` is the time at
+    /// which the next entry was first applied. That entry cannot explain an answer from before `until`, so
+    /// this method returns a violation if such an answer remains unexplained.
     fn explain_until(&mut self, until: Duration) -> Result<Option<Verdict>, Failure> {
         while let Some(operation) = self.calls.next_if(|next| next.called.time <= until) {
             if let Some((answered, output)) = operation.answer() {
