@@ -300,10 +300,14 @@ impl Healer {
                 tracing::info!(%host, %group, "has deleted a replica that its group has removed");
                 Ok(Next::Examine)
             }
-            // The host has restarted while this replica was still empty. Because of `verify_start`, the
-            // replica now waits for the answers of all members, and would wait forever if one of them is lost
-            // too. A newly created replica skips `verify_start`, so delete this one and create another.
-            (Verdict::Awaited { leader }, Some(replica)) if replica.waits_without_data() => {
+            // The host has restarted while this replica's log was still empty, and the replica may now wait for
+            // ever. With `verify_start`, it waits for the answers of all members, of which one may be lost too.
+            // Or a snapshot that it had just received is damaged. Its repair then waits for a voter that lists
+            // the replica as a member, but the leader adds only a replica that runs. A newly created replica
+            // waits for neither, so delete this one and create another.
+            (Verdict::Awaited { leader }, Some(replica))
+                if replica.waits_without_data(&self.groups.parts.log) =>
+            {
                 let at = self.client.await_commit(leader.host, leader.status).await?;
                 self.groups.delete_left_over(&replica, at).await?;
                 self.come_back(leader.host, leader.status).await

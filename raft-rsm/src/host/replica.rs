@@ -140,6 +140,8 @@ struct State {
 struct Progress {
     /// Whether the first attempt to start has ended.
     is_tried: bool,
+    /// Whether an attempt to start has found damaged data, and no voter that could replace it.
+    lacked_source: bool,
     must_stop: bool,
     has_ended: bool,
 }
@@ -263,9 +265,12 @@ impl Replica {
         lock(&self.state).problem.is_none()
     }
 
-    /// Returns whether the replica has an empty log, and waits for other nodes, as shown by
-    /// `Status::waits_for`.
-    pub(super) fn waits_without_data(&self) -> bool {
+    /// Returns whether the replica has an empty log, and waits for other nodes. It either runs and shows this
+    /// in `Status::waits_for`, or cannot start until another voter replaces its damaged data.
+    pub(super) fn waits_without_data(&self, log: &SharedLog) -> bool {
+        if !self.runs() && self.progress.read(|it| it.lacked_source) {
+            return log.end_of(self.group).is_some_and(|(last, _)| last == EntryId::ZERO);
+        }
         let mut waits = false;
         self.look(&mut |it, _| waits = it.waits_for.is_some() && it.last == EntryId::ZERO);
         waits
@@ -505,6 +510,7 @@ async fn launch<M: StateMachine>(
                 Err(_) => false,
             };
             if !found {
+                replica.reach(|it| it.lacked_source = true);
                 return Err(damage.error.with_advice(NO_SOURCE).into());
             }
             storage.repair(damage).await?;

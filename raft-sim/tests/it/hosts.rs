@@ -18,6 +18,13 @@ fn groups_survive_the_first_seeds() {
     }
 }
 
+/// In this run, a wiped host receives a snapshot before the leader has added its new replica. The host then
+/// crashes, and the snapshot is damaged, so the replica can neither start nor be repaired.
+#[test]
+fn returning_replica_survives_damage_before_it_is_a_member() {
+    run_groups(Setup::draw(12_001_292), |_| ()).unwrap();
+}
+
 /// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
