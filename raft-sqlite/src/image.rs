@@ -102,7 +102,7 @@ impl Size {
     }
 }
 
-/// Writes the image of a database in memory.
+/// Writes the image of an in-memory database.
 pub(crate) fn write_from_memory(
     connection: &mut Connection,
     image: &mut dyn Write,

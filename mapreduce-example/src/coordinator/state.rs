@@ -367,8 +367,8 @@ impl State {
     /// worker if possible.
     ///
     /// The failure normally counts towards the job's `failures_max`. It does not count if another worker
-    /// might succeed and this worker seems to be broken. A worker seems broken if it was already a
-    /// suspect, or if it also caused the task's previous failure.
+    /// might succeed and this worker seems to be broken. A worker seems broken if it has failed before
+    /// and has finished no task since (see `suspects.rs`), or if it also caused this task's previous failure.
     fn failed(&mut self, worker: WorkerId, id: AttemptId, text: String) {
         if self.attempts.get(id).is_none() {
             return;

@@ -40,8 +40,9 @@ use crate::storage::{Recovery, Restore, StorageError};
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
-/// How long after a `Reserve` or a `Join` the host expects the client to continue its operation. During this
-/// time, healing neither replaces the reserved founder nor deletes the new replica.
+/// How long the host waits for a client's next step. For this long after a `Reserve`, which begins the creation
+/// of a group, healing does not replace this host's missing voter, because the client is about to start it. For
+/// this long after a `Join`, healing does not delete the replica, because the client is about to add it.
 const CALLER_RETURNS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The maximum time to wait for replicas to start or stop.

@@ -185,13 +185,13 @@ impl Writer {
     /// Sizes the reserve so that the log can always move the live data out of its largest segment.
     /// `new_bytes` is the size of the data that is about to be written.
     fn plan_reserve(&mut self, index: &Index, new_bytes: u64) {
-        // `planned` is the length of the newest segment after the coming write, capped at the configured
-        // segment size. A segment's last record can end beyond that size. The reserve grows for these extra
-        // bytes only after the write, when `self.length` includes them.
+        // The reserve grows with the longest segment. `planned` is the length of the newest segment after the
+        // coming write, but at most the configured segment size.
         //
-        // The reason is that leaders accept commands according to `Space::room_bytes`, which expects no
-        // segment to exceed the configured size. If the reserve grew for the extra bytes before the write, it
-        // could take the free space that the accepted commands need.
+        // A segment's last record can overshoot that size. Leaders accept commands according to
+        // `Space::room_bytes`, which does not allow for the overshoot. If the reserve grew for the overshoot
+        // now, it could take the free space that the accepted commands need. So the overshoot counts only after
+        // the write, through `self.length`.
         let planned = (self.next.offset + new_bytes).min(self.space.segment);
         let movable_bytes =
             self.lengths.longest().max(self.length).max(planned) + index.grown_bytes;

@@ -92,10 +92,11 @@ enum Stage {
     Next,
     /// The operations that were already called, but whose answers come after the next answer.
     Early,
-    /// The unknown operations that make the next answer right. The search tries one at a time. The
-    /// number counts the kinds of unknown operations that it has already tried on this prefix.
+    /// The operations of unknown outcome after which the model gives the next recorded answer. The search
+    /// tries one at a time. The number counts the kinds of such operations that it has already tried on this
+    /// prefix.
     Fitting(u32),
-    /// The unknown operations that leave the next answer wrong.
+    /// The operations of unknown outcome after which the model still does not give the next recorded answer.
     Rest,
 }
 
