@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 /// A change of membership. Except for `To`, each change applies to the configuration that is in
 /// force when the leader begins to carry it out.
 ///
-/// If the change contains a member without its incarnation ([`crate::Incarnation`]), the leader waits for a
-/// message from that node to learn its current incarnation. So a node that has lost its disk and joins again
-/// replaces its former incarnation. If the node is already a member as requested, but does not answer the
-/// leader, the change fails with [`crate::MembershipError::NotHeard`].
+/// If the change does not specify a member's incarnation ([`crate::Incarnation`]), the leader waits for a
+/// message from that node to learn the current incarnation. So if a node has lost its disk and is added
+/// again, its new incarnation replaces the former one. If the node is already a member as requested, but does
+/// not answer the leader, the change fails with [`crate::MembershipError::NotHeard`].
 ///
 /// If the requested configuration is already in force, the change succeeds and has no effect. So a change is
 /// safe to repeat, and removing a node that is not a member succeeds too. The returned configuration shows

@@ -106,8 +106,8 @@ pub(crate) struct SharedLog {
     /// `None` after the log has stopped. This mutex is held for the whole duration of a write. Code that
     /// locks both `writer` and `index` must lock `writer` first.
     writer: Mutex<Option<Writer>>,
-    /// The locked directory. The writer and each [`GroupClaim`] hold a strong reference, so no other process
-    /// can use the directory until they have all been dropped.
+    /// The locked directory. The writer and each [`GroupClaim`] hold a strong reference to it. The directory
+    /// stays locked against other processes until the last of these references is dropped.
     dir: Weak<DataDir>,
     index: Mutex<Index>,
     usage: Mutex<Usage>,
@@ -145,10 +145,9 @@ pub(crate) struct Usage {
 
 /// A replica's exclusive right to change the data of its group.
 ///
-/// The replica's storage and each of its queued changes hold the claim, and the host cannot start another
-/// replica of the group until all these holders have been dropped. Otherwise a new replica could load the
-/// state of the group, and a late write of the old replica could then change the stored state without the new
-/// replica noticing.
+/// The claim prevents a late write by a stopped replica from changing the stored state after a new replica
+/// has loaded that state. The replica's storage holds the claim, and so does each of its queued changes. The
+/// host cannot start another replica of the group until all these holders have been dropped.
 struct GroupClaim {
     group: GroupId,
     /// The value that [`crate::Storage::log_bytes`] returns. The writer keeps it up to date, so that the
@@ -472,8 +471,8 @@ impl SharedLog {
     }
 
     /// Like [`SharedLog::write`], but blocks, and fails on a full disk. The calling thread writes the records
-    /// itself, instead of waiting for the log's task. Such a wait would never end in the simulator, which
-    /// runs no task while blocking work is in progress.
+    /// itself. If it waited for the log's task to write them, it would deadlock in the simulator, which runs
+    /// no task while blocking work is in progress.
     fn write_now(&self, sections: Sections, claim: &Arc<GroupClaim>) -> Result<(), StorageError> {
         let mut answer = self.submit(sections, Some(claim), IfFull::Fail);
         let mut slot = lock(&self.writer);
@@ -548,8 +547,8 @@ fn read_log(
     })
 }
 
-/// Fails if an operator has removed, replaced or truncated the file at `path`. `is_same` is the result of the
-/// caller's check that the file is still as the log left it.
+/// Fails if an operator has removed, replaced or truncated the file at `path`. The caller checks the file,
+/// and passes the result as `is_same`, which is `Ok(true)` if the file is unchanged.
 fn unchanged(path: &Path, is_same: std::io::Result<bool>) -> Result<(), StorageError> {
     let Some(change) = file_check::change(is_same) else { return Ok(()) };
     let problem = format!("{change}; put it back, and restart the host; otherwise {DISK_IS_LOST}");

@@ -38,9 +38,9 @@ use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
 /// At startup, a host waits for its replicas to start before it accepts connections. The wait is limited to
-/// this duration times the number of stored replicas. Without the wait, the other hosts would begin host
-/// sessions with this host at once and wake their leaders, and each of these leaders would stay awake until
-/// its follower on this host had started.
+/// this duration times the number of stored replicas. The wait lets the leaders on other hosts sleep in the
+/// meantime. As soon as this host accepts connections, the other hosts begin host sessions with it, and wake
+/// their leaders. Each such leader then stays awake until its follower on this host has started.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
@@ -67,7 +67,7 @@ pub struct HostOptions {
     tail_bytes_max: usize,
     turns_max: usize,
     listener: Option<Listener>,
-    /// Whether healing is enabled. Only [`HostOptions::without_healing`] clears this flag and `reminds`.
+    /// Whether healing is enabled. It is true unless [`HostOptions::without_healing`] was called.
     heals: bool,
     /// Whether the followers on this host send reminders.
     reminds: bool,
@@ -75,8 +75,8 @@ pub struct HostOptions {
 }
 
 impl HostOptions {
-    /// Returns the default options for the host `id`, whose address is in `hosts`. `hosts` need not include
-    /// the hosts that were added to the cluster later. The directory `dir` must exist.
+    /// Returns the default options for the host `id`. `hosts` must contain this host's address, but need not
+    /// include other hosts that were added to the cluster later. The directory `dir` must exist.
     ///
     /// All hosts that share groups need the same `cluster`, and refuse hosts with a different value. Choose a
     /// random number for each installation.
@@ -126,9 +126,9 @@ impl HostOptions {
     }
 
     /// Calls `listener` before the host creates a replica, when a replica has started, and when it is
-    /// deleted. The host also creates and deletes replicas by itself, for example after the loss of its disk.
-    /// So a program needs the events if it keeps data or tasks for each group, such as a database outside of
-    /// the host's directory.
+    /// deleted. Use these events if your program keeps data or tasks for each group, such as a database
+    /// outside of the host's directory. Tracking your own calls is not enough, because the host also creates
+    /// and deletes replicas by itself, for example after the loss of its disk.
     ///
     /// The calls for one group are sequential, run on a thread that may block, and may begin before
     /// [`HostOptions::serve`] returns. The creation or deletion of the group's replica waits for the listener
@@ -141,9 +141,9 @@ impl HostOptions {
     }
 
     /// Changes the [`Options`] of each replica, except its id. Two defaults differ from those of a single
-    /// node: [`Options::priority`] spreads the leaders over the hosts, and
-    /// [`Options::divergence_check_entries`] is 64, because a group on a host often receives only a few
-    /// commands. The host refuses a new group whose options are invalid.
+    /// node. [`Options::priority`] spreads the leaders over the hosts. [`Options::divergence_check_entries`]
+    /// is 64, because a group on a host often receives only a few commands. The host refuses a new group
+    /// whose options are invalid.
     pub fn options(
         mut self,
         change: impl Fn(GroupId, &mut Options) + Send + Sync + 'static,
@@ -337,9 +337,9 @@ impl HostOptions {
         let groups = Arc::new(Groups::new(parts, groups_max));
         groups.parts.log.start();
         groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
-        // A caller that cancels the startup by dropping this future never receives the `Host`, and so cannot
-        // stop it. In that case the task `watch` shuts the host down. Once startup has completed, the task
-        // watches for a failure of the shared log instead.
+        // The task `watch` has two jobs. During startup, it shuts the host down if the caller drops this
+        // future, because that caller never receives a `Host` to stop. After startup, it watches for a
+        // failure of the shared log.
         let host = Host(Arc::clone(&groups));
         let (started, is_started) = oneshot::channel();
         let watched = Arc::downgrade(&groups);

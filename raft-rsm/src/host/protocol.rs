@@ -74,9 +74,10 @@ pub(super) enum Change {
         machine: String,
         origin: u64,
     },
-    /// Deletes a replica that is not a member in the configuration of the committed entry `at`. The host
-    /// refuses if the replica has entries after `at`, or if it has restarted. `run` is the random number from
-    /// the replica's status, which changes with each start.
+    /// Deletes a replica that is no longer a member as of the committed entry `at`. The host refuses if the
+    /// replica has entries after `at`. The host also refuses if the replica has restarted since the sender
+    /// read its status. `run` reveals such a restart: it is a random number from that status, and changes
+    /// with each start.
     Delete {
         run: u64,
         at: EntryId,

@@ -108,8 +108,8 @@ pub(super) enum Age {
 }
 
 /// Whether running replicas on other hosts count this replica as a voter, and so may need its vote for a
-/// majority. If they do, the host is ready only when this replica is healthy and has caught up. The order of
-/// the variants matters: see [`Replica::raise_need`].
+/// majority. If they do, this host reports that it is ready only once this replica is healthy and has caught
+/// up. The order of the variants matters: see [`Replica::raise_need`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Need {
     /// The host has just started, and the other hosts have not answered yet.
@@ -140,7 +140,8 @@ struct State {
 struct Progress {
     /// Whether the first attempt to start has ended.
     is_tried: bool,
-    /// Whether an attempt to start has found damaged data, and no voter that could replace it.
+    /// Whether an attempt to start has failed because the replica's data was damaged and no other voter could
+    /// send that data again.
     lacked_source: bool,
     must_stop: bool,
     has_ended: bool,
@@ -265,8 +266,9 @@ impl Replica {
         lock(&self.state).problem.is_none()
     }
 
-    /// Returns whether the replica has an empty log, and waits for other nodes. It either runs and shows this
-    /// in `Status::waits_for`, or cannot start until another voter replaces its damaged data.
+    /// Returns whether the replica has an empty log and is waiting for other nodes. A running replica is
+    /// waiting if its `Status::waits_for` is set. A replica that is not running is waiting if it cannot start
+    /// until another voter replaces its damaged data.
     pub(super) fn waits_without_data(&self, log: &SharedLog) -> bool {
         if !self.runs() && self.progress.read(|it| it.lacked_source) {
             return log.end_of(self.group).is_some_and(|(last, _)| last == EntryId::ZERO);
@@ -409,9 +411,10 @@ pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
     })
 }
 
-/// Keeps trying to start the replica until a start succeeds or the replica is told to stop. Drops the guard
-/// `end` when the replica has stopped, or when it is told to stop before it has started. A replica that later
-/// stops by itself is not started again, because its disk or its state machine has failed.
+/// Keeps trying to start the replica until a start succeeds or the replica is told to stop. A replica that
+/// later stops by itself is not started again, because its disk or its state machine has failed. Dropping the
+/// guard `end` marks the replica as ended. After a successful start, the guard is dropped when the replica
+/// stops. Otherwise it is dropped when this function gives up.
 async fn start<M: StateMachine>(
     make: Make<M>,
     parts: Arc<Parts>,

@@ -74,17 +74,17 @@ impl Server {
         }
         let groups = &self.groups;
         match request {
-            // Refuse a request that does not include the state machine's name. It may be meant for a
+            // Refuse a request that does not include the state machine's name. The request may be meant for a
             // different type of state machine, and the replica would still decode it as one of its own
             // commands or queries.
             Request::Replica(_)
                 if is_for_machine(&rest) && matches!(split_service(&rest), Ok((None, _))) =>
             {
-                // The failure must be `Unreadable`. A client first sends its request with the name of the
-                // machine. If the answer is `Unreadable`, the client sends the request again without the
-                // name, in case the node runs an older release that cannot read names. Any other answer to
-                // this second request would make the client mistake this host for such a node, and omit the
-                // name from then on.
+                // The failure must be `Unreadable`, so that the client does not mistake this host for an
+                // older release that cannot read state machine names. A client first sends its request with
+                // the name. If the answer is `Unreadable`, the client retries without the name. If that retry
+                // got any other answer, the client would assume an older release, and omit the name from then
+                // on.
                 let problem = format!("its types differ from those of the group, or {NO_NAME}");
                 reply.send(encode_response::<()>(Err(Failure::Unreadable { problem })));
             }

@@ -23,9 +23,9 @@ const ATTENTION_MAX: usize = 32;
 /// How many replicas a count fetches each time it locks the table of groups.
 const STEP: usize = 256;
 
-/// The result of a count is cached for this long per [`STEP`] replicas. With more replicas, a count takes
-/// longer, but is also cached for longer. So the host spends a bounded share of its time on counts, however
-/// many groups it has and however often clients ask.
+/// How long the result of a count stays cached, for every [`STEP`] replicas counted. The cache time thus
+/// grows in proportion to the time that a count takes. So the host spends a bounded share of its time on
+/// counts, however many groups it has and however often clients ask.
 const REUSE_PER_STEP: Duration = Duration::from_millis(5);
 
 /// Summary statistics for a host. The size of this value does not grow with the number of groups.
@@ -52,7 +52,7 @@ pub struct HostStatus {
     /// For each host, the number of local replicas whose leader is on that host. A local leader is counted
     /// under this host's id. Replicas that know no leader are not counted.
     pub leaders: BTreeMap<NodeId, usize>,
-    /// For each host, the number of voters that it has in the groups whose leader is on this host.
+    /// For each host, the number of voters on that host. Only the groups with a local leader are counted.
     pub voters: BTreeMap<NodeId, usize>,
     /// The hosts that have a voter in one of this host's groups, but are not exchanging beats with this host.
     pub without_contact: Vec<NodeId>,
@@ -230,8 +230,8 @@ impl Count {
             reuse += next.map_or(Duration::ZERO, |_| REUSE_PER_STEP);
         }
         count.attention.append(&mut warned);
-        // The loop has read each of these replicas twice, by `look` and by `status`. Leave out a replica that
-        // has recovered in between.
+        // Leave out replicas that have recovered during the count. The loop selected each replica by calling
+        // `look`, but read its status in a later call, by which time the problem or warning may have ended.
         count.attention.retain(|it| it.problem.is_some() || it.warning.is_some());
         count.attention.truncate(ATTENTION_MAX);
         Count { valid_until: groups.parts.lane(GroupId(0)).now().saturating_add(reuse), ..count }

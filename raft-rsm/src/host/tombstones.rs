@@ -33,7 +33,8 @@ const WAITING_MAX: usize = 1024;
 /// The maximum number of [`Arrival`]s that are handled concurrently.
 const DELETING_MAX: usize = 64;
 
-/// An incoming message that `routes.rs` passes to this file's task, with the sending host and the group.
+/// An incoming message that `routes.rs` passes to this file's task. Each variant holds the ids of the sending
+/// host and of the group.
 pub(super) enum Arrival {
     /// A packet for a group that has no running replica on this host.
     Packet(NodeId, GroupId),

@@ -61,8 +61,8 @@ impl GroupId {
     /// Reserved for the messages between the hosts themselves.
     pub(crate) const HOST: GroupId = GroupId(u64::MAX);
 
-    /// Returns the default priority of this group's replica on `host`. It is a rendezvous hash, so each
-    /// voter has the highest priority in an equal share of the groups.
+    /// Returns the default priority of this group's replica on `host`. The priority is a hash of both ids
+    /// (rendezvous hashing), so each host is the preferred leader of about the same share of its groups.
     pub(crate) fn priority_on(self, host: NodeId) -> u32 {
         u32::try_from(crate::runtime::random::hash([self.0, host.0]) >> 32).unwrap_or_default()
     }

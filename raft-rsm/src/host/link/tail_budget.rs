@@ -46,7 +46,8 @@ impl TailBudget {
         self.bytes() > self.nearly_full_bytes()
     }
 
-    /// Sets `share`, the number of bytes that one replica uses, to `bytes`, and updates the total.
+    /// Records that one replica's tail now takes `bytes`, and updates the total. `share` holds the size that
+    /// was last recorded for this replica, and is set to `bytes`.
     pub(crate) fn set_share(&self, share: &mut usize, bytes: usize) {
         let before = mem::replace(share, bytes);
         if bytes > before {

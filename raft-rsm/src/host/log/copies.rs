@@ -78,10 +78,9 @@ impl ReplicaStorage {
     /// backup's entries are copied into the shared log, while its snapshot and its database stay in their
     /// files. The base is written last, so a crash leaves either a complete replica or no replica.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
-        // On a full disk, the writer writes changes with `Purpose::Deletion` before the others. `Clear` gets
-        // this purpose too, so that no deletion can overtake it. Otherwise a deletion of the group that was
-        // queued later could be written first, and `Clear` would then erase the group label that the deletion
-        // has stored.
+        // A later deletion of this group must not overtake `Clear`, because `Clear` would then erase the
+        // group label that the deletion has stored. On a full disk, changes with `Purpose::Deletion` do
+        // overtake all others. So `Clear` gets that purpose too, and stays ahead of the deletion.
         let clear = || {
             Sections::default()
                 .with(self.claim.group, Change::Clear)

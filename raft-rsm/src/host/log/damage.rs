@@ -37,8 +37,8 @@ impl ReplicaStorage {
     /// Reads all data of the replica, and returns the damage that needs a repair. If only the snapshot is
     /// damaged and the log still has all entries, this function removes the snapshot, and returns `None`.
     ///
-    /// `database` is the last entry in the replica's database, if the group's folder has a database. This
-    /// function blocks.
+    /// `database` is the index of the last entry that the replica's database has applied, or `None` if the
+    /// group's folder has no database. This function blocks.
     pub(crate) fn verify(
         &self,
         database: Option<LogIndex>,
@@ -71,10 +71,10 @@ impl ReplicaStorage {
         let of_snapshot = snapshot.iter().map(|it| &it.meta.configuration);
         let members = of_snapshot.chain([log.state.configuration()]).flat_map(|it| it.members());
         let members = members.map(|member| (member.id, member.address.clone())).collect();
-        // Raise `last` to at least entry 1, so that `lost` is set even if the log was empty. (The code below
-        // sets `lost` only if `last` lies after the end of the repaired log.) This matters because the repair
-        // may remove the configuration, which even an empty log has, and a replica without a configuration
-        // votes only if `lost` is set.
+        // The replica must still be able to vote after the repair. The repair may remove the configuration,
+        // and a replica without a configuration votes only if `lost` is set. The code below sets `lost` only
+        // if `last` lies after the end of the repaired log. So `last` is raised to at least entry 1, which
+        // sets `lost` even if the log was empty.
         let LogState { hard_state, terms, .. } = &log.state;
         let last = terms.last().max(log.lost.unwrap_or_default());
         let last = last.max(EntryId::new(Term(1), LogIndex(1)));

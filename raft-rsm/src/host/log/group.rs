@@ -127,9 +127,10 @@ impl ReplicaStorage {
                 return (extents, last);
             }
             for (key, extent) in group.extents_from(first) {
-                // `bytes_max` limits the sum of `Entry::cost_bytes`. On the disk, an entry takes less than
-                // twice its cost, so pieces with a total size of twice `bytes_max` always hold enough
-                // entries. The first piece is not counted, because the read may need only a part of it.
+                // Stop once the pieces are sure to hold enough entries. `bytes_max` limits the sum of
+                // `Entry::cost_bytes`, whereas `bytes` counts bytes on the disk. A stored entry takes less
+                // than twice its cost, so pieces with a total size of twice `bytes_max` are enough. The first
+                // piece is not counted, because the read may need only a part of it.
                 if key > last || bytes / 2 > bytes_max as u64 {
                     break;
                 }

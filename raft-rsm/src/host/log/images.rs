@@ -149,9 +149,9 @@ impl SnapshotWriter for Writer {
         let gains = self.small.len() as u64 <= claim.log_bytes.load(Ordering::Relaxed);
         let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
         let written = log.write_now(sections.with_purpose(purpose), claim);
-        // `remove_old_images` keeps only the snapshot file that the log refers to. That is the new snapshot
-        // after a success, and still the old one if the disk was full. After any other error, it is unknown
-        // until a restart whether the record is stored, so both files must stay.
+        // Remove the unused snapshot file only if it is certain which snapshot the log refers to. After a
+        // success, the log refers to the new snapshot. After a disk-full error, it still refers to the old
+        // one. After any other error, the record may or may not be stored, so both files must stay.
         let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
         if is_known && claim.flags.has_files.load(Ordering::Relaxed) {
             storage.remove_old_images(false)?;

@@ -22,7 +22,7 @@ use super::record::{Change, Piece, Section, StoredLog, Written, listed_bytes};
 use crate::identity::{GroupMap, Identity};
 use crate::storage::log_state::{LogState, StoredState};
 
-/// An estimate of the space needed to describe one piece in both copies of a record's list.
+/// An estimate of the bytes that one piece adds to a record's list. It covers both copies of the list.
 const LISTED_PIECE_BYTES: u64 = 48;
 
 #[derive(Default)]
@@ -33,8 +33,8 @@ pub(super) struct Index {
     pub(super) live_bytes: u64,
     /// The number of groups that have a replica.
     pub(super) replicas: u64,
-    /// How many bytes the bases would grow by if they were moved now. A move writes the current state of a
-    /// group's log, which may have more terms and configurations than the stored base.
+    /// How many bytes the bases would grow by if they were moved now. A base can grow because a move writes
+    /// the current state of a group's log, which may have more terms and configurations than the stored base.
     pub(super) grown_bytes: u64,
 }
 
@@ -314,10 +314,10 @@ pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
 }
 
 impl Written {
-    /// Returns whether the write does no more than append entries with the same term as the log's last entry,
-    /// and set a commit index that lies within the log. [`Written::apply_to`] cannot fail for such a write,
-    /// and changes neither the term nor the vote. So `Request::check` can skip its usual test, which applies
-    /// the write to a copy of the state.
+    /// Returns whether `Request::check` can skip its usual test, which applies the write to a copy of the
+    /// state. The test is unnecessary if the write does at most two things: it appends entries in the term of
+    /// the log's last entry, and it sets a commit index within the log. Such a write cannot make
+    /// [`Written::apply_to`] fail, and changes neither the term nor the vote.
     pub(super) fn only_extends(&self, state: &LogState) -> bool {
         let last = state.terms.last();
         let added = match self.terms[..] {

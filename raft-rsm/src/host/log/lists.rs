@@ -42,7 +42,7 @@ fn path(segments: &Segments, segment: u64) -> PathBuf {
     folder(segments).join(segments.name(segment))
 }
 
-/// Returns the copies for a segment. A missing file counts as empty.
+/// Reads a segment's file of copies. A missing file counts as empty.
 pub(super) fn read(segments: &Segments, segment: u64) -> Result<Contents, StorageError> {
     let path = path(segments, segment);
     match segments.fs.open(&path) {
@@ -63,7 +63,7 @@ pub(super) fn parse(mut bytes: &[u8], salt: u64) -> BTreeMap<u64, Frame<'_>> {
     frames
 }
 
-/// Replaces the copies for a segment.
+/// Overwrites a segment's file of copies with `copies`.
 pub(super) fn renew(segments: &Segments, segment: u64, copies: &[u8]) -> Result<(), StorageError> {
     let fs = &*segments.fs;
     let path = path(segments, segment);
@@ -187,7 +187,7 @@ impl Lists {
         unchanged(&path, segments.fs.len_bytes(&path).map(|it| it >= *length))
     }
 
-    /// Removes a segment that the log no longer needs, and then its copies.
+    /// Removes a segment that the log no longer needs, and then the segment's file of copies.
     pub(super) fn remove_with_segment(
         &mut self,
         segments: &Segments,

@@ -61,9 +61,9 @@ impl Moves {
     /// removed in the meantime.
     pub(super) fn plan(&self, index: &Index, bytes_max: u64) -> Step {
         let mut step = Step::default();
-        // If the latest section of `step` holds entries, `next` is their group and the index after the last
-        // entry. A piece of that group which begins at this index is added to the same section instead of a
-        // new one, which keeps the record's list short.
+        // To keep the record's list short, consecutive pieces of one group share a section. `next` is the
+        // group and the first index that a piece must have to join the latest section of `step`. It is `None`
+        // unless that section holds entries.
         let mut next = None;
         for (id, item) in &self.items {
             if step.bytes >= bytes_max {

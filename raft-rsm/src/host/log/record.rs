@@ -40,8 +40,8 @@ const MAGIC: [u8; 4] = *b"grp\x01";
 /// read must load and verify the entry's whole piece.
 const PIECE_BYTES_MAX: usize = 256 * 1024;
 
-/// The limit for both the total size of one change's entries and the offset at which a record begins in its
-/// segment. It ensures that all offsets fit into 32 bits.
+/// A limit that keeps all offsets within 32 bits. It applies to the total size of one change's entries. It
+/// also applies to the offset at which a record begins in its segment.
 pub(super) const BYTES_MAX: usize = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
@@ -308,7 +308,7 @@ pub(super) struct Frame<'b> {
 }
 
 impl<'b> Frame<'b> {
-    /// Parses a copy that [`Frame::copy_to`] has written, from the start of `bytes`.
+    /// Parses the header and the list at the start of `bytes`, in the layout that [`Frame::copy_to`] writes.
     pub(super) fn of_copy(bytes: &'b [u8], salt: u64) -> Option<Frame<'b>> {
         let header = Header::decode(bytes, salt)?;
         Some(Frame { header, list: header.list_at(bytes, HEADER_BYTES as u64)? })

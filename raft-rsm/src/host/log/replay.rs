@@ -59,13 +59,13 @@ impl Mending {
         old_copies: &Contents,
     ) -> Mending {
         let has_unreadable_copies = !old_copies.is_whole();
-        // An unreadable block of the segment cannot be mended, so the lists of that block's records survive
-        // only in the file of copies. That file is then written and synced again even if it looks correct, to
-        // be sure that it is durable.
+        // If the segment has an unreadable block, the file of copies is rewritten and synced even if it looks
+        // correct. The block cannot be mended, so the lists of its records survive only in that file, which
+        // must therefore be durable.
         let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
-        // After an upgrade from an older release, a segment has no copies yet, and the reserve is not yet
-        // large enough to move the segment's live data. Space for moves matters more than the copies do. So a
-        // missing file of copies is created only if the disk has space for both.
+        // A missing file of copies is created only if enough space remains to move the segment's live data,
+        // because moves matter more than copies. The reserve may not cover that move yet: just after an
+        // upgrade from an older release, the copies are missing and the reserve is still too small.
         let is_first = old_copies.bytes.is_empty();
         let needed_bytes = if is_first { copies.len() + 2 * contents.bytes.len() } else { 0 };
         Mending {

@@ -60,9 +60,9 @@ pub(super) struct Space {
     /// The part of the reserve that is set aside for moving the live data out of one segment. It is large
     /// enough for the segment with the most live data.
     for_moves: u64,
-    /// The number of bytes moved out of the oldest segment so far. The moved data takes up the space that
-    /// `for_moves` has set aside, so the reserve's planned size is lowered by this amount until that segment
-    /// is removed.
+    /// The number of bytes moved out of the oldest segment so far. These bytes have used up part of the space
+    /// that `for_moves` sets aside. So until the oldest segment is removed, the reserve's planned size is
+    /// smaller by this amount.
     moved: u64,
     /// Whether the latest attempt to extend the file to its planned size failed with a disk-full error. This
     /// is the only way to detect an exhausted disk quota, because the file system still reports free space.
@@ -142,7 +142,8 @@ impl Space {
         if purpose > Purpose::Commands || self.held >= self.floor(purpose) {
             return true;
         }
-        // If `fill` fails for another reason than a full disk, the log works without a reserve.
+        // Only a disk-full error makes the commands wait. After any other error from `fill`, the log carries
+        // on with an incomplete reserve.
         let disk_is_full = self.fill().is_err_and(|error| is_full(&error));
         !disk_is_full || self.held >= self.floor(purpose)
     }
@@ -223,10 +224,11 @@ impl Space {
         // leaders on other hosts accept before they learn that this disk is full.
         let kept = self.whole() + self.segment + self.unit;
         let free = self.available().saturating_add(self.held).saturating_sub(kept);
-        // The reserve must suffice to move the live data of one segment. So while the log has less live data
-        // than one segment, every two bytes of new commands also add three bytes to the reserve
-        // (`with_copies`). Three fifths of the free space are therefore set aside for the reserve, but at
-        // most `growth`, the amount by which the reserve can still grow.
+        // Leave space for the reserve to grow. The reserve must suffice to move the live data of one segment,
+        // so it grows until the log has a whole segment of live data. Until then, two bytes of new commands
+        // take five bytes on the disk: two in the log, and three in the reserve (`with_copies`). So subtract
+        // three fifths of the free space, but at most `growth`, the amount by which the reserve can still
+        // grow.
         let growth = with_copies(self.segment).saturating_sub(self.for_moves);
         free - growth.min(free / 5 * 3)
     }

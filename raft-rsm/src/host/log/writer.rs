@@ -40,8 +40,8 @@ use crate::sync::lock;
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// When a record extends the file, the log preallocates space for later records by writing zeroes after it
-/// (`storage/append.rs`). The log does so only if the zeroed space would hold at least this many records of
-/// that record's length. For fewer records, writing the zeroes takes more time than it saves.
+/// (`storage/append.rs`). The log does so only if the zeroed space is at least this many times as long as
+/// that record. For a shorter space, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 8;
 
 /// After this many periodic checks with no new record, the log rewrites and syncs its sync marker. Otherwise
@@ -188,10 +188,10 @@ impl Writer {
         // The reserve grows with the longest segment. `planned` is the length of the newest segment after the
         // coming write, but at most the configured segment size.
         //
-        // A segment's last record can overshoot that size. Leaders accept commands according to
-        // `Space::room_bytes`, which does not allow for the overshoot. If the reserve grew for the overshoot
-        // now, it could take the free space that the accepted commands need. So the overshoot counts only after
-        // the write, through `self.length`.
+        // That cap keeps the reserve from taking free space that accepted commands need. A segment's last
+        // record can overshoot the configured size, but `Space::room_bytes`, by which leaders accept
+        // commands, does not allow for a correspondingly larger reserve. So the reserve grows for the
+        // overshoot only after the write, when `self.length` includes the record.
         let planned = (self.next.offset + new_bytes).min(self.space.segment);
         let movable_bytes =
             self.lengths.longest().max(self.length).max(planned) + index.grown_bytes;
@@ -203,9 +203,9 @@ impl Writer {
         self.usage.room_bytes = if self.is_full { 0 } else { self.space.room_bytes() };
         log.room.set(self.usage.room_bytes);
         let before = mem::replace(&mut *lock(&log.usage), self.usage);
-        // Log the error only once, when the disk becomes full. The default value of `log.usage` also has
-        // `room_bytes == 0`. If that value counted as full, a disk that is already full at startup would
-        // never be reported. The condition `bytes > 0` excludes the default value, and also an empty log.
+        // Log the error only once, when the disk becomes full. `bytes > 0` is needed to report a disk that is
+        // already full at startup. On the first call, `before` is the default `Usage`, which has
+        // `room_bytes == 0` and would otherwise count as full already. An empty log never counts as full.
         let is_full = |usage: Usage| usage.room_bytes == 0 && usage.bytes > 0;
         if is_full(self.usage) && !is_full(before) {
             tracing::error!(host = %log.identity.node, "the disk is full; free some space, or move or destroy groups");
@@ -449,10 +449,10 @@ impl Writer {
         let Env { options, runtime, .. } = &log.env;
         let is_being_freed = self.moves.as_ref().is_some_and(|it| it.segment == self.segment);
         if self.next.offset >= options.segment_bytes || is_being_freed {
-            // The length of the finished segment is read from the file, and not taken from `self.length`.
-            // `self.length` includes all zeroes that `write_zeroes_after` has tried to write, even those that
-            // did not fit on the disk. With that value in `self.lengths`, `check_files` would find the file
-            // shorter than expected, and stop the log.
+            // Read the finished segment's length from the file, because `self.length` can be too large: it
+            // includes even those zeroes from `write_zeroes_after` that did not fit on the disk. If that
+            // value went into `self.lengths`, `check_files` would find the file shorter than expected, and
+            // would stop the log.
             let length = self.file.len_bytes().unwrap_or(self.next.offset);
             let segment = self.next.sequence;
             self.file = log.segments.create(segment, runtime.random())?;
