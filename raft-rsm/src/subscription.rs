@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use crate::Runtime;
 use crate::panics::catch;
 
-/// The longest time that a poll waits at a node. Each new poll needs a confirmation by a majority, so
-/// the subscriber soon notices if its node is cut off.
+/// The longest time that a poll waits at a node. The limit lets the subscriber notice soon if its node is cut
+/// off, because the next poll succeeds only if a majority confirms it.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(2);
 
 /// After a poll without a new answer, the subscriber pauses. The pause doubles from `PAUSE_MIN` to
@@ -53,8 +53,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 ///   `HashMap` might be delivered again.
 /// - There is no item while [`StateMachine::is_ready`](crate::StateMachine::is_ready) returns `false`. With
 ///   the default `is_ready`, the node reruns the query even after unrelated commands, about ten times a
-///   second under load. A machine can save this work by returning whether the answer may have changed after
-///   the index `since`.
+///   second under load. To avoid this work, let `is_ready` return `true` only if the answer might have
+///   changed after the index `since`.
 /// - Only an entry of the log causes an item. An answer that changes only with the time
 ///   ([`StateMachine::query_with_time`](crate::StateMachine::query_with_time)) does not reach the subscriber
 ///   by itself. To deliver such a change, update the state in
@@ -65,13 +65,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 ///   of contact as [`SubscriptionError::Interrupted`], and continues. Other errors end the stream.
 /// - A waiting stream counts as one query toward
 ///   [`Options::queries_pending_max`](crate::Options::queries_pending_max) and
-///   [`TcpLimits::requests_inflight_max`](crate::transport::TcpLimits::requests_inflight_max), until at most
-///   two seconds after it is dropped. If you have hundreds of subscriptions, use a separate client for them.
+///   [`TcpLimits::requests_inflight_max`](crate::transport::TcpLimits::requests_inflight_max). A dropped
+///   stream still counts for up to two seconds. If you have hundreds of subscriptions, use a separate client
+///   for them.
 ///
 /// Nodes of release 0.1.1 and earlier do not support subscriptions. With such a node, a client instead
 /// repeats the query a few times a second, and [`Update::index`] may be lower than the index of the answer.
-/// In a restored cluster, the index from such an old node is much lower. So once a stream has used a newer
-/// node of that cluster, the stream no longer uses old nodes.
+/// In a restored cluster, such an old node reports much lower indexes than a newer node does. So once a
+/// stream has used a newer node of that cluster, the stream no longer uses old nodes.
 #[must_use = "a subscription does nothing unless it is polled"]
 pub struct Subscription<A> {
     /// The subscriber's state as of the latest item. `None` once the stream has ended.
@@ -98,9 +99,10 @@ pub struct Update<A> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubscriptionError {
-    /// No answer was confirmed for [`crate::Options::request_timeout`] on a node, or for
-    /// [`crate::ClientOptions::deadline`] on a client. The stream continues, and repeats this error for
-    /// as long as the interruption lasts.
+    /// No answer was confirmed in time. For a node's subscription, the time limit is
+    /// [`crate::Options::request_timeout`]. For a client's subscription, it is
+    /// [`crate::ClientOptions::deadline`]. The stream continues, and repeats this error for as long as the
+    /// interruption lasts.
     #[error("the subscription is interrupted, so its last answer may be outdated: {reason}")]
     Interrupted {
         /// Why the last try failed.
@@ -110,8 +112,8 @@ pub enum SubscriptionError {
     /// subscription ([`Subscription::after`]).
     #[error("the node has stopped")]
     Stopped,
-    /// The cluster has not reached the index after which the subscription continues. So the index is
-    /// not from this cluster, or the cluster was founded anew.
+    /// The subscription was to continue after an index that the cluster has not reached. So either the index
+    /// is from another cluster, or this cluster was founded anew.
     #[error(
         "the subscription continues after index {after}, but the cluster is only at index {index}; subscribe again without an index"
     )]
@@ -167,8 +169,9 @@ struct Subscriber<A> {
     /// How long polls must keep failing before the stream reports `SubscriptionError::Interrupted`.
     patience: Duration,
     position: Position,
-    /// The [`digest`] of the latest item, as this process serializes it. Two nodes may serialize the same
-    /// answer differently, for example during an upgrade.
+    /// The [`digest`] of the latest item, as this process serializes it. It is used to skip repeated answers.
+    /// The digest in `position` is not enough for that, because two nodes might serialize the same answer
+    /// differently, for example during an upgrade.
     delivered: Option<u64>,
 }
 
@@ -211,7 +214,8 @@ impl<A: Serialize> Subscriber<A> {
 
     fn advance(&mut self, polled: Polled<A>) -> Result<Option<Update<A>>, SubscriptionError> {
         let (position @ Position { index, .. }, answer) = polled;
-        // A poll is linearizable, so it sees every index that a node of this cluster has reported.
+        // A poll is linearizable, so its index is at least as high as any index that a node of this cluster
+        // has reported before. If it is lower, the subscriber's index is from another cluster.
         if index < self.position.index {
             return Err(SubscriptionError::Ahead { after: self.position.index, index });
         }
@@ -247,8 +251,8 @@ impl<A> Subscription<A> {
         Subscription { subscriber: Some(subscriber), next: None }
     }
 
-    /// Resumes an earlier subscription whose last item had this [`Update::index`], on any node or
-    /// client. All items then have a greater index.
+    /// Resumes an earlier subscription whose last item had this [`Update::index`]. The earlier subscription
+    /// can be from any node or client. All items then have a greater index.
     ///
     /// If the cluster has applied further entries since, the first item may repeat the answer at `index`.
     /// If the cluster has not reached `index`, the stream ends with [`SubscriptionError::Ahead`].

@@ -54,8 +54,9 @@ use crate::{ClusterId, Identity, Runtime};
 /// feature `redb`, `RedbStorage::factory` returns one.
 ///
 /// Both methods receive `folder`, the storage's own subdirectory in the locked data directory. Keep the data
-/// there if you can, so that an operator can move or delete all data of a node at once. If the data is
-/// elsewhere, and either the data or the data directory is lost, the node refuses to start.
+/// there if you can, so that an operator can move or delete all data of a node at once. If you keep the data
+/// elsewhere, the node needs both that data and the data directory, and refuses to start if only one of them
+/// is left.
 ///
 /// To keep using a storage that you previously passed to [`crate::Raft::start`], move its files into
 /// `folder`. If the storage has no files, put a placeholder file there, because the node takes an empty
@@ -109,7 +110,7 @@ pub(crate) struct Loss {
     pub(crate) error: StorageError,
     /// The last entry of the log.
     pub(crate) last: EntryId,
-    /// The ids and addresses of the members in the snapshot and in the log.
+    /// The ids and addresses of the members of the snapshot's configuration and of the log's latest one.
     pub(crate) members: Vec<(NodeId, String)>,
     /// A term that is higher than any in which the node has voted or acknowledged entries.
     unused_term: Term,
@@ -177,7 +178,7 @@ impl OwnStorage {
         dir.resume_repair(owner, loss.unused_term).await
     }
 
-    /// Opens a copy of the node's data, in the format of a backup. This method blocks.
+    /// Copies the node's data into the backup format, and opens the copy. This method blocks.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
         let env = &self.dir.env;
         let image_bytes = self.image()?.map_or(0, |image| image.len_bytes());

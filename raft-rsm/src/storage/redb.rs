@@ -31,7 +31,7 @@ use crate::runtime::blocking;
 use crate::{ClusterId, Identity, Runtime};
 
 const FORMAT_VERSION: u32 = 1;
-/// The remedy for a database that has lost track of the node's votes or acknowledged entries.
+/// The advice that an error message gives if the database may have lost votes or acknowledged entries.
 const JOIN_AGAIN: &str = "let the node join again, with an empty data directory or a new database without members \
      (`RedbStorage::create`)";
 /// A table with a single row. Its key is the format version, and its value is the [`Head`].

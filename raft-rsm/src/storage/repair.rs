@@ -111,7 +111,7 @@ impl Damage {
         Err(StorageError::io("repair", &self.dir.path)(full))
     }
 
-    /// Returns each file that the repair changes, with the path of its copy.
+    /// Returns each log file that the repair removes or truncates, paired with the path of the file's copy.
     fn copies(&self) -> impl Iterator<Item = (&Path, PathBuf)> {
         self.files_to_cut.iter().map(|path| {
             let name = path.file_name().unwrap_or_default().display();
@@ -156,7 +156,8 @@ fn copy(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     to.sync()
 }
 
-/// Removes the damaged data, if a repair has begun but has not yet completed that step.
+/// Removes the damaged data (step 4 in the module's documentation), if a repair has begun but has not yet
+/// completed this step.
 pub(super) fn resume(env: &Env, dir: &mut DataDir) -> Result<(), StorageError> {
     let Some(term) = dir.owner.repair_term else { return Ok(()) };
     reserve::at_start(env, || remove_damage(env, dir, term))

@@ -28,8 +28,8 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 pub(super) struct Reserve {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    /// The preallocated file for the log's next segment. On a full disk, its space is freed before the
-    /// reserve's.
+    /// The preallocated file for the log's next segment. On a full disk, the node empties this file before it
+    /// shrinks the reserve.
     spare: Arc<Spare>,
     /// The full size of the reserve, in bytes. The file is smaller while some of the reserve is in use.
     bytes: u64,
@@ -67,8 +67,8 @@ impl Reserve {
         // log preallocates its file, and for the file system's own data.
         let room =
             || self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(self.bytes);
-        // The reserve is normally a sixteenth of a segment. So this frees the preallocated next segment when
-        // the disk has room for less than about one segment.
+        // Frees the preallocated next segment when the disk has room for less than about one segment.
+        // `16 * self.bytes` stands for the segment size, because the reserve is normally a sixteenth of it.
         if room() < 16 * self.bytes {
             self.spare.discard();
         }
@@ -131,9 +131,9 @@ impl Reserve {
     }
 }
 
-/// Opens or creates the reserve file. If an older release has filled the file with zeroes, the file is
-/// emptied, so that the caller refills it with incompressible bytes. This happens only if `has_room` says
-/// that a whole new reserve fits on the disk.
+/// Opens or creates the reserve file. `has_room` says whether a whole new reserve fits on the disk. If it
+/// does, and an older release has filled the file with zeroes, the file is emptied, so that the caller
+/// refills it with incompressible bytes.
 pub(crate) fn open_or_create(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -206,8 +206,9 @@ pub(crate) fn at_start<T>(
     }
 }
 
-/// Returns whether a starting node can write `bytes`, and still keep half of the reserve for the log. Removes
-/// unfinished files if that is necessary. The caller must have locked the directory.
+/// Returns whether a starting node can write `bytes`, and still keep half of the reserve for the log. If the
+/// free space is too small, first removes unfinished snapshots and log files. The caller must have locked the
+/// directory.
 pub(super) fn fits_at_start(env: &Env, bytes: u64) -> bool {
     let held = open(env).and_then(|file| file.len_bytes().ok()).unwrap_or(0);
     let missing = bytes.saturating_sub(held / 2);

@@ -112,10 +112,10 @@ impl Scan {
     }
 }
 
-/// Returns whether the snapshot and the log come from different clusters. A snapshot holds no cluster id, and
-/// entry ids do not help either, because two young clusters can have entries with the same terms and indexes.
-/// So this function compares the voters' incarnations, wherever both the snapshot and the log record one. The
-/// snapshot is foreign if all of these incarnations differ.
+/// Returns whether the snapshot and the log come from different clusters. A snapshot holds no cluster id.
+/// Entry ids do not help either, because two young clusters can have entries with the same terms and indexes.
+/// So this function looks at each voter whose incarnation is recorded in both the snapshot and the log. The
+/// snapshot is foreign if the two incarnations differ for every such voter.
 fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);

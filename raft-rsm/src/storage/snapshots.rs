@@ -174,10 +174,10 @@ pub(crate) struct Verified {
 
 /// Verifies the snapshots in `dir`, newest first, and stops at the first intact one.
 ///
-/// If the node has a database, `database` is the index of the last entry in it. If the database contains a
-/// snapshot's last entry, the node does not need that snapshot's image, so the image is not read. A stub
-/// counts as damaged if the database lacks the stub's last entry, because neither the stub nor the database
-/// then holds the state.
+/// If the node has a database, `database` is the index of the last entry in it. A full image is not read if
+/// the database has reached the snapshot's last entry, because the node does not need that image. A stub
+/// holds no state of its own, so it counts as damaged if the database has not reached the snapshot's last
+/// entry.
 pub(crate) fn verify(
     fs: &dyn FileSystem,
     dir: &Path,

@@ -55,10 +55,10 @@ impl StateFolder {
         create_dirs(&*self.fs, &self.path)
     }
 
-    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. A single node sometimes
-    /// opens its data directory before its state machine exists, and then cannot ask the state machine
-    /// whether it uses a database. A replica without the file `identity`, such as one on a host, always
-    /// starts with its state machine, and so needs no such record.
+    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. The record is needed
+    /// because a single node sometimes opens its data directory before its state machine exists, and so
+    /// cannot ask the state machine whether it uses a database. A replica without the file `identity`, such
+    /// as one on a host, always starts with its state machine, and so needs no such record.
     pub(crate) fn mark_used(&self) -> Result<(), StorageError> {
         let path = self.path.with_file_name(USED);
         if self.clusters.is_some() || self.fs.len_bytes(&path).is_ok() {
@@ -103,9 +103,9 @@ impl StateFolder {
         Ok(self.list(&self.path).map_err(StorageError::io("list", &self.path))?.is_empty())
     }
 
-    /// Returns whether the folder exists, but has no files. That is the sign of a lost database. This also
-    /// covers the loss of the whole folder, once [`StateFolder::has_lost_database`] has recreated it at
-    /// startup.
+    /// Returns whether the folder exists, but has no files. That is the sign of a lost database. The loss of
+    /// the whole folder is detected too, because [`StateFolder::has_lost_database`] recreates the folder,
+    /// empty, at startup.
     pub(super) fn is_emptied(&self) -> Result<bool, StorageError> {
         Ok(self.fs.list(&self.path).is_ok() && self.is_empty()?)
     }
@@ -132,7 +132,7 @@ impl StateFolder {
         files.iter().filter_map(|path| self.fs.len_bytes(path).ok()).sum()
     }
 
-    /// Copies all files into the new folder `target`, without a sync.
+    /// Copies all files into the new folder `target`. Does not sync the copies.
     pub(super) fn copy_to(&self, target: &StateFolder) -> Result<(), StorageError> {
         let mut piece = vec![0; COPY_BYTES];
         for path in self.files().map_err(StorageError::io("list", &self.path))? {
@@ -170,8 +170,8 @@ impl StateFolder {
 }
 
 fn visible(dir: &Path, names: &[String]) -> Vec<PathBuf> {
-    // `is_clutter` ignores a file named `lock`, but here it is included. Some database engines expect their
-    // lock file to exist when they open a database, so a backup must contain that file.
+    // A file named `lock` counts as visible, although `is_clutter` treats it as clutter. Some database
+    // engines expect their lock file to exist when they open a database, so a backup must contain that file.
     let is_visible = |name: &&String| *name == LOCK || !is_clutter(name);
     names.iter().filter(is_visible).map(|name| dir.join(name)).collect()
 }

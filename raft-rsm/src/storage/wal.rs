@@ -63,8 +63,8 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-/// A second condition for writing zeroes ahead: `preallocate_bytes` must be at least this many times the
-/// segment's average record length. The same condition decides whether `spare.rs` prepares the next segment.
+/// The log also writes zeroes ahead only if at least this many records of the segment's average length fit
+/// into `preallocate_bytes`. The same condition decides whether `spare.rs` prepares the next segment.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
 pub(super) struct Wal {
@@ -98,9 +98,9 @@ struct Writer {
     /// Whether a failed attempt may have left a part of a record after the last complete one. The log must
     /// then not begin a new segment, because `replay.rs` accepts a torn record only in the last segment.
     is_torn: bool,
-    /// Set when the record of the current [`Write`] is synced, and cleared when [`Wal::attempt`] succeeds. A
-    /// step in between, such as writing the sync marker, may find the disk full. The caller then attempts the
-    /// same `Write` again, and this field keeps that attempt from appending the record a second time.
+    /// Keeps a retried [`Write`] from appending its record a second time. The caller retries if a step after
+    /// the sync, such as writing the sync marker, finds the disk full. The field is set when the record is
+    /// synced, and cleared when [`Wal::attempt`] succeeds.
     synced: Option<Synced>,
     /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
     buffer: Vec<u8>,
@@ -190,8 +190,8 @@ impl Wal {
         Ok(Wal { reader, removal, spare, env: env.clone(), writer })
     }
 
-    /// Starts the task that syncs the sync marker, and allows work on other threads. Without the
-    /// task, the operating system chooses when the marker becomes durable.
+    /// Starts the task that syncs the sync marker, and lets other threads prepare and remove segments.
+    /// Without the task, the operating system chooses when the marker becomes durable.
     pub(super) fn start_background_work(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
         writer.marker.start_syncs(&self.env.runtime);

@@ -1,4 +1,4 @@
-//! Runs a test under many interleavings of its threads, with `shuttle`.
+//! Uses the crate `shuttle` to run a test under many interleavings of its threads.
 //!
 //! `shuttle` runs all threads of a test on one real thread, and may switch between them before each call of
 //! [`super::lock`]. It does not switch at atomics, or within the channels of `futures`.

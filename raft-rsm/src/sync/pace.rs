@@ -1,4 +1,4 @@
-//! Limits the rate at which a node sends snapshots, for all transfers together.
+//! Limits the combined rate of all snapshot transfers that a node sends.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -19,8 +19,8 @@ impl Pace {
         Pace { bytes_per_second_max, free_at: Mutex::new(Duration::ZERO) }
     }
 
-    /// Returns when a chunk of `bytes` bytes may be sent. Idle time earns no credit, so there is no burst
-    /// after a pause.
+    /// Returns the time at which a chunk of `bytes` bytes may be sent. Idle time earns no credit, so there is
+    /// no burst after a pause.
     pub(crate) fn turn(&self, bytes: usize, now: Duration) -> Duration {
         let Some(bytes_per_second) = self.bytes_per_second_max else { return now };
         let mut free_at = lock(&self.free_at);

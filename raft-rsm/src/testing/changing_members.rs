@@ -26,8 +26,9 @@ const THREE: NodeId = NodeId(3);
 
 const PIECE_BYTES: usize = 4096;
 
-/// Provides the transports and the storage of the cluster. Each suite provides the part that it tests, and
-/// uses the library's own implementation for the other one.
+/// Provides the transports and the storage of the cluster. The storage suite provides the storage under test,
+/// and uses the library's in-memory network. The transport and streams suites provide the transports under
+/// test, and use `MemoryStorage`.
 pub(super) trait Parts {
     fn runtime(&self) -> Arc<dyn Runtime>;
 
@@ -35,8 +36,9 @@ pub(super) trait Parts {
     /// only with one incarnation, the returned `Member` contains that incarnation.
     fn transport(&mut self, id: NodeId) -> (Member, Arc<dyn Transport>);
 
-    /// Returns the storage of node 3: a new one without members if `_is_new` is set, and otherwise the same
-    /// storage, reopened after a crash. `None` means that the node uses a `MemoryStorage`.
+    /// Returns the storage of node 3. If `_is_new` is set, this is a new storage without members. Otherwise
+    /// it is the node's previous storage, reopened after a crash. `None` means that the node uses a
+    /// `MemoryStorage`.
     fn storage(&mut self, _is_new: bool) -> Option<Arc<dyn Storage>> {
         None
     }
@@ -104,7 +106,8 @@ impl Nodes<'_> {
         self.start_and_admit(member, storage, transport);
     }
 
-    /// Restarts a node with its disk, unless its new transport has another incarnation.
+    /// Restarts a node with its old disk. If its new transport has another incarnation, the node gets an
+    /// empty disk instead.
     fn restart(&mut self, id: NodeId) {
         self.stop(id);
         let (member, transport) = self.parts.transport(id);
@@ -152,8 +155,8 @@ impl Nodes<'_> {
         stopped.unwrap_or_else(|| panic!("the shutdown of node {id} does not end"));
     }
 
-    /// Repeats `attempt` until it succeeds: at the leader if `at_leader` is set, and otherwise at another
-    /// node.
+    /// Repeats `attempt` until it succeeds. If `at_leader` is set, the attempts run on the leader. Otherwise
+    /// they run on a node that is not the leader.
     fn repeat<E: ToString, F: Future<Output = Result<(), E>> + Send + 'static>(
         &self,
         what: &str,

@@ -18,7 +18,7 @@ use crate::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status,
 /// The pause between two checks of a condition.
 const CHECK_EACH: Duration = Duration::from_millis(2);
 
-/// A cluster in one process, with its network and its disks in memory.
+/// A cluster in one process, with an in-memory network and in-memory disks.
 ///
 /// ```
 /// # use raft_rsm::testing::Counter;
@@ -48,7 +48,7 @@ pub struct TestCluster<M: StateMachine> {
 struct Node<M: StateMachine> {
     options: Options,
     storage: Arc<MemoryStorage>,
-    /// `None` while the test has stopped the node.
+    /// `None` from the time the test stops the node until the test restarts it.
     raft: Option<Raft<M>>,
 }
 
@@ -130,7 +130,7 @@ impl<M: StateMachine> TestCluster<M> {
         Client::new(self.network.connector(), Arc::clone(&self.runtime), ClientOptions::default())
     }
 
-    /// Returns the network, for other faults such as lost or delayed packets.
+    /// Returns the network, through which a test can inject further faults, such as lost or delayed packets.
     #[must_use]
     pub fn network(&self) -> &MemoryNetwork {
         &self.network
@@ -232,8 +232,8 @@ impl<M: StateMachine> TestCluster<M> {
     /// The future does not complete in time.
     #[track_caller]
     pub fn wait_for<F: Future>(&self, what: &str, future: F) -> F::Output {
-        // The future is polled by hand, because `block_on` has no time limit, and panics inside another
-        // `block_on`.
+        // The future is polled by hand, because `block_on` has no time limit. `block_on` would also panic if
+        // the test itself runs inside a `block_on`.
         let mut future = pin!(future);
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         self.wait(what, || match future.as_mut().poll(&mut Context::from_waker(&waker)) {

@@ -16,11 +16,13 @@ use crate::{Context, StateMachine, wire};
 /// `Database`, checks the rules of [`StateMachine::saved_bookmark`] and [`StateMachine::save_with_bookmark`].
 ///
 /// `open` gets a path within the empty directory `dir`. A machine with a `Database` ignores the path, because
-/// the check opens that database itself. Any other machine opens or creates its database there. Each command
-/// from `command(1)` to `command(30)` must change the answer to `query()`, and no answer may occur twice.
+/// the check opens that database itself. For any other machine, `open` must open or create the machine's
+/// database at that path. Each command from `command(1)` to `command(30)` must change the answer to
+/// `query()`, and no answer may occur twice.
 ///
-/// If the machine has several versions ([`StateMachine::version`]), the check also sends a snapshot while
-/// each earlier version is in force. The commands then lack the fields that later versions added.
+/// If the machine has several versions ([`StateMachine::version`]), the check also runs once for each earlier
+/// version: with that version in force, it applies commands, and restores a snapshot into a second machine.
+/// These commands lack the fields that later versions added.
 ///
 /// The check restarts a machine by dropping it. To simulate a killed process, the check also copies the files
 /// of an open `Database`, and opens the copy. The check cannot show that a save survives a power failure.

@@ -121,7 +121,8 @@ impl Runtime for Manual {
     }
 }
 
-/// Gets a task or blocking work with its name. Returns what must run in its place, or `None` to drop it.
+/// A hook that receives a spawned task or blocking work, together with its name. The hook returns the task or
+/// work to run instead, or `None` to run nothing.
 type SpawnHook<T> = Box<dyn Fn(&str, T) -> Option<T> + Send + Sync>;
 type SleepHook = Box<dyn Fn(Duration) -> Task + Send + Sync>;
 type RandomHook = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -236,7 +237,7 @@ pub(crate) struct FnConnector {
 }
 
 enum Target {
-    /// The closure plays these nodes, and returns their answers.
+    /// The closure stands in for these nodes, and returns their answers.
     Played(Vec<NodeId>),
     /// The closure returns a request, which is then sent through the wrapped connector.
     Forwarded(Arc<dyn Connector>),
@@ -275,7 +276,7 @@ impl FnConnector {
         FnConnector { wants_to_learn: false, ..self }
     }
 
-    /// Returns the node of each call so far.
+    /// Returns the target node of each call so far.
     pub(crate) fn called(&self) -> Vec<NodeId> {
         self.called.lock().unwrap().clone()
     }
@@ -315,7 +316,8 @@ impl Connector for FnConnector {
 
 type IdentifyHook = Box<dyn Fn(Duration) -> Result<Identity, &'static str> + Send + Sync>;
 
-/// A connector that only answers [`Connector::identify`], for any address. A call fails the test.
+/// A connector that only answers [`Connector::identify`], for any address. Any use of `Connector::call` fails
+/// the test.
 pub(crate) struct Identifying(IdentifyHook);
 
 impl Identifying {

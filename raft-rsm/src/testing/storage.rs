@@ -1,5 +1,5 @@
-//! The conformance suite for [`Storage`]. It has a check for each rule in the documentation of the trait,
-//! except those of two optional features: the repair of a damaged log, and the free space. A check panics
+//! The conformance suite for [`Storage`]. It has a check for each rule in the trait's documentation, except
+//! the rules for two optional features: repairing a damaged log, and reporting free space. A check panics
 //! with the text of its rule if the storage breaks it. [`storage_conformance!`](crate::storage_conformance)
 //! turns each check into a test.
 

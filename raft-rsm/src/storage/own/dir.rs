@@ -55,9 +55,9 @@ pub(crate) struct OwnDir {
 }
 
 impl Found {
-    /// Locks the data directory, and completes an interrupted import or repair. Only a first start creates a
-    /// missing directory. If the directory holds the files of a `FileStorage`, a first start fails, and a
-    /// later start imports them.
+    /// Locks the data directory, and completes an interrupted import or repair. A missing directory is
+    /// created only if `is_first_start` is set. If the directory holds the files of a `FileStorage`, the call
+    /// fails if `is_first_start` is set, and otherwise imports these files.
     pub(crate) async fn open(
         env: &Env,
         factory: Arc<dyn StorageFactory>,
@@ -91,11 +91,11 @@ impl Found {
         let runtime = Arc::clone(&env.runtime);
         match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
             (Some((identity, storage)), owner) => {
-                // A storage without the file `own-storage` is normally refused. If the log was discarded
-                // because the database was lost, only that file records the fact. Without the file, the node
-                // could vote as if it had never had the discarded entries. The exception is a storage that
-                // the user has just moved here. In that case, the storage's folder has files, and the data
-                // directory has no database yet.
+                // A storage without the file `own-storage` is normally refused. That file is the only record
+                // that the node has discarded its log after losing its database. Without the file, the node
+                // could vote as if it had never had the discarded entries. The one storage that is accepted
+                // without the file is a storage that the user has just moved here. It is recognized by two
+                // signs: its folder has files, and the data directory has no database yet.
                 let has_state = names.iter().any(|name| name == STATE);
                 if owner.is_none() && (has_state || files_in_folder(env).await?.is_empty()) {
                     return Err(StorageError::refused(path, WITHOUT_OWNER));
@@ -146,7 +146,8 @@ impl OwnDir {
         Ok(Found::Data(OwnStorage::new(inner, current, self)))
     }
 
-    /// Returns the incarnation of a node that starts automatically: see `empty_dir.rs`.
+    /// Returns the incarnation for an automatic start. It is kept in the otherwise empty data directory: see
+    /// `empty_dir.rs`.
     pub(crate) async fn keep_incarnation(&self) -> Result<Incarnation, StorageError> {
         self.env.run(Job::OpenStorage, empty_dir::keep_incarnation).await
     }
@@ -227,8 +228,8 @@ async fn mark_unfinished(env: &Env, owner: Owner) -> Result<(), StorageError> {
     env.blocking("create storage", mark).await
 }
 
-/// Allows an import to replace the storage. Fails if the storage has data, unless an interrupted import
-/// has left that data.
+/// Allows an import to replace the storage. Fails if the storage already has data, unless that data was
+/// written by an interrupted import.
 pub(super) async fn begin_import(
     env: &Env,
     factory: &dyn StorageFactory,

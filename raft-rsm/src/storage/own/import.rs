@@ -1,5 +1,5 @@
 //! Moves the data of a [`FileStorage`] into a user-defined storage. A restore always creates a `FileStorage`
-//! directory, so this import is what lets the same backups and restore commands work for every other storage.
+//! directory, so a node with any other storage needs this import to start from a backup.
 
 use std::io;
 use std::sync::Arc;

@@ -26,7 +26,8 @@ pub(super) struct Backend {
     pub(super) written: Arc<Written>,
 }
 
-/// The expected state of the file. Keeping this value alive does not keep the database file locked.
+/// The state in which redb has left the file, for `Written::check` to compare the file with. Keeping this
+/// value alive does not keep the database file locked.
 #[derive(Debug)]
 pub(super) struct Written {
     file: Arc<dyn File>,
@@ -56,9 +57,9 @@ impl Backend {
     }
 
     /// Returns the inner backend, unless `Written::check` has found that the file was removed or replaced.
-    /// Suppose that an operator has overwritten the file with a copy, and redb could still use the file. redb
-    /// commits when it closes the database, and that commit would damage the copy. redb might also panic on
-    /// reading the pages of the copy.
+    /// The refusal protects a copy that an operator has written over the file. redb commits a transaction
+    /// when it closes the database, and that commit would damage the copy. redb might also panic on reading
+    /// the pages of the copy.
     fn usable(&self) -> io::Result<&FileBackend> {
         match self.written.has_changed.load(Ordering::SeqCst) {
             true => Err(io::Error::other("the file was removed or replaced while the node ran")),

@@ -1,5 +1,6 @@
-//! Stores the image of a snapshot in chunks. redb runs one write transaction at a time, so each chunk gets a
-//! transaction of its own, and log writes can run in between.
+//! Stores the image of a snapshot in chunks. Each chunk gets a transaction of its own, so that log writes can
+//! run in between. One transaction for the whole image would block them, because redb runs only one write
+//! transaction at a time.
 //!
 //! An image becomes the current snapshot only when the `Head` row refers to it, which happens after its last
 //! chunk is stored. So a crash leaves the previous snapshot in force, and the next start removes the chunks
@@ -65,7 +66,7 @@ pub(super) struct Writer {
     image: Image,
     /// The bytes that are not in the database yet.
     chunk: Vec<u8>,
-    /// Whether the `Head` row may already refer to this image. If not, dropping the writer removes the
+    /// Set once the `Head` row might refer to this image. Until then, dropping the writer removes the image's
     /// chunks.
     is_newest: bool,
 }

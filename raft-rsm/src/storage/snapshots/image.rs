@@ -63,8 +63,7 @@ pub(crate) struct ImageWriter {
     image_bytes: u64,
     /// The number of bytes that were written to the file.
     written: u64,
-    /// The number of bytes that are synced, or that the operating system has been asked to start writing to
-    /// the disk.
+    /// The file offset up to which the writer has either synced the file or called `File::start_write_back`.
     flushed: u64,
     /// The number of bytes that were synced.
     synced: u64,

@@ -31,8 +31,8 @@ struct Evidence {
 
 impl Evidence {
     /// Skips the unreadable records up to and including the record `sequence`. They may have changed the term
-    /// and the last entry, so both become unknown. The exception is a sync marker that points to exactly the
-    /// record `sequence`, because the marker stores both values.
+    /// and the last entry, so both become unknown. But if the sync marker points to exactly the record
+    /// `sequence`, both values are taken from the marker.
     fn skip_to(&mut self, sequence: u64, marker: Option<SyncMarker>) {
         if let Some(SyncMarker { end, .. }) = marker.filter(|marker| marker.sequence == sequence) {
             *self = Evidence { sequence, term: Some(end.term), last: Some(end.last) };
@@ -131,9 +131,9 @@ impl Replay {
             create_dirs(fs, dir)?;
         }
         segment::remove_unfinished(fs, dir)?;
-        // If the whole log is replaced, `filter` drops the tail, and so closes its file before the file is
-        // removed. On Windows, a removed file may keep its name while it is open, and the first segment of
-        // the new log may need that name.
+        // If the whole log is replaced, the tail's file must be closed before it is removed. On Windows, a
+        // removed file can keep its name while it is open, and the new log's first segment might need that
+        // name. `filter` closes the file by dropping the tail.
         let kept = self.tail.take().filter(|_| self.state.is_some());
         let is_cut = |number: &&u64| kept.as_ref().is_none_or(|tail| **number > tail.last.segment);
         for number in self.numbers.iter().rev().filter(is_cut) {

@@ -8,16 +8,16 @@ use raft_core::LogIndex;
 /// The maximum length of an [`Extent`] in bytes. Only an extent with a single entry can be longer.
 /// To read one entry, the log reads its whole extent from the disk.
 ///
-/// This length also bounds the number of extents, and so the memory for their positions. A record
-/// starts a new extent only if it would make the last one too long. So two neighbouring extents
-/// together are usually longer than this length. There are two exceptions: a truncation or a new
-/// segment always starts a new extent, and the extents of a short log are shorter (`EXTENT_SHARE`).
+/// The maximum also bounds the number of extents, and so the memory for their positions. A record starts a
+/// new extent only if adding it to the last extent would exceed the maximum. So two neighbouring extents
+/// together usually exceed the maximum. There are two exceptions: a truncation or a new segment always starts
+/// a new extent, and the extents of a short log are shorter (`EXTENT_SHARE`).
 const EXTENT_BYTES: u64 = 64 * 1024;
 
-/// An extent is also limited to the log's length divided by this number. The reason is that
-/// [`Positions::bytes`], which reports the log's length, counts a whole extent until all of its entries are
-/// compacted. If a short log had long extents, the reported length would be far too high. The limit costs
-/// little: a growing log creates at most 200 of these shorter extents.
+/// Keeps [`Positions::bytes`] accurate for a short log, by limiting an extent to the log's length divided by
+/// this number. That method counts a whole extent until all of its entries are compacted. So if a short log
+/// had long extents, the reported length would be far too high. The limit costs little: a growing log creates
+/// at most 200 of these shorter extents.
 const EXTENT_SHARE: u64 = 16;
 
 /// An extent may grow to this length in bytes, however short the log is.
@@ -188,8 +188,8 @@ mod tests {
         assert_eq!(positions.bytes(), 10_000 * 1024);
         let longest = positions.extents.iter().map(|extent| extent.bytes).max();
         assert_eq!(longest, Some(EXTENT_BYTES));
-        // The number of full extents for a log of this length. Up to 200 short extents are added,
-        // from the time when the log was short.
+        // The number of maximum-length extents that a log of this length needs. The log also has up to 200
+        // shorter extents, which were created while it was still short.
         let extents = usize::try_from(10_000 * 1024 / EXTENT_BYTES).unwrap();
         assert!((extents..extents + 200).contains(&positions.extents.len()));
         let last_two = &firsts(&positions)[positions.extents.len() - 2..];

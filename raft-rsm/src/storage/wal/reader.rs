@@ -92,9 +92,9 @@ impl LogReader {
         let mut extents = Vec::new();
         let mut bytes = 0_u64;
         for (extent, extent_end) in view.positions.from(first) {
-            // `bytes_max` limits the sum of [`Entry::cost_bytes`]. On the disk, an entry and its headers take
-            // less than twice that cost, so extents that add up to twice `bytes_max` always hold enough
-            // entries. The first extent is not counted, because the read may need only a part of it.
+            // Stops once the extents add up to twice `bytes_max`. That is always enough: `bytes_max` limits
+            // the sum of [`Entry::cost_bytes`], and on the disk an entry and its headers take less than twice
+            // the entry's cost. The first extent is not counted, because the read may need only a part of it.
             if extent.first >= end || bytes / 2 > bytes_max as u64 {
                 break;
             }

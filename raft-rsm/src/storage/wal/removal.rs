@@ -22,8 +22,8 @@ pub(super) struct Removal {
     oldest: Mutex<Option<u64>>,
     /// The number of the first segment that must stay.
     needed: AtomicU64,
-    /// The error from a failed removal, kept until `check` returns it, because removals may run on another
-    /// thread.
+    /// The error from a failed removal. A removal on another thread cannot return its error to the caller, so
+    /// the error is kept here until `check` returns it.
     error: Mutex<Option<StorageError>>,
 }
 
@@ -38,8 +38,8 @@ impl Removal {
         })
     }
 
-    /// Removes the segments before number `needed`: on another thread if `runtime` is given, and otherwise
-    /// before returning.
+    /// Removes the segments before number `needed`. If `runtime` is given, another thread removes them.
+    /// Otherwise they are removed before this call returns.
     pub(super) fn begin(
         self: &Arc<Self>,
         needed: u64,

@@ -1,8 +1,8 @@
 //! Reads the log up to its end or its first damage, without changing it.
 //!
-//! Only one write runs at a time, so a crash can tear only the last record. A bad record counts as torn
-//! only if no data follows it, and the sync marker does not show that it was synced. Any other bad record
-//! is damaged, and may have been acknowledged (Alagappan, FAST '18).
+//! Only one write runs at a time, so a crash can tear only the last record. A bad record counts as torn only
+//! if no data follows it and the sync marker does not show it as synced. Any other bad record is damaged, and
+//! may have been acknowledged (Alagappan, FAST '18).
 //!
 //! Suppose that a starting node truncated the log at any bad record. One flipped bit would then silently
 //! remove acknowledged entries, and the node could help to elect a leader that lacks them.

@@ -1,8 +1,8 @@
 //! Prepares the next segment's file in advance, by filling it with zeroes on another thread.
 //!
 //! A sync is fastest if its record overwrites zeroes that are already durable (see `append.rs`). Without a
-//! prepared file, the thread that appends records must write these zeroes, which takes about a quarter of
-//! its time.
+//! prepared file, the thread that appends records must write these zeroes itself, and spends about a quarter
+//! of its time on them.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -29,7 +29,8 @@ pub(super) type Filled = (Arc<dyn File>, PathBuf);
 pub(in super::super) struct Spare(Mutex<Option<oneshot::Receiver<Filled>>>);
 
 impl Spare {
-    /// Begins to fill a file. Does nothing while an earlier file is being filled or is still unused.
+    /// Starts writing `bytes` zeroes to the next segment's file, on another thread. Does nothing while an
+    /// earlier file is being filled or is still unused.
     pub(super) fn begin(&self, fs: &dyn FileSystem, runtime: &dyn Runtime, dir: &Path, bytes: u64) {
         let mut spare = lock(&self.0);
         if spare.is_some() {

@@ -7,9 +7,9 @@
 //!
 //! The marker must never point to a record that was not durable, or a starting node would report a torn
 //! record as damage. But the marker may lag behind. Syncing the marker for each record would double the time
-//! of a write, so only a new term or vote waits for that sync. After any other record, a task syncs the
-//! marker a little later. After a power failure, the marker may therefore point to an earlier record, or be
-//! torn itself.
+//! of a write, so only a record with a new term or vote waits for that sync. After any other record, a task
+//! syncs the marker a little later. After a power failure, the marker may therefore point to an earlier
+//! record, or be torn itself.
 //!
 //! ```text
 //! 36 bytes, little-endian

@@ -60,7 +60,7 @@ impl<M: StateMachine> Check<'_, M> {
         assert!(self.open("commits").1 == saved, "`open` must close the previous database");
     }
 
-    /// Opens a copy of the files of the database "commits".
+    /// Simulates a killed process: copies the files of the open database "commits", and opens the copy.
     fn after_kill(&self) -> Found {
         let copy = self.dir.join("killed");
         let _ = fs::remove_dir_all(&copy);

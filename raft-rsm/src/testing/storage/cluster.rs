@@ -1,4 +1,4 @@
-//! Runs the storage under test in a cluster on a network in memory.
+//! Runs the storage under test in a cluster that uses an in-memory network.
 
 use std::sync::Arc;
 

@@ -28,7 +28,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 type Stream = Arc<dyn ByteStream>;
 
-/// A listening server, and a second server's `Streams`, which dial the first.
+/// A listening server, and the `Streams` of a second server, through which the checks dial the listening one.
 struct Harness<'t> {
     under_test: &'t dyn StreamsUnderTest,
     dialler: Streams,
@@ -136,8 +136,9 @@ impl<'t> Harness<'t> {
             }
             Ok(())
         });
-        // On a busy machine, a writer may make no progress only because it is not scheduled. That must not
-        // count as a wait for the reader.
+        // On a busy machine, the writer can stall merely because its thread is not scheduled. Such a stall
+        // must not count as waiting for the reader, so `is_running` is `false` only between two polls of the
+        // writer.
         let is_running = Arc::new(AtomicBool::new(true));
         let flag = Arc::clone(&is_running);
         let writer = self.spawn(poll_fn(move |cx| {
