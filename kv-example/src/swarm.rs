@@ -58,8 +58,9 @@ const SESSIONS: u64 = 3;
 /// The deadline of a request in an operation that may consist of several requests.
 const SHORT_DEADLINE: Duration = Duration::from_secs(4);
 
-/// Clients use idempotency keys only if the nodes remember the keys for at least this time. Every client
-/// stops resending a command sooner than that, so the nodes recognize every duplicate.
+/// The nodes must remember an idempotency key for as long as a client resends the command, or they would
+/// miss a duplicate. No client resends for this long, so clients use idempotency keys only if the nodes
+/// remember them for at least this time.
 const NAMES_REMEMBERED_MIN: Duration = Duration::from_secs(30);
 
 /// Returns the store that the simulated nodes run.
@@ -305,8 +306,8 @@ impl<M> Clerks<M> {
         self.write(session, member, way, put(&key, value, version)).await;
     }
 
-    /// Reads all keys that the transactions use, at one revision. Then writes some of them, on the
-    /// condition that some of them are unchanged.
+    /// Reads all keys that the transactions use, at one revision. Then sends a transaction that writes a
+    /// random subset of the keys, on the condition that another random subset is unchanged.
     async fn transaction<W: StoreWorkload>(&self, session: &mut Session<W>, member: &Member) {
         let clerk = &member.clerk;
         let call = async {

@@ -45,8 +45,8 @@ pub struct StaleToken {
     pub latest: Token,
 }
 
-/// Checks fencing tokens against the greatest token that it has admitted. A resource has to store
-/// that token with its data, and to update both atomically.
+/// Checks fencing tokens against the greatest token that it has admitted. A resource has to store this
+/// greatest token with its data, and to update the token and the data atomically.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
     latest: Option<Token>,

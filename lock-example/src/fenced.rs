@@ -7,9 +7,9 @@
 //! deleted. If the holder dies, its lease expires, the store deletes the key, and the next client
 //! holds the lock.
 //!
-//! A client also loses its place if its key is deleted or overwritten, so the client checks the key at
-//! each lease renewal. If the check fails, a holder reports the lock as lost, and a waiting client queues
-//! again.
+//! A client also loses its place if its key is deleted or overwritten, so the client checks the key at each
+//! lease renewal. If the holder's check fails, the holder reports the lock as lost. If a waiting client's
+//! check fails, that client queues again.
 //!
 //! The *fencing token* is the revision at which the holder's key was created. It is greater than
 //! the tokens of all earlier holders, because the oldest key always holds the lock. Pass the token
@@ -69,8 +69,8 @@ pub enum AcquireError {
     /// wait ended.
     #[error("other clients held the lock for the whole waiting time")]
     TimedOut,
-    /// The store did not answer in time, or only after the lease of this attempt had expired. It is
-    /// unknown whether another client holds the lock.
+    /// The store did not answer in time, or it answered only after the lease of this attempt had expired.
+    /// It is unknown whether another client holds the lock.
     #[error("the store did not answer in time: is a majority of its nodes running?")]
     NoAnswer,
     /// The lock's name is empty or too long.
@@ -165,8 +165,8 @@ impl FencedLock {
         Queue::new(self.clerk.clone(), name).len().await
     }
 
-    /// Returns the error for a request that was abandoned before the store answered: the latest TLS
-    /// refusal if there is one, and otherwise `NoAnswer`.
+    /// Returns the error for a request that was abandoned before the store answered. If a TLS connection
+    /// was refused, the error is the latest such refusal. Otherwise it is `NoAnswer`.
     fn no_answer(&self) -> AcquireError {
         self.clerk.client().tls_refusal().map_or(AcquireError::NoAnswer, AcquireError::Client)
     }
@@ -379,10 +379,10 @@ impl Guard {
     /// Completes when the lock counts as lost or is released. Work that relies on the lock must then
     /// stop.
     ///
-    /// If the lease expires, this future completes before the lock passes on. If another client
-    /// revokes the lease, or deletes or overwrites the key, the lock passes on at once. This future
-    /// then completes at the next renewal, which is due after a third of the lease time, and at the
-    /// latest after the whole lease time.
+    /// If the lease expires, this future completes before the lock passes on. If another client revokes the
+    /// lease, or deletes or overwrites the key, the lock passes on at once. This future then completes at
+    /// the next renewal, normally within a third of the lease time. Even if the store does not answer the
+    /// renewal, the future completes within the whole lease time.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + 'static {
         self.lease.lost()
     }

@@ -13,8 +13,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use crate::fence::{FencedFile, LINE_BYTES_MAX};
 use crate::fenced::FencedLock;
 
-/// Acquires the lock, prints `held TOKEN`, and appends each line of stdin to `file` with its token.
-/// After each line it prints `written` or `refused: ...`. It releases the lock when stdin ends.
+/// Acquires the lock, prints `held TOKEN`, and appends each line of stdin to `file`, using the lock's
+/// fencing token. After each line it prints `written` or `refused: ...`. It releases the lock when stdin
+/// ends.
 ///
 /// # Errors
 /// The lock could not be acquired or released, or stdin could not be read.

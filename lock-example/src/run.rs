@@ -72,8 +72,8 @@ pub(crate) struct Outcome {
 }
 
 pub(crate) async fn outcome(locks: &FencedLock, options: &Options) -> Outcome {
-    // The signal handlers are installed before the lock is acquired. If the installation fails,
-    // there is no lock to release.
+    // Install the signal handlers before acquiring the lock, so that a failed installation leaves no lock
+    // to release.
     let mut signals = match Signals::new() {
         Ok(signals) => signals,
         Err(error) => return failed(TROUBLE, format!("cannot listen for signals: {error}")),
@@ -123,8 +123,8 @@ const LEAVE: Duration = Duration::from_millis(200);
 /// release fails, the lease expires by itself.
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 
-/// How long to wait until killed processes are gone. The wait needs a limit, because a zombie stays
-/// if its parent never waits for it.
+/// How long to wait until killed processes are gone. The wait needs a limit, because a killed process
+/// remains as a zombie until its parent reaps it, which may never happen.
 const KILLED_MAX: Duration = Duration::from_secs(1);
 
 /// Waits for `release` for at most [`RELEASE_MAX`], and for at most [`LEAVE`] after a `signal`.
@@ -175,8 +175,8 @@ async fn run_under_lock(
         ending.lose("was lost before the command was seen to end", guard, &mut child);
     }
     if ending.was_told_to_end || child.was_signalled() {
-        // A shell may end before the processes that it has started. The lock is kept until these
-        // processes have ended, too.
+        // The command may be a shell that exits while its child processes still run. Keep the lock until
+        // these processes have ended, too.
         ending.set_kill_at();
         while !ending.is_killed {
             tokio::select! {

@@ -1,10 +1,11 @@
 //! The simulator's workload for the locks. [`model`] specifies which answers the clients may get.
 //!
-//! A client that takes the [fenced] lock runs as its own process, with a clock that drifts. The process
-//! may die while it holds the lock, or be paused until its lease has expired and then resume. The client
-//! can also be evicted from the queue by another client (`swarm/eviction.rs`). While a client holds the
-//! lock, it writes to a resource behind a [`Fence`]. Clients of the [versioned](crate::versioned) lock
-//! never die, because their lock would stay held. Their requests and answers can be lost like all others.
+//! A client that takes the [fenced] lock runs as its own process, with a clock that drifts. The process may
+//! die while it holds the lock, or be paused until its lease has expired and then resume. The client can
+//! also be evicted from the queue by another client (`swarm/eviction.rs`). While a client holds the lock,
+//! it writes to a resource behind a [`Fence`]. The workload never kills a client of the
+//! [versioned](crate::versioned) lock, because that lock would then stay held forever. Their requests and
+//! answers can be lost like all others.
 
 mod eviction;
 pub mod model;
@@ -41,8 +42,8 @@ const TIME_LIMIT: Duration = MS.saturating_mul(9_000);
 /// answers are late.
 const SHARERS: u64 = 4;
 
-/// Holders die or pause only before this simulated time. Afterwards each client has to get the lock
-/// within its time limit, and a dead or paused holder would delay it.
+/// Holders die or pause only before this simulated time. Later in the run, each client has to get the lock
+/// within its time limit, which a dead or paused holder could prevent.
 const HOLDER_FAULTS_UNTIL: Duration = MS.saturating_mul(40_000);
 
 /// The range of lease times. On the slow simulated network, some answers take as long as a whole
@@ -66,7 +67,7 @@ const REQUEST_WITHIN: Duration = MS.saturating_mul(2_500);
 /// The workload: clients that take both kinds of locks.
 #[derive(Default)]
 pub struct Locks {
-    /// The fences of the resources, by the names of the locks that protect them.
+    /// Each resource's fence, keyed by the name of the lock that protects the resource.
     fences: Mutex<BTreeMap<String, Fence>>,
     /// The clients that have tried to acquire the versioned lock, by their numbers.
     versioned: Mutex<BTreeMap<u64, Versioned>>,

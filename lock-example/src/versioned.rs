@@ -42,7 +42,7 @@ pub struct Lock {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
     Free,
-    /// The client has sent a put of `id` that expects `version`, and got no answer. The put may
+    /// The client has sent a put that writes `id` if the key has `version`, and got no answer. The put may
     /// have taken effect, or may still do so.
     Unsettled {
         id: Bytes,
@@ -96,8 +96,8 @@ impl Lock {
         matches!(self.state, State::Held { .. })
     }
 
-    /// Returns whether an acquire or a release of this client was not answered. The client may then
-    /// hold the lock without knowing it.
+    /// Returns whether this client sent a request to acquire or release the lock, and got no answer. The
+    /// client may then hold the lock without knowing it.
     #[must_use]
     pub fn is_unsettled(&self) -> bool {
         matches!(self.state, State::Unsettled { .. } | State::Releasing { .. })
@@ -126,9 +126,9 @@ impl Lock {
         }
     }
 
-    /// Releases the lock if this client holds it or may hold it. A repeated release changes
-    /// nothing, even if another client holds the lock in the meantime. The reason is that a release
-    /// takes effect only at the version at which this client held the lock.
+    /// Releases the lock if this client holds it or may hold it. A release takes effect only if the key
+    /// still has the version at which this client held the lock. So a repeated release changes nothing,
+    /// even if another client has taken the lock in the meantime.
     ///
     /// # Errors
     /// The release was not confirmed, so the key may still contain this client's id. This client

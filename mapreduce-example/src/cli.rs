@@ -251,9 +251,9 @@ struct GenerateArgs {
 /// Parses the command line `args` and runs the command, with the jobs in `registry`. Errors are
 /// printed on stderr. Returns the exit code.
 ///
-/// A program with its own jobs calls this function from `main`, with a registry that contains them.
-/// The program can then also run as a coordinator node or as a worker. Its `run` command starts the
-/// program again in these two roles.
+/// A program that defines its own jobs calls this function from `main`, with a registry of those jobs. The
+/// program can then also run as a coordinator node or as a worker. Its `run` subcommand starts the nodes
+/// and the workers as child processes of the same executable.
 pub async fn run(registry: Registry, args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let action = match raft_service::tls::parse(command(&registry), args) {
         Ok(Cli(action)) => action,

@@ -45,15 +45,14 @@
 //! concurrent attempt. The first attempt that reports success finishes the task. A finished task
 //! runs again only if its output is lost.
 //!
-//! A failed task goes to another worker if possible. A worker is *busy* while it runs an attempt.
-//! The coordinator expects only busy workers to ask for more tasks, because an idle worker may have
-//! exited unnoticed. The worker that failed gets the task again only after a *backoff*. The backoff
-//! is [`limits::FAILED_REST`] if no other worker is busy, and [`limits::FAILED_REST_MAX`]
-//! otherwise.
+//! A failed task goes to another worker if possible. The worker that failed gets the task again only after
+//! a delay, the *backoff*. The backoff is [`limits::FAILED_REST_MAX`] if another worker is *busy*, which
+//! means that it runs an attempt. Otherwise the backoff is only [`limits::FAILED_REST`]. The coordinator
+//! does not wait for idle workers to take the task, because they may have exited unnoticed.
 //!
-//! A worker that fails becomes a suspect: it may be broken. It stays a suspect until it finishes a
-//! task, or until [`limits::SUSPECTED_FOR`] has passed since its last failure. Two rules apply to
-//! suspects, as long as at least one busy worker is not a suspect:
+//! A worker whose attempt fails may be broken, and is called a *suspect*. It stays a suspect until it
+//! finishes a task, or until [`limits::SUSPECTED_FOR`] has passed since its last failure. Two rules apply
+//! to suspects, as long as at least one busy worker is not a suspect:
 //!
 //! - Further failures of a suspect do not count against the job. So broken workers cannot make a
 //!   job fail, as long as there are fewer of them than the `failures_max` of the job.

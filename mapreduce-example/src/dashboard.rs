@@ -34,9 +34,9 @@ pub(crate) struct Dashboard {
     /// The state in the latest sample.
     state: Value,
     sampled_at: Instant,
-    /// For each job in the latest sample: the bytes that its finished map tasks have read, the
-    /// bytes that its finished reduce tasks have read, and the number of finished tasks. `None`
-    /// while the node may still be applying old entries.
+    /// For each job in the latest sample: the bytes that its finished map tasks have read, the bytes that
+    /// its finished reduce tasks have read, and the number of finished tasks. `None` while the node may
+    /// still be replaying old log entries, whose work must not show up in the current rates.
     totals: Option<BTreeMap<JobId, [u64; 3]>>,
 }
 
@@ -50,7 +50,7 @@ impl Dashboard {
         }
     }
 
-    /// Serves the page of a single job. The caller passes its views to [`Dashboard::show`].
+    /// Serves the page of a single job. The caller passes each new view of the job to [`Dashboard::show`].
     pub(crate) fn of_run(server: Server) -> Dashboard {
         let dashboard = Dashboard { totals: Some(BTreeMap::new()), ..Dashboard::new(false) };
         server.serve(dashboard.page.router());

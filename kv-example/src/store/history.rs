@@ -1,14 +1,15 @@
 //! The history of recent changes to keys, which watches read.
 //!
-//! The history is not part of the replicated state. A node keeps the events since its start or
-//! since it last restored a snapshot, up to a size limit. So two nodes may have different ranges of
-//! events, but they agree on each event that both have.
+//! The history is not part of the replicated state. A node records events from the moment it starts or
+//! restores a snapshot, and keeps the latest ones, up to a size limit. So two nodes may have different
+//! ranges of events, but they agree on each event that both have.
 //!
-//! For the revisions up to the restored snapshot, a node knows only which keys changed. So a watch whose
-//! position is older than the snapshot can continue if none of its keys changed.
+//! For the revisions up to the restored snapshot, a node knows only which keys changed. That is enough to
+//! continue a watch whose position is older than the snapshot, provided that none of the watched keys
+//! changed between that position and the snapshot.
 //!
-//! A recovery of the cluster, or a restore from a backup, may undo changes that a watch has seen.
-//! No event reports this, so the history starts again at that point.
+//! A recovery of the cluster, or a restore from a backup, may undo changes that a watch has seen. No event
+//! reports the undone changes, so the history starts afresh at the recovery or restore.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -67,7 +68,8 @@ pub(super) struct At {
 pub(super) enum Happened {
     Put(Arc<Versioned>),
     Deleted(Version),
-    /// The key changed before the restored snapshot, so the kind of change is unknown.
+    /// A change that the node knows only from a restored snapshot, which records the key but not the kind
+    /// of change.
     Forgotten,
 }
 
@@ -176,11 +178,12 @@ impl History {
     /// Returns whether a waiting watch should get its answer now. An earlier call has already
     /// checked the events up to `since`.
     ///
-    /// A watch gets an answer when one of its keys has changed. It also gets an answer when the events of
-    /// other keys since its position fill half of the history. That answer moves the watch to a later
-    /// position. Otherwise the history could discard the old position, and the watch would fail although
-    /// it missed nothing. A snapshot's list of recently changed keys could discard the position too, so
-    /// the smaller of the two size limits applies.
+    /// A watch gets an answer when one of its keys has changed. A watch of unchanged keys must also move
+    /// forward from time to time. Otherwise the history would discard its position, and the watch would
+    /// fail although it missed nothing. So a watch also gets an answer, with a later position, when the
+    /// events since its position exceed half of the size limit. After a restore, the history is rebuilt
+    /// from a list of at most `RECENT_BYTES_MAX`, so the limit used here is the smaller of that size and
+    /// `bytes_max`.
     pub(super) fn is_ready(
         &self,
         prefix: &str,

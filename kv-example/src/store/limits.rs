@@ -17,13 +17,13 @@ pub const VALUE_BYTES_POSSIBLE: usize = 8 * 1024 * 1024;
 /// the header of the message and the cluster's configuration.
 pub const COMMAND_BYTES_POSSIBLE: usize = 15 * 1024 * 1024;
 
-/// The size of a command without its keys and values, in bytes. It covers the kind of the command,
-/// its log time, an idempotency key of up to 255 bytes, and the limits of the table of idempotency
-/// keys.
+/// The size of a command without its keys and values, in bytes. It allows for the command's header in the
+/// log, which holds the kind of command, the log time, an idempotency key of up to 255 bytes, and the
+/// limits on how the nodes retain idempotency keys.
 const COMMAND_OVERHEAD_BYTES: usize = 512;
 
-/// The size of each condition or write in a transaction without its key and value, in bytes:
-/// lengths, a version and a lease.
+/// The bytes that each condition or write of a transaction needs in addition to its key and value. They
+/// hold the lengths, the expected version and the lease id.
 const PART_OVERHEAD_BYTES: usize = 32;
 
 /// The limits on the size of keys and values.

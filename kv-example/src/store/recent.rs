@@ -10,13 +10,13 @@ use super::command::Revision;
 use super::history::EVENT_OVERHEAD_BYTES;
 use super::{Key, Map};
 
-/// The maximum size of the list of recently changed keys, in bytes. The size of each key is computed like
-/// that of an event in the history. So this list does not discard a watch's position sooner than a
-/// history with the same limit would.
+/// The maximum size of the list of recently changed keys, in bytes. The list must reach back at least as
+/// far as a history with the same limit, so that watches can continue after a restore. A key therefore
+/// counts with the same overhead as an event in the history, but without a value.
 pub(super) const RECENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The recent changes that the map does not show: deletions, and writes that another write of the
-/// same revision has replaced. The map shows only the last write of each key.
+/// The recent changes that cannot be derived from the store's map, which holds only the last write of each
+/// key. These are deletions, and writes that another write of the same revision has replaced.
 ///
 /// This list is part of the replicated state. It is cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,8 @@ impl HiddenChanges {
     }
 }
 
-/// Returns a revision, and the keys of all changes from that revision on, oldest first.
+/// Lists the recently changed keys, each with the revision of its change, oldest first. Returns the
+/// revision from which the list is complete, and the list.
 pub(super) fn recent_keys(map: &Map, hidden: &HiddenChanges) -> (Revision, Vec<(Revision, Key)>) {
     let HiddenChanges { mut oldest, ref changes, .. } = *hidden;
     let written = map.iter().map(|(key, value)| (value.modified, key));

@@ -11,7 +11,8 @@ use imbl::OrdMap;
 
 use super::command::{Revision, Versioned};
 
-/// The first recovery of a cluster skips at least this many revisions.
+/// At the first recovery of a cluster, the revision jumps forward by at least this much. The store detects
+/// the recovery by this jump.
 pub(crate) const RECOVERY_SKIPS: u64 = 1 << 32;
 
 /// The number of deleted keys that the store remembers. All nodes must have the same limit.

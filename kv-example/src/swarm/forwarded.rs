@@ -10,7 +10,7 @@ use super::outcome::answered;
 use super::{Clerks, Reply, StoreMachine, StoreWorkload, WriteMode};
 use crate::store::Command;
 
-/// The share of the suitable writes that are forwarded.
+/// The probability that a write is forwarded, if it is eligible (see `Forwarded::draw`).
 const FORWARDED_CHANCE: f64 = 0.3;
 
 /// A write that is to be forwarded. It is sent to one node, or to two nodes at once if it has an

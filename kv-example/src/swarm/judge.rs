@@ -1,5 +1,5 @@
-//! Checks a run against its log. The [`Oracle`] replays the log. The replay gives the correct
-//! response to each command, the correct contents of pages and watches, and the end of each lease.
+//! Checks a run against its log. The [`Oracle`] replays the log. The replay gives the correct response to
+//! each command, the correct results of scans and watches, and the end of each key lease.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The operations of the clients on leases and watches. Their results are checked against the log.
+//! The clients' operations on key leases and watches. Their results are checked against the log.
 
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -243,9 +243,9 @@ impl<M> Clerks<M> {
         if from.revision >= oldest {
             self.wrong(format!("a watch was told that the events since {from:?} are forgotten, but those since revision {oldest} are remembered"));
         }
-        // Each node in `watch.forgot()` answered `Compacted` at revision `now` or earlier. Skip a node
-        // whose history ends before `now`, because that node may have restarted since its answer. A
-        // restarted node applies the log again, and so regains events that it had discarded.
+        // Each node in `watch.forgot()` answered `Compacted` at revision `now` or earlier. If such a node
+        // has restarted since, it is applying the log again, and may again have the events that it had
+        // discarded. To avoid a false alarm, skip any node whose history does not reach `now` yet.
         let Ok(now) = member.brief.revision().await else { return };
         for node in watch.forgot() {
             let about = member.brief.client().query_at(*node, &Query::About).await;
@@ -270,9 +270,8 @@ impl<M> Clerks<M> {
     }
 }
 
-/// Returns the next events of a watch, and retries after a [`WatchError::Client`]. The watch also
-/// returns that error if some nodes have discarded the events while an unreachable node may still
-/// have them.
+/// Returns the next events of a watch, and retries after a [`WatchError::Client`]. One cause of that error
+/// is that some nodes have discarded the events, but an unreachable node may still have them.
 async fn batch(watch: &mut Watch) -> Result<Vec<Event>, WatchError> {
     for _ in 0..RETRIES_MAX {
         match watch.next_batch().await {

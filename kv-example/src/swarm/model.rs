@@ -183,9 +183,10 @@ impl raft_sim::model::Model for Model {
         }
     }
 
-    /// Returns the version of the single key in `state`. The checker compares this mark with the result
-    /// of `changes_only_at`. For the keys that transactions use, `changes_only_at` returns `None`, so the
-    /// checker ignores the mark.
+    /// Returns the version of the key in `state`, which the checker compares with the result of
+    /// `changes_only_at`. If `state` holds the keys that transactions use, the result is meaningless. That
+    /// does no harm, because `changes_only_at` returns `None` for those keys, and the checker then compares
+    /// nothing.
     fn mark(&self, state: &Keys) -> u64 {
         state.values().next().map_or(0, |(version, _)| *version)
     }

@@ -50,7 +50,7 @@ pub enum ExportError {
     Client(#[from] ClientError),
 }
 
-/// Writes the text in the store to `out`, and returns the number of its lines.
+/// Writes the stored text to `out`, and returns the number of its lines.
 ///
 /// # Errors
 /// Returns an [`ExportError`].
@@ -81,7 +81,7 @@ pub async fn export(clerk: &Clerk, out: &mut (dyn Write + Send)) -> Result<u64, 
     Ok(manifest.lines)
 }
 
-/// Writes the text in the state of one replica to `out`, and returns the number of its lines.
+/// Reads the stored text from one replica's state, writes it to `out`, and returns the number of lines.
 ///
 /// # Errors
 /// Returns an [`ExportError`], but never [`ExportError::Client`].

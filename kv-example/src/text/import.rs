@@ -13,8 +13,9 @@ use super::{Lines, LinesError, MANIFEST_KEY, Manifest, Survey, line_key};
 use crate::clerk::{Clerk, DeleteError, PutError};
 use crate::store::{Version, Versioned};
 
-/// The maximum number of attempts to write or delete one key. The first attempt to write fails if
-/// the key exists. A later attempt fails only if the key has changed since the import read it.
+/// The maximum number of attempts to write or delete one key. The first write tries to create the key, and
+/// so fails if the key exists. The import then reads the key's version, so a later write fails only if the
+/// key has changed since that read.
 const TRIES_MAX: usize = 8;
 
 /// The settings of an import.
@@ -105,9 +106,9 @@ enum LineOutcome {
 impl Import<'_> {
     /// Writes the lines of `text`. This must be the text that [`Import::survey`] describes.
     ///
-    /// The import tries to create a key for each line. If the key already exists, the import keeps a
-    /// value that equals the line, and replaces a different value from an earlier import. The import can
-    /// therefore be run again after an error, or with another text.
+    /// The import tries to create a key for each line. If the key already holds this line, the import
+    /// leaves it alone. If the key holds a different line from an earlier import, the import overwrites it.
+    /// The import can therefore be run again after an error, or with another text.
     ///
     /// # Errors
     /// Returns an [`ImportError`]. Exports then fail until an import succeeds.

@@ -23,9 +23,9 @@ use crate::time::within;
 /// another one before the lease expires.
 const KEPT_ALIVE_TIMES: u32 = 3;
 
-/// The safety margin for clock drift is the lease time divided by this number. The holder treats its lease
-/// as lost one margin earlier than the store does. So the holder notices the loss in time, even if its
-/// clock is up to 1 % slower than the clock of the store.
+/// The holder must treat its lease as lost before the store does, even if the holder's clock is up to 1 %
+/// slower than the store's. So the holder subtracts a safety margin from the lease time. The margin is the
+/// lease time divided by this number.
 const CLOCK_DRIFT_PART: u32 = 100;
 
 /// After a failed renewal or revocation, the keeper waits before it tries again. The wait is the
@@ -293,7 +293,8 @@ impl Keeper {
             Some((Err(LeaseError::NoLease), _)) => Some(Over::Ended),
             Some((_, Ok(false))) => Some(Over::EntryLost),
             Some((Err(_), _) | (_, Err(_))) => {
-                // The pause ends no later than the lease, so that `lost` completes on time.
+                // Pause before the next attempt, but not beyond the lease's expiry, so that `lost`
+                // completes on time.
                 let left = self.life.left(self.runtime.now()).unwrap_or_default();
                 self.runtime.sleep(left.min(self.ttl / PAUSE_PART)).await;
                 None

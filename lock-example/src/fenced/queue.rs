@@ -18,8 +18,8 @@ const PAGE: u32 = 1000;
 /// How many keys the first request reads if the client is probably near the front of the queue.
 const SHORT_PAGE: u32 = 16;
 
-/// The number of hexadecimal digits of a lease in a key. All 64 bits are written, so that no key is
-/// a prefix of another key of the same lock.
+/// The number of hexadecimal digits of the lease id in a key. All 64 bits are written, so that no key is a
+/// prefix of another key of the same lock.
 const LEASE_DIGITS: usize = 16;
 
 /// The queue of one lock, as one client sees it. Each queue entry is a key in the store.
@@ -30,9 +30,10 @@ pub(super) struct Queue {
     prefix: String,
     /// Whether this client has seen another client ahead of it since it joined the queue.
     has_seen_others: AtomicBool,
-    /// This client's lease, and the key at which a read of the queue may stop. That key sorts last among
-    /// the client's own key and the keys of the entries ahead of the client. The bound stays valid for
-    /// this lease, because a lease joins the queue only once, and new entries always join behind it.
+    /// Lets a read of the queue stop early, because the client needs only its own entry and the entries
+    /// ahead of it. Holds this client's lease, and the key that sorts last among those entries. That key
+    /// stays a valid upper bound for this lease, because a lease joins the queue only once, and new entries
+    /// always join behind it.
     bound: Mutex<Option<(LeaseId, String)>>,
 }
 

@@ -34,8 +34,8 @@ const CANNOT_START: u8 = 126;
 /// The exit code if the command does not exist, as in shells.
 const NOT_FOUND: u8 = 127;
 
-/// If a signal has ended a process, its exit code is this number plus the number of the signal, as
-/// in shells.
+/// As in shells, a process that a signal has ended gets this number plus the signal's number as its exit
+/// code.
 const SIGNALLED: u8 = 128;
 
 /// A signal that this process can receive.

@@ -64,11 +64,11 @@ pub struct State {
 /// The specification of the locks.
 ///
 /// - Each granted token is greater than all earlier ones. So no two holders have the same token.
-/// - [`Answer::NotNow`] is always allowed for a fenced lock, because the history does not contain
-///   all clients in the queue.
-/// - The fence admits a write if and only if it has not admitted a greater token. If it refuses a
-///   client that still believes that it holds the lock, two clients held the lock at the same time,
-///   which is a violation.
+/// - [`Answer::NotNow`] is always allowed for a fenced lock, because the recorded history does not show
+///   every client that is in the lock's queue.
+/// - The fence admits a write if and only if it has not admitted a greater token. A client whose write is
+///   refused must already know that it has lost the lock. Otherwise two clients held the lock at the same
+///   time, which is a violation.
 /// - The versioned lock is acquired only while it is free. A release does not affect other holders.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Locks;

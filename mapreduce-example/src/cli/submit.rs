@@ -47,9 +47,9 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
             "the output folder {name} is not empty; --force deletes its contents"
         )));
     }
-    // A job with more than `maps_max` map tasks is refused below. Pass this limit to `stamped_splits`, so
-    // that it does not read a huge file only to compute stamps (checksums of the inputs) that are never
-    // used.
+    // Avoid reading a huge file to compute stamps (checksums of the inputs) for a job that is refused
+    // anyway. A job with more than `maps_max` map tasks is refused below, so pass this limit to
+    // `stamped_splits`.
     let maps_max = (limits::JOB_TASKS_MAX as u64).saturating_sub(reducers.into());
     let inputs = data::stamped_splits(&stores, &input, split_bytes, maps_max)
         .map_err(Failure::environment)?;
@@ -73,9 +73,9 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
     if is_too_large_with_stamps {
         spec.inputs.iter_mut().for_each(Split::remove_stamps);
     }
-    // Report an oversized specification here, with better advice than `limits::check` gives for a job
-    // with many small files. The text in `limits::check` must not change, because it is part of a
-    // response that the replicas compare, even if they run different releases.
+    // `limits::check` also refuses an oversized specification, but its advice does not help a job with many
+    // small files. That text cannot be improved: it is part of a response, which must be identical on all
+    // replicas, even across releases. So give the better advice here.
     let bytes = limits::bytes(&spec);
     if bytes > limits::SPEC_BYTES_MAX && spec.inputs.len() as u64 <= maps_max {
         return Err(Failure::refused(format!(
@@ -146,8 +146,8 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
     let maps = spec.inputs.len();
     let reducers = spec.reducers;
     let output = spec.output.clone();
-    // Keep a copy of the specification to delete the intermediate files if the job fails. The copy
-    // omits the list of inputs, which may be long and is not needed for this.
+    // If the job fails, the specification is needed to delete the intermediate files, so keep a copy. The
+    // copy omits the list of inputs, which may be long and is not needed for the deletion.
     let left = JobSpec { inputs: Vec::new(), ..spec.clone() };
     let id = clerk.submit(spec.token, spec).await?;
     let submitted = |failure: Failure| failure.after(&format!("job {id} was submitted"));

@@ -83,7 +83,7 @@ impl Clerk {
         Ok(())
     }
 
-    /// Removes a job that has ended from the coordinator's memory.
+    /// Makes the coordinator forget a job that has ended.
     ///
     /// # Errors
     /// The job does not exist, it has not ended, or the coordinator does not answer.

@@ -55,7 +55,7 @@ pub enum Command {
     /// Stops accepting jobs until [`Command::Open`]. The workers exit when all accepted jobs have
     /// ended.
     Close,
-    /// Removes a job that has ended from the coordinator's memory.
+    /// Makes the coordinator forget a job that has ended.
     Forget {
         /// The job.
         job: JobId,
@@ -257,7 +257,7 @@ pub struct RunningView {
     pub worker: WorkerId,
     /// How long the attempt has been running.
     pub age: Duration,
-    /// Whether the attempt has run so long that its task may get a second attempt.
+    /// Whether the attempt has run so long that its task is eligible for a second, concurrent attempt.
     pub is_straggler: bool,
 }
 

@@ -67,14 +67,14 @@ pub(super) struct QueueEntries {
     /// The position of the job in the queue `State::ready`, and the workers that may get one of its
     /// pending tasks. `None` if the job has no pending task.
     pub(super) ready: Option<(Turn, Eligible)>,
-    /// The position of the job in the queue `State::fresh`. `None` if the job has no pending task,
-    /// or only tasks that have failed recently.
+    /// The position of the job in the queue `State::fresh`. `None` if the job has no pending task, or if
+    /// all its pending tasks have failed recently.
     pub(super) fresh: Option<Turn>,
     /// The next time at which the backoff of a failed task ends. During its backoff, a task is
     /// withheld from the worker that failed at it.
     pub(super) backoff: Option<Duration>,
-    /// The first time at which a task with a single attempt becomes a straggler, so that it may get
-    /// a second attempt.
+    /// The earliest time at which a task's only attempt becomes a straggler. From then on, that task is
+    /// eligible for a second attempt.
     pub(super) straggler: Option<Duration>,
 }
 
@@ -146,8 +146,8 @@ impl Job {
         self.of_phase_mut(phase).get_mut(number)
     }
 
-    /// The first pending task of the current phase that this worker may get. `is_alone` is true if
-    /// every other worker is idle or a suspect.
+    /// The first pending task of the current phase that this worker may get. `is_alone` is true if every
+    /// other worker is idle or is a suspect (it has failed, and has finished no task since).
     pub(super) fn next_pending(&self, worker: WorkerId, is_alone: bool) -> Option<TaskId> {
         let phase = self.phase();
         let first = self.of_phase(phase).pending().first_for(worker, is_alone);

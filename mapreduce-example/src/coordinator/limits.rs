@@ -20,10 +20,10 @@ pub const FAILED_REST: Duration = Duration::from_secs(1);
 /// other workers are busy. If no other worker is busy, [`FAILED_REST`] applies instead. All
 /// replicas must use the same value.
 ///
-/// The backoff lasts as long as ten leases, so that every live worker asks for tasks during the backoff,
-/// and can take the failed task. But the backoff must end, for two reasons. First, the other workers may
-/// stay busy forever. Second, no straggler of the job gets a second attempt while the failed task is
-/// pending.
+/// Every live worker should get a chance to take the failed task. A live worker contacts the coordinator at
+/// least once per task lease, so the backoff lasts as long as ten leases. But the backoff must end, for two
+/// reasons. First, the other workers may stay busy forever. Second, no straggler of the job gets a second
+/// attempt while the failed task is pending.
 #[doc(alias = "backoff_max")]
 pub const FAILED_REST_MAX: Duration = Duration::from_secs(10 * LEASE.as_secs());
 
@@ -33,7 +33,8 @@ pub const FAILED_REST_MAX: Duration = Duration::from_secs(10 * LEASE.as_secs());
 /// must use the same value.
 pub const SUSPECTED_FOR: Duration = Duration::from_secs(720 * LEASE.as_secs());
 
-/// The maximum number of suspects. Beyond it, the suspect whose last failure is oldest is dropped.
+/// The maximum number of suspects (see `SUSPECTED_FOR`). Beyond it, the coordinator forgets the suspect
+/// whose last failure is oldest.
 pub(super) const SUSPECTS_MAX: usize = 10_000;
 
 /// The greatest number of jobs that have not ended.
@@ -91,17 +92,17 @@ pub(super) const TEXT_BYTES_MAX: usize = 1_000;
 /// The greatest number of running attempts that [`Query::Job`](super::Query::Job) lists.
 pub(super) const RUNNING_SHOWN_MAX: usize = 1_000;
 
-/// An attempt is a straggler, and its task gets a second attempt, when it has run this many times
-/// as long as the median finished task of its phase.
+/// An attempt becomes a straggler when it has run this many times as long as the median finished task of
+/// its phase. Its task then gets a second attempt.
 pub(crate) const STRAGGLER_FACTOR: u32 = 2;
 
 /// An attempt that has run for less than this time is not a straggler, because a second attempt at
 /// a short task gains nothing.
 pub(crate) const STRAGGLER_MIN: Duration = Duration::from_secs(1);
 
-/// An attempt that has run for this time is always a straggler. This holds even if the median
-/// duration is longer, or if too few tasks have finished to know the median. This costs little,
-/// since second attempts only use slots that would be idle.
+/// An attempt that has run for this time is always a straggler. This holds even if the median duration is
+/// longer, or if too few tasks have finished to know the median. A needless second attempt costs little,
+/// because it runs only on a worker that has no other task to start.
 pub(crate) const STRAGGLER_AFTER: Duration = Duration::from_secs(60);
 
 /// Checks a job's specification against the limits. The error is the reason for a refusal.
@@ -168,7 +169,7 @@ pub(crate) fn bytes(spec: &JobSpec) -> usize {
 pub(super) fn admit(command: &Command) -> Result<(), String> {
     let (running, reports) = match command {
         // Admit even an invalid job, and let `apply` refuse it. The submitter then gets every refusal as
-        // the same type of response, and not some refusals as admission errors.
+        // `Response::Refused`, and need not handle admission errors as well.
         Command::Submit { .. }
         | Command::Cancel { .. }
         | Command::Close

@@ -6,7 +6,8 @@ use imbl::{OrdMap, OrdSet};
 use super::command::WorkerId;
 
 /// The workers that may get an item, which is a task or a job. In the variants below, a worker is
-/// *available* if it runs an attempt and is not a suspect.
+/// *available* if it runs an attempt, which shows that it is alive, and is not a suspect. A suspect is a
+/// worker that has failed, and has finished no task since.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Eligible {
     /// Any worker.
@@ -34,8 +35,8 @@ pub(super) struct Offers<T: Ord + Copy> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Barred<T: Ord + Copy> {
     all: OrdSet<T>,
-    /// The items whose short backoff is over. The worker may get them if no other worker is
-    /// available.
+    /// The items at which the worker failed at least `FAILED_REST` ago. The worker may get them if no other
+    /// worker is available.
     rested: OrdSet<T>,
 }
 
@@ -51,7 +52,7 @@ impl<T: Ord + Copy> Offers<T> {
     /// The first item that this worker may get. `is_alone` says that no other worker is available.
     pub(super) fn first_for(&self, worker: WorkerId, is_alone: bool) -> Option<T> {
         let any = self.any.get_min().copied();
-        // `firsts` has one item for each worker, so the search looks at two items at most.
+        // `firsts` has at most one item for `worker`, so `find` skips at most one item.
         let of_others = self.firsts.iter().find(|(_, of)| *of != worker).map(|(first, _)| *first);
         let own = self.barred.get(&worker).filter(|_| is_alone);
         let own = own.and_then(|barred| barred.rested.get_min().copied());

@@ -216,15 +216,16 @@ impl State {
         pending.or_else(|| self.backup_for(worker))
     }
 
-    /// Whether any other worker runs an attempt and is not a suspect. Most workers are not
-    /// suspects, so the search is short.
+    /// Whether any other worker runs an attempt and is not a suspect. A suspect is a worker that has
+    /// failed, and has finished no task since. Most workers are not suspects, so the search is short.
     fn are_there_others(&self, worker: WorkerId) -> bool {
         self.attempts.workers().any(|of| of != worker && self.suspects.failed_at(of).is_none())
     }
 
-    /// Whether a busy worker other than `worker` might succeed at this job. That is true of a
-    /// worker that is not a suspect. It is also true of a suspect that runs an attempt of this job,
-    /// if all its failures were in one other job.
+    /// Whether another worker might succeed at this job. Only workers that are running an attempt are
+    /// considered. Such a worker qualifies if it is not a suspect (see `are_there_others`). A suspect
+    /// qualifies only if it is running an attempt of this job, and all its failures were in a single other
+    /// job.
     fn are_there_others_for(&self, job: JobId, worker: WorkerId) -> bool {
         self.attempts.workers().any(|of| {
             let may_do_better = match self.suspects.failed_at(of) {
@@ -254,8 +255,8 @@ impl State {
     }
 
     /// Lets a worker continue an attempt after its lease expired, if no other worker has the task and the
-    /// result is still needed. The expiry incremented the task's `losses`, so this function decrements
-    /// the count again.
+    /// result is still needed. The expiry was counted in the task's `losses`. The attempt was not lost
+    /// after all, so this function decrements that count.
     fn resume(&mut self, worker: WorkerId, id: AttemptId) -> bool {
         let AttemptId { job: job_id, task, attempt } = id;
         let Some(job) = self.unfinished(job_id) else { return false };
@@ -402,10 +403,10 @@ impl State {
     /// Handles the report of a reduce attempt that could not read the output of a map task. The map
     /// task runs again if an unfinished reduce task needs the output.
     ///
-    /// While another worker might succeed, the report of a single worker is not enough, because
-    /// this worker may be broken. The reduce task then goes to another worker first. If no reduce
-    /// attempt manages to read all map outputs within [`FAILED_REST_MAX`], the map task runs again
-    /// anyway, without counting towards its limit of losses.
+    /// While another worker might succeed, the report of a single worker is not enough, because this worker
+    /// may be broken. The reduce task then goes to another worker first. If no reduce attempt manages to
+    /// read all map outputs within [`FAILED_REST_MAX`], the map task runs again anyway. Such an unconfirmed
+    /// loss does not count in the map task's `losses`.
     fn map_lost(&mut self, worker: WorkerId, id: AttemptId, map: u32, lost: Attempt) {
         let AttemptId { job: job_id, task, attempt } = id;
         let Some(job) = self.unfinished(job_id) else { return };
@@ -527,7 +528,8 @@ impl State {
         self.queue(id);
     }
 
-    /// Updates the queues of the task's phase.
+    /// Updates the task's entries in the task queues of its phase, but not the job's entries in the job
+    /// queues.
     pub(super) fn set(&mut self, id: JobId, task: TaskId) {
         let running: Vec<Duration> =
             self.attempts.of_task(id, task).map(|(_, running)| running.since).collect();

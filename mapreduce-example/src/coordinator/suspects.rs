@@ -50,7 +50,8 @@ impl Suspects {
         self.by_worker.get(&worker).is_some_and(|(at, _)| at.saturating_add(FAILED_REST_MAX) > now)
     }
 
-    /// The next time at which the backoff of a suspect ends, so that it may get failed tasks again.
+    /// The next time at which a suspect's backoff ends (see `is_in_backoff`). From then on, that worker can
+    /// get recently failed tasks again.
     pub(super) fn next_backoff_end(&self, now: Duration) -> Option<Duration> {
         let since = now
             .checked_sub(FAILED_REST_MAX)

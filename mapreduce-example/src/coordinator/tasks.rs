@@ -18,8 +18,8 @@ pub(super) struct Task {
     /// The number of the latest attempt, or 0 before the first one. It never decreases, so attempt
     /// numbers are unique.
     pub(super) handed_out: u32,
-    /// The number of the latest attempt whose output was lost after it had finished the task, or 0.
-    /// If this attempt or an earlier one reports a success later, the report is ignored.
+    /// The number of the latest attempt that finished the task but whose output was later lost, or 0. If
+    /// this attempt or an earlier one reports a success later, the report is ignored.
     pub(super) void: u32,
     /// The number of failures that count against the job.
     pub(super) failures: u32,
@@ -68,8 +68,8 @@ pub(super) struct Tasks {
     all: Vector<Task>,
     /// The pending tasks: unfinished, without a running attempt.
     pending: Offers<u32>,
-    /// The pending tasks that are in their backoff after a failure, sorted by the time at which the
-    /// backoff ends.
+    /// The pending tasks that are in their backoff, sorted by the time at which the backoff ends. During
+    /// its backoff, a failed task is withheld from the worker that failed at it.
     backoffs: OrdSet<(Duration, u32)>,
     /// The unfinished tasks with exactly one running attempt, sorted by the start of the attempt.
     alone: OrdSet<(Duration, u32)>,
@@ -94,8 +94,8 @@ impl Task {
         }
     }
 
-    /// Returns when the task's current backoff ends. `eligible` tells whether that is the short or the long
-    /// backoff. More workers may get the task from then on.
+    /// Returns when the task's current backoff ends. `Eligible::Not` stands for the short backoff
+    /// (`FAILED_REST`), and `Eligible::RatherNot` for the long one (`FAILED_REST_MAX`).
     fn backoff_until(&self, eligible: Eligible) -> Option<Duration> {
         let at = self.failed?.at;
         match eligible {
@@ -235,8 +235,8 @@ impl Tasks {
         }
     }
 
-    /// Moves each task whose short backoff is over into its long backoff, and releases each task
-    /// whose long backoff is over.
+    /// Moves each task whose short backoff is over into its long backoff, and offers each task whose long
+    /// backoff is over to all workers.
     pub(super) fn end_backoffs(&mut self, now: Duration) {
         while let Some((until, number)) = self.backoffs.get_min().copied()
             && until <= now
@@ -283,7 +283,8 @@ impl Tasks {
         *self = Tasks { len, done, counts, ..Tasks::default() };
     }
 
-    /// The counts are [capped](super::limits::cap), so the sums cannot overflow.
+    /// Adds a finished task to the totals. Its counts are [capped](super::limits::cap), so the sums cannot
+    /// overflow.
     fn add(&mut self, number: u32, finished: &Finished) {
         let Finished { attempt: _, counts, took } = finished;
         self.done += 1;

@@ -5,8 +5,8 @@ use std::fs;
 
 use rustix::process::Pid;
 
-/// A process, as `/proc/ID/stat` describes it. An id is zero if it refers to a process outside the
-/// container of this process.
+/// A process, as `/proc/ID/stat` describes it. An id field is zero if it refers to a process outside the
+/// container in which this program runs.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Process {
     id: i32,
@@ -21,8 +21,8 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Returns the description of this process. `None` if there is no `/proc`, or if it belongs to
-    /// another container.
+    /// Returns the description of the calling process. `None` if there is no `/proc`, or if the mounted
+    /// `/proc` belongs to another container.
     pub(super) fn current() -> Option<Process> {
         let current = Process::read("self")?;
         (u32::try_from(current.id) == Ok(std::process::id())).then_some(current)

@@ -80,8 +80,8 @@ impl Child {
         }
     }
 
-    /// Suspends this process too if the command has suspended itself at a terminal. The shell watches
-    /// only this process, and would otherwise not show its prompt again.
+    /// If the command runs at a terminal and has suspended itself, suspends this process too. The shell
+    /// watches only this process, and shows its prompt again only once this process is suspended.
     fn follow(&self, stopped: Pid) {
         if stopped == self.pid && self.group.is_none() {
             let _ = kill_process(getpid(), Number::TSTP);
@@ -126,9 +126,8 @@ impl Child {
         has_children && !self.processes().is_empty() || self.group.is_some_and(has_processes)
     }
 
-    /// Forwards a signal that this process has received to the command. Does nothing if the
-    /// terminal has sent the signal to the command as well. Returns whether the command was told to
-    /// end.
+    /// Forwards a received signal to the command. Does nothing if the terminal has sent the signal to the
+    /// command as well. Returns whether the command was told to end.
     pub(in crate::run) fn pass_on(&mut self, signal: Signal) -> bool {
         match signal {
             Signal::Interrupt | Signal::Quit if self.gets_terminal_signals() => return false,
