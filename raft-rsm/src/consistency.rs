@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 pub enum Consistency {
     /// The answer reflects every command whose response a client received before the query began.
     /// The leader confirms its leadership by a round of heartbeats, which concurrent queries share.
-    /// A follower asks the leader for its commit index and this confirmation. It answers after it
-    /// has applied the log up to that index (Raft dissertation, §6.4).
+    /// A follower asks the leader to confirm its leadership and to return its commit index. The follower
+    /// answers after it has applied the log up to that index (Raft dissertation, §6.4).
     #[default]
     Linearizable,
     /// As [`Consistency::Linearizable`], but without a round of heartbeats while the leader holds a

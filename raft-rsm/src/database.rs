@@ -35,9 +35,9 @@ pub trait Database<Query, Answer> {
     /// subfolders in it, whose names consist of ASCII letters, digits, `-`, `_` and `.`. The backup of a stopped
     /// node leaves out hidden files and empty subfolders.
     ///
-    /// `None` asks for a new database in memory. The node passes `None` to make the machine close its files. It
-    /// also does so if [`crate::Raft::start`] gets a storage without a [data directory](crate::Storage::data_dir).
-    /// The snapshots of such a node contain the whole state.
+    /// `None` asks for a new in-memory database. The node passes `None` to make the machine close its files.
+    /// It also does so if [`crate::Raft::start`] gets a storage without a
+    /// [data directory](crate::Storage::data_dir). The snapshots of such a node contain the whole state.
     ///
     /// # Errors
     /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the state can be rebuilt
@@ -71,8 +71,9 @@ pub trait Database<Query, Answer> {
         Ok(())
     }
 
-    /// Returns whether the machine's queries mark a failure of the database, so that the node can distinguish it
-    /// from a bug. Default: `false`. The node calls this method once, after [`Database::open`].
+    /// Returns whether the machine's queries report a database failure by panicking with an `io::Error`. The
+    /// node can then distinguish such a failure from a bug. Default: `false`. The node calls this method
+    /// once, after [`Database::open`].
     ///
     /// With `false`, each panic in a query stops the node, because the database may be damaged. With `true`,
     /// only a panic whose payload is an [`io::Error`] does so: see [`std::panic::panic_any`]. Other panics then
@@ -86,14 +87,15 @@ pub trait Database<Query, Answer> {
     /// query never runs at the same time as a command.
     ///
     /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] do not use the function, except
-    /// in `raft-sqlite`. They run between the commands. So do all queries while the node cannot commit, because
-    /// its disk is full or stuck.
+    /// in `raft-sqlite`. They run between the commands. While a full or stuck disk keeps the node from
+    /// committing the transaction, all other queries run between the commands too.
     fn reader(&self) -> Option<Reader<Query, Answer>> {
         None
     }
 
-    /// Returns whether each query uses its [`crate::ReadScope`] to record which database commit it reads, and
-    /// whether [`crate::StateMachine::is_ready`] is always true. The reader then also answers subscriptions.
+    /// Returns whether the `Reader` may also answer subscriptions. This has two conditions. Each query must
+    /// use its [`crate::ReadScope`] to record which database commit it reads, and
+    /// [`crate::StateMachine::is_ready`] must always be true.
     #[doc(hidden)]
     fn uses_read_scopes(&self) -> bool {
         false
@@ -108,8 +110,9 @@ pub trait Database<Query, Answer> {
     }
 
     /// Returns the versions of the machine whose migrations need [`crate::Context::date`], in ascending
-    /// order. While a node holds the cluster at a library version without dates, it does not offer these
-    /// state machine versions, because a migration that finds no date would stop all nodes.
+    /// order. Such a migration would stop all nodes if no date were available. So while a node keeps the
+    /// cluster at a library version that provides no dates, it does not announce support for these state
+    /// machine versions.
     #[doc(hidden)]
     fn dated_versions(&self) -> Vec<u32> {
         Vec::new()

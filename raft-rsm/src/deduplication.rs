@@ -51,9 +51,9 @@ pub struct SessionRequest {
     pub answered_below: u64,
 }
 
-/// The limits for the sessions in the session table, or for the names that clients give to commands. An
-/// entry that adds a session or a name contains the limits of the leader that created the entry. So all
-/// replicas apply the same limits, even if their options differ.
+/// The session table's limits, either for sessions or for the names that clients give to commands. All
+/// replicas must apply the same limits, even if their options differ. So the leader writes its own limits
+/// into each log entry that adds a session or a name.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TableLimits {
     /// How long a session lives without a command, or how long a name is remembered, in nanoseconds

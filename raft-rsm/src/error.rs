@@ -238,9 +238,8 @@ pub enum MembershipError {
         /// The configuration in force.
         configuration: Configuration,
     },
-    /// *Definitely not*: the requested configuration is not possible, would leave no majority that
-    /// answers, or adds a voter whose program is too old. A retry fails again until the reason is
-    /// gone.
+    /// *Definitely not*: the requested configuration is invalid, would have no reachable majority, or adds a
+    /// voter whose program is too old. A retry fails again until the cause has been fixed.
     #[error("{problem}")]
     Invalid {
         /// The reason.
@@ -249,8 +248,9 @@ pub enum MembershipError {
     /// *Not yet*: a node did not catch up in time ([`raft_core::Options::catch_up_max`]). The node is either
     /// a new voter, or an existing voter that the change needs for a majority.
     ///
-    /// A new voter stays a learner. But if it was to replace an earlier incarnation of itself
-    /// ([`crate::Incarnation`]), that incarnation stays the voter. Request the change again later.
+    /// A new voter stays a learner. If the change was meant to replace an earlier incarnation of the same
+    /// node ([`crate::Incarnation`]), the earlier incarnation remains the voter. Request the change again
+    /// later.
     #[error("node {id} did not catch up in time, so the voters have not changed")]
     NotCaughtUp {
         /// The node that did not catch up.
@@ -346,7 +346,7 @@ pub enum TransferError {
         "no suitable voter can take over leadership: the node is not another voter, or was not heard lately"
     )]
     NoCandidate,
-    /// The other node did not become leader within an election timeout, or another node became the
+    /// The chosen node did not become leader within an election timeout, or a different node became the
     /// leader instead.
     #[error("node {to} did not become leader in time")]
     TimedOut {

@@ -112,8 +112,8 @@ impl Host {
         HostStatus::of(&self.0)
     }
 
-    /// Completes when the host has stopped. If the cause is a failure of the shared log, returns the error
-    /// message, and the caller should call [`Host::shutdown`].
+    /// Completes when the host has stopped. Returns the error message if the shared log has failed. In that
+    /// case, the caller should call [`Host::shutdown`].
     pub async fn stopped(&self) -> Option<String> {
         self.0.parts.log.failure().await
     }

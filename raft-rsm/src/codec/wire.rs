@@ -35,8 +35,8 @@ pub fn encode_command<C: Serialize>(command: &C) -> Result<Vec<u8>, postcard::Er
     encoded
 }
 
-/// Returns a response or an answer as a client receives it while `version` of the state machine is
-/// in force: fields of later versions have their default values ([`crate::Since`]).
+/// Converts a response or an answer into the value that a client would receive while `version` of the state
+/// machine is in force. Fields that were added in later versions get their default values ([`crate::Since`]).
 ///
 /// # Errors
 /// The value cannot be serialized, or cannot be read again.

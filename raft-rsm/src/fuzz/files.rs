@@ -106,8 +106,8 @@ fn seal_segment(segment: &mut [u8]) -> Option<()> {
     }
 }
 
-/// Reads the input as the file of a snapshot in the directory `dir`, and as the image in this file.
-/// The table of sessions in an accepted image must survive a round trip.
+/// Reads the input twice: first as a whole snapshot file, which is written to `dir`, and then as a bare
+/// image. If the image is accepted, its session table must survive a round trip.
 pub fn snapshot(dir: &Path, input: &[u8]) {
     let path = dir.join("snapshot");
     let mut file = input.to_vec();

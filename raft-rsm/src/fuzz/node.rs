@@ -66,8 +66,9 @@ struct Cluster {
     now: Duration,
 }
 
-/// No input may cause a panic. Without forged inputs, all nodes must also apply the same entries,
-/// and the storage and a restart must accept all their writes.
+/// No input may cause a panic. Unless the input forges a message or a snapshot, all nodes must also apply the
+/// same entries, the storage must accept every write, and each node must be able to restart from what it has
+/// written.
 pub fn node(mut input: &[u8]) {
     let mut cluster = Cluster::default();
     for id in ids(7) {

@@ -13,8 +13,8 @@ use crate::storage::{Env, FileStorageOptions};
 use crate::{ClusterId, Storage, block_on};
 
 /// Opens a shared log in the empty directory `dir`. The input is its only segment. If the log opens, each
-/// replica must return all its entries after a repair, and must be unchanged after the log has moved live
-/// data out of old segments and has been reopened.
+/// replica must return all its entries after a repair. The log then moves live data out of old segments and
+/// is reopened, which must not change any replica's state.
 pub fn shared_log(dir: &Path, input: &[u8]) {
     let options = FileStorageOptions::new(dir, ClusterId(1), NodeId(1));
     let options = FileStorageOptions { segment_bytes: 300, ..options };

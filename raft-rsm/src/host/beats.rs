@@ -93,8 +93,8 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
 }
 
 /// Whenever the session with another host begins or ends, wakes the replicas that have a peer on that host.
-/// Each woken replica gets a permit, which it holds for at most one turn. This limits how many of these
-/// replicas are active at once.
+/// To limit how many of these replicas are active at once, each one gets a permit, which it holds for at most
+/// one turn.
 async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     let changed = &routes.host.contacts.changed;
     let permits = Permits::new(routes.host.turns_max);
@@ -141,8 +141,9 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
 /// replicas are woken for this second reason, starting with the most recent request.
 ///
 /// Returns all replicas that have a peer on one of `hosts`, with their priorities. The caller wakes each of
-/// them with a permit. Even a replica that was just woken needs this second wake-up, because a leader can
-/// keep ignoring a new host session until it gets a permit (`driver/returns.rs`).
+/// them with a permit. The result includes urgent replicas too, although they were just woken. They need the
+/// second wake-up because a leader may postpone a follower's catch-up until the leader gets a permit
+/// (`driver/returns.rs`).
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
     let mut awake = Vec::new();
     let mut awaited = BinaryHeap::new();

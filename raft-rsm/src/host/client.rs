@@ -17,10 +17,10 @@
 //! attempts can thus start founders with different configurations only if the first host loses its disk
 //! between them.
 //!
-//! Even then, only the later attempt can start founders on the remaining hosts. That attempt has made its
-//! reservations on all hosts after the earlier attempt did, and has found no founder on any of them. Its
-//! reservations have invalidated all of the earlier attempt's tokens, so the earlier attempt can start no
-//! further founder.
+//! Even then, only the later attempt can start founders on the remaining hosts. The later attempt has built
+//! its own configuration, so it must have reserved a replica on every host and found no founder there. These
+//! newer reservations have invalidated all of the earlier attempt's tokens, so the earlier attempt can start
+//! no further founder.
 
 mod drain;
 mod restore;
@@ -170,8 +170,9 @@ impl HostClient {
     /// must be up. The caller chooses the id, and must never use it for another group.
     ///
     /// # Errors
-    /// A host is not available, lacks the state machine, or has reached its limit of groups. Or the id
-    /// belongs to a different group, such as one created on other hosts, or to a destroyed group.
+    /// A host is not available, lacks the state machine, or has reached its limit of groups. The call also
+    /// fails if the id belongs to a destroyed group or to a different group, such as one that was created on
+    /// other hosts.
     pub async fn create<M: StateMachine>(
         &self,
         id: GroupId,
@@ -236,10 +237,10 @@ impl HostClient {
 
     /// Removes from `reserved` each founder that is no longer a voter of the group.
     ///
-    /// Suppose that a group has moved away from a host, and that this host then starts on a copy of its disk
-    /// from before the creation. The host has forgotten both its founder and the move, so a repeated `create`
-    /// would start the founder again. Together with a replica that has missed the move, the founder could
-    /// form a second majority.
+    /// Suppose that a group has moved away from a host, and that this host then restarts from a disk copy
+    /// that is older than the group. The host has forgotten both its founder and the move, so a repeated
+    /// `create` would start the founder again. Together with a replica that has missed the move, the founder
+    /// could form a second majority.
     async fn skip_removed_founders(
         &self,
         id: GroupId,
@@ -326,8 +327,8 @@ impl HostClient {
             let answer = match (silent.get(host), voter) {
                 (Some(_), Some(voter)) => Answer::Joined(voter.clone()),
                 // Fail instead of sending `Join` to a new host that has not reported its status. The host may
-                // be back by now, and may have an outdated replica. Without the status of that replica,
-                // `is_left_over` below could not detect it.
+                // be reachable again by now, and may have an outdated replica. `is_left_over` below can
+                // detect an outdated replica only from its status.
                 (Some(problem), None) => {
                     return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
                 }
@@ -392,7 +393,8 @@ impl HostClient {
         Ok(())
     }
 
-    /// Returns a committed entry at which `configuration` is in force.
+    /// Returns the id of a committed entry, chosen so that `configuration` is the group's membership as of
+    /// that entry.
     async fn committed_entry(
         &self,
         id: GroupId,

@@ -1,4 +1,4 @@
-//! Gives each group a [`Connector`] on the shared connections to the hosts.
+//! Gives each group its own [`Connector`]. All of these connectors share the same connections to the hosts.
 //!
 //! The connector prefixes each request with its group's id. If a host has no replica of the group, the
 //! connector reports the request as not sent, so an ordinary client tries the next host. This is how a client

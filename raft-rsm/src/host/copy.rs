@@ -11,8 +11,8 @@ use crate::{Identity, Runtime, ServeError};
 /// Fails if a process with the identity `own` answers at one of `addresses`. These are this host's addresses
 /// according to its groups' configurations.
 ///
-/// If the original host is itself still starting, its port is open, but it can take up to `silence` to
-/// answer. So an `identify` call that times out is retried until `silence` has passed.
+/// An `identify` call that times out is retried until the duration `silence` has passed. The original host
+/// may itself still be starting, in which case its port is open, but its answer can take that long.
 pub(super) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,

@@ -1,7 +1,8 @@
 //! The host-specific part of a replica's driver: [`OnHost`] implements the driver's [`Hosting`] hooks. It
-//! lets the replica sleep, following the rules in `raft_core::sleep`, and keeps the replica within the
-//! budgets that all of the host's replicas share: for memory (`driver/budgets.rs`), for offers to take over
-//! the leadership (`driver/offers.rs`) and for turns. The last two are semaphores, which hand out *permits*.
+//! lets the replica sleep, following the rules in `raft_core::sleep`. It also keeps the replica within the
+//! budgets that all of the host's replicas share. There are budgets for memory (`driver/budgets.rs`), for
+//! offers to take over the leadership (`driver/offers.rs`) and for turns. The budgets for offers and turns
+//! are semaphores, which hand out *permits*.
 //!
 //! Invariant: a replica whose timers are stopped runs a driver round whenever the session with a peer's host
 //! begins or ends. Suppose that the leader's host fails just while a follower falls asleep, and that the
@@ -63,13 +64,12 @@ pub(super) struct OnHost {
     granted: Option<Permit>,
     returns: Returns,
     /// A heartbeat that arrived while the replica was starting and still waiting for its peers to answer: see
-    /// [`OnHost::hold`]. While a heartbeat is held, `take_signals` leaves the signals queued. The reason is
-    /// that a follower accepts a promise only from its known leader, and this heartbeat is what identifies
-    /// the leader.
+    /// [`OnHost::hold`]. A follower accepts a promise only from its known leader, and learns who the leader
+    /// is from this heartbeat. So `take_signals` leaves the signals queued while the heartbeat is held.
     held: Option<Box<Packet>>,
-    /// Whether this leader has received a new promise from a follower. If so, the leader asks
-    /// `Sleeper::confirm_at_once` for an early heartbeat, so that it can fall asleep sooner. The flag is
-    /// cleared once that heartbeat is scheduled.
+    /// Whether this leader has received a new promise from a follower. To fall asleep sooner, the leader then
+    /// tries to send its next heartbeat early (`Sleeper::confirm_at_once`). The flag is cleared once that
+    /// heartbeat is scheduled.
     has_new_promise: bool,
     /// The leader's priority, as reported in its latest signal. Until the first signal arrives, the value is
     /// `u32::MAX`, so that this replica does not offer to take over.
@@ -82,7 +82,8 @@ pub(super) struct OnHost {
     busy_leaders: usize,
     /// This replica's contribution to `HostParts::tail`: the size of the entries that it keeps in memory.
     tail_bytes: usize,
-    /// The leader whose entries this replica has dropped, because the host's memory budget was exceeded.
+    /// The leader that must be asked to resend entries. It is set when this replica drops incoming entries
+    /// because the host's memory budget is exceeded.
     resend_from: Option<NodeId>,
     /// Whether the replica has received packets or requests since `shrink` last freed its unused memory.
     has_worked: bool,
@@ -141,7 +142,8 @@ impl Hosting for OnHost {
 
     /// Runs before the node's tick. The order of the steps matters. `note_changed_contacts` must read
     /// `Contacts::changes` before any other step reads a host session, or a change in between would go
-    /// unnoticed. `count_beats` needs the result of `decide_on_returns`.
+    /// unnoticed. `decide_on_returns` must run before `count_beats`, because it decides which host sessions
+    /// `count_beats` sees.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
         self.note_changed_contacts(state, duties);
         self.update_log_share(state);
@@ -235,8 +237,8 @@ impl Hosting for OnHost {
     fn next_deadline(&self, state: &State, duties: &Duties) -> Duration {
         let Published { is_asleep, is_throttled, .. } = self.published;
         let may_ask = |peer| !is_throttled && self.sleeper.reaches(peer);
-        // A busy leader, like a sleeping or throttled replica, sets no timer for its duties' periodic checks.
-        // The leader runs these checks with its next heartbeat instead.
+        // A sleeping or throttled replica sets no timer for its duties' periodic checks. Neither does a busy
+        // leader (see `pace`), which runs these checks with its next heartbeat instead.
         let duties_at = match is_asleep || is_throttled || self.busy_leaders > 0 {
             true => duties.next_deadline_asleep(state, may_ask),
             false => duties.next_deadline(),
@@ -331,8 +333,8 @@ impl OnHost {
         }
     }
 
-    /// Begins a turn if a permit has arrived, either because the replica queued for one or as part of a
-    /// wake-up from the host.
+    /// Begins a turn if a permit has arrived. A permit comes either from the host's queue for turns, or with
+    /// a wake-up from the host.
     fn accept_permits(&mut self, state: &State) {
         if let Some(permit) = self.granted.take() {
             self.turn.begin(permit, state);
@@ -352,8 +354,8 @@ impl OnHost {
         }
     }
 
-    /// Decides whether a leader keeps ignoring newly opened host sessions in this round: see
-    /// `driver/returns.rs`.
+    /// Decides whether a leader keeps ignoring newly opened host sessions in this round, which delays the
+    /// catch-up of its followers on those hosts: see `driver/returns.rs`.
     fn decide_on_returns(&mut self, state: &State, batch: &Batch) {
         if self.returns == Returns::Seen {
             return;
@@ -382,8 +384,9 @@ impl OnHost {
         }
     }
 
-    /// Treats each beat as a message from the peer on the sending host, if this replica holds that peer's
-    /// promise. Adds each peer whose host session has ended to `batch.disconnected`.
+    /// Lets beats stand in for the peers' messages: if this replica holds a peer's promise, a beat from the
+    /// peer's host counts as a message from that peer. Adds each peer whose host session has ended to
+    /// `batch.disconnected`.
     fn count_beats(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
         let link = &*self.link;
         let now = state.now;
@@ -440,7 +443,7 @@ impl OnHost {
             && self.turn.ends_at() == Duration::MAX
     }
 
-    /// Throttles a replica that is awake without a request, unless it has a turn.
+    /// Throttles the replica if it is awake, but has neither a request nor a turn.
     fn plan_turn(&mut self, state: &State, duties: &Duties) {
         let Published { is_asleep, is_throttled: was_throttled, .. } = self.published;
         // Falling asleep ends a turn early, but not if the replica may still be behind. A follower sleeps as
@@ -485,8 +488,8 @@ impl OnHost {
         if has_callers {
             self.turn.exempt_briefly();
         }
-        // Stop planning the first election once an earlier driver round has seen other members. Such a round
-        // fills `published.peers` below, so an empty set means that there has been none yet.
+        // Plan the first election only if no earlier driver round has seen other members of the group.
+        // `published.peers`, which is updated below, stays empty until a round has seen some.
         if self.published.peers.is_empty() {
             self.plan_first_election(state);
         }
@@ -509,8 +512,9 @@ impl OnHost {
 }
 
 /// Returns whether `packet` requests a vote that this replica will refuse, because this replica is the leader
-/// or has a newer log. The candidate then depends on this replica either to send a heartbeat or to campaign.
-/// Both need running timers, so the caller stops throttling this replica.
+/// or has a newer log. If this replica is the leader, the candidate needs a heartbeat from it. Otherwise this
+/// replica may have to campaign itself. Both need running timers, so the caller stops throttling this
+/// replica.
 fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }

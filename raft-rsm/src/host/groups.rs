@@ -40,9 +40,10 @@ use crate::storage::{Recovery, Restore, StorageError};
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
-/// How long the host waits for a client's next step. For this long after a `Reserve`, which begins the creation
-/// of a group, healing does not replace this host's missing voter, because the client is about to start it. For
-/// this long after a `Join`, healing does not delete the replica, because the client is about to add it.
+/// How long healing waits for a client's next step, so as not to interfere with the client's operation. After
+/// a `Reserve`, the client is about to start this host's voter of a new group, so healing does not treat that
+/// voter as lost. After a `Join`, the client is about to add the new replica to its group, so healing does
+/// not delete that replica.
 const CALLER_RETURNS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The maximum time to wait for replicas to start or stop.
@@ -395,10 +396,10 @@ impl Groups {
         Ok(Answer::Reserved(Reservation { member, token, first }))
     }
 
-    /// Returns the incarnation of this host's founding replica. It is a hash instead of a random number, so
-    /// that a repeated reservation returns the same incarnation even after a restart, without storing
-    /// anything. The hash includes the host's own incarnation, so a host with a new disk gets a different
-    /// result.
+    /// Returns the incarnation of this host's founding replica. A repeated reservation must return the same
+    /// incarnation, even after a restart. A random number would have to be stored for that, so the
+    /// incarnation is a hash instead. The hash includes the host's own incarnation, so a host with a new disk
+    /// gets a different result.
     fn founder(&self, group: GroupId, hosts: &[NodeId]) -> Incarnation {
         let own = [self.parts.identity.incarnation.0, group.0];
         Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0))))
@@ -538,8 +539,9 @@ impl Groups {
     ///
     /// Another operation may have added the replica again since `at`. But a leader makes a replica a voter
     /// only after the replica has stored an entry later than `at`. So this method refuses if the replica's
-    /// status shows such an entry. It also refuses if the replica has restarted, which changes `run`, because
-    /// the status of a restarted replica may not show its entries yet.
+    /// status shows such an entry. After a restart, the status may not show the replica's entries yet. So the
+    /// method also refuses if the replica has restarted since the caller read `run`, a number that changes at
+    /// each start.
     async fn delete(
         self: &Arc<Self>,
         group: GroupId,
@@ -595,8 +597,8 @@ impl Groups {
     /// stops.
     ///
     /// The first attempt can fail because one of the deleted replica's blocking jobs still hangs, and keeps
-    /// the files in use. The host must retry by itself. A client sends `Delete` when it moves a group off
-    /// this host. If the client repeats that operation, it finds no replica here, and sends no second `Delete`.
+    /// the files in use. The host must retry by itself, because no client will: a client that repeats its
+    /// move of the group finds no replica on this host, and so sends no second `Delete`.
     async fn remove_files_later(self: Arc<Self>, group: GroupId) {
         let mut pause = REMOVE_AGAIN;
         while within(&**self.parts.lane(group), pause, self.parts.routes.stopped()).await.is_none()
@@ -617,9 +619,9 @@ impl Groups {
     /// Updates the table with a record that has just become durable. If the record describes a replica,
     /// starts that replica in the background.
     fn follow(&self, group: GroupId, record: Record) {
-        // Only a replica that is not a founder gets `Age::New`, which skips `verify_start`. A founder's
-        // incarnation is not random. So if the host runs on an old copy of its directory, a founder with the
-        // same incarnation may have run and voted before.
+        // `Age::New` skips `verify_start`. Skipping is safe only for an incarnation that has never run, so a
+        // founder does not get `Age::New`. A founder's incarnation is not random: if the host runs on an old
+        // copy of its directory, a founder with the same incarnation may have run and voted before.
         let is_new = matches!(&record, Record::Replica(stored) if stored.first.is_none());
         self.follow_with(group, record, Need::None, if is_new { Age::New } else { Age::Stored });
     }

@@ -51,12 +51,12 @@ const TICK: Duration = Duration::from_millis(250);
 /// missing replica for another examination.
 const GROUPS_EACH_TICK: usize = 256;
 
-/// The maximum number of groups waiting for an examination. Further suspects are dropped, and are picked up
-/// when the same sign occurs again.
+/// The maximum number of groups waiting for an examination. Further suspects are dropped. A dropped group
+/// becomes a suspect again at the next sign that it needs healing.
 const WAITING_MAX: usize = 1_000_000;
 
-/// How long the host waits for the leader to make a returning replica a voter, before it asks again. The
-/// leader continues the membership change meanwhile.
+/// How long the host waits for the leader to make a newly created replica a voter in place of the lost one.
+/// After that time, the host asks again. The leader continues the membership change meanwhile.
 const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 
 /// How long the host keeps healing one group whose replica is still catching up. After that, it frees one of
@@ -300,11 +300,12 @@ impl Healer {
                 tracing::info!(%host, %group, "has deleted a replica that its group has removed");
                 Ok(Next::Examine)
             }
-            // The host has restarted while this replica's log was still empty, and the replica may now wait for
-            // ever. With `verify_start`, it waits for the answers of all members, of which one may be lost too.
-            // Or a snapshot that it had just received is damaged. Its repair then waits for a voter that lists
-            // the replica as a member, but the leader adds only a replica that runs. A newly created replica
-            // waits for neither, so delete this one and create another.
+            // Replace this replica with a new one, because it may otherwise wait for ever. This can happen in
+            // two ways if the host has restarted while the replica's log was still empty. First, with
+            // `verify_start`, the replica waits for all members to answer, but one of them may be lost too.
+            // Second, a snapshot that the replica had just received may be damaged. The replica then cannot
+            // run until a voter that lists it as a member repairs it, but the leader adds only running
+            // replicas. A newly created replica has neither problem.
             (Verdict::Awaited { leader }, Some(replica))
                 if replica.waits_without_data(&self.groups.parts.log) =>
             {
@@ -322,8 +323,8 @@ impl Healer {
     fn update(&self, replica: &Replica, findings: &Findings) {
         replica.set_other_leader(findings.other_leader(replica.other_leader()));
         let contacts = &self.groups.parts.routes.host.contacts;
-        // Record that the replica's vote is not needed only if all hosts that are in contact have answered. A
-        // host that is in contact but has not answered may have a replica that does need this vote.
+        // A host that is in contact but has not answered may have a replica that needs the local replica's
+        // vote. So `set_needed(false)` is called only if all hosts that are in contact have answered.
         let is_certain = !findings.silent().any(|host| contacts.session(host).is_open);
         if findings.is_needed() || is_certain {
             replica.set_needed(findings.is_needed());

@@ -2,8 +2,9 @@
 //! being ready, and whether the healing task should examine its group.
 //!
 //! A single node can test its health with a query. A host cannot send a query to each of its replicas at each
-//! health check, because that would wake them all. So this file relies on the replica's status and its
-//! [`Trouble`], and on what other hosts have reported about the group ([`Need`]).
+//! health check, because that would wake them all. So this file relies on the replica's status, on the
+//! problems that the status shows ([`Trouble`]), and on whether replicas on other hosts need this replica's
+//! vote ([`Need`]).
 
 use std::fmt;
 
@@ -86,9 +87,10 @@ pub(super) fn is_voter(status: &Status) -> bool {
     status.configuration.is_voter_as(status.id, status.incarnation)
 }
 
-/// Returns whether the replica is behind the index in `need`: it has not stored all entries up to that index,
-/// or has not applied the ones that it knows to be committed. The replica's commit index need not reach that
-/// index, because a leader on a busy host delays its commit notices.
+/// Returns whether the replica has yet to catch up to the goal, which is the index in `need`. The replica
+/// must have stored all entries up to the goal. Of these entries, it must have applied those that it knows to
+/// be committed. Its commit index need not reach the goal, because a leader on a busy host delays its commit
+/// notices.
 fn is_behind(status: &Status, need: Need) -> bool {
     let Need::UpTo(goal) = need else { return false };
     let applies = status.applied < goal.min(status.commit) && !status.machine_hangs;

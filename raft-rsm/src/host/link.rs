@@ -68,8 +68,8 @@ pub(crate) struct HostParts {
     /// The distinct options of the most recently started replicas: see [`HostParts::share`].
     options: Mutex<Vec<Arc<Options>>>,
     /// The shortest heartbeat interval and the shortest election timeout that any replica has used since the
-    /// host started. The first sets the interval between beats. If another host sends no beat for the second
-    /// duration, the host session with it ends.
+    /// host started. The heartbeat interval determines how often this host sends beats. If another host sends
+    /// no beat for the length of the election timeout, the host session with it ends.
     pub(crate) timing: Mutex<Option<(Duration, Duration)>>,
 }
 
@@ -248,9 +248,8 @@ impl HostLink {
     }
 
     pub(crate) fn publish(&self, mut published: Published) {
-        // Publish `awaited_until` only for a sleeping replica, because the host does not need it for an awake
-        // one. The value changes with each request. If a busy leader published it, the leader would have to
-        // lock the host's table each time.
+        // Avoid locking the host's table for each request. `awaited_until` changes with every request, but
+        // the host needs it only for a sleeping replica. So an awake replica always publishes zero.
         if !published.is_asleep {
             published.awaited_until = Duration::ZERO;
         }

@@ -55,10 +55,11 @@ struct Search {
 }
 
 impl HostClient {
-    /// Moves all groups away from these hosts, which need not be up. Each replica goes to the remaining host
-    /// with the fewest replicas, among those that are healthy and have both the state machine and enough
-    /// capacity. Replicas can end up on any host that is not in `hosts`, so include every host that must stay
-    /// empty. Up to 128 groups move at the same time, and the deadline applies to each group.
+    /// Moves all groups away from these hosts, which need not be up. A remaining host can receive a replica
+    /// if it is healthy, has the group's state machine, and has enough capacity. Each replica goes to the
+    /// suitable host with the fewest replicas. Replicas can end up on any host that is not in `hosts`, so
+    /// include every host that must stay empty. Up to 128 groups move at the same time, and the deadline
+    /// applies to each group.
     ///
     /// A drained host is considered down if it does not answer for 10 seconds (or for the deadline, if that
     /// is shorter), and no other host is in contact with it. The call cannot find a group whose hosts are all

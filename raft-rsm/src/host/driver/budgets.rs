@@ -71,7 +71,8 @@ pub(super) fn has_queued_all(state: &State) -> bool {
     state.queued >= state.node.durable()
 }
 
-/// Refuses the proposals and drops the entries in `batch`. Returns the sender of the last dropped entries.
+/// Refuses the proposals in `batch`, and drops its `AppendEntries` messages. Returns the sender of the last
+/// dropped message.
 fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
     let Batch { requests, packets, refused_requests, refused_packets, .. } = batch;
     // Only a leader refuses proposals with `Busy`, because a client that gets this answer tries the same node

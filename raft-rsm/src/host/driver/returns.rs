@@ -1,14 +1,14 @@
 //! Lets a leader delay the catch-up of a follower whose host has *returned*, which means that a new host
 //! session with this host has begun.
 //!
-//! Invariant: a leader ignores a returned host only while the leader's own host still owes it a wake-up with
-//! a permit (`host/beats.rs`). That wake-up ends the delay. Without the wake-up, the leader could sleep for
-//! ever although a follower lacks entries.
+//! Invariant: a leader ignores a returned host only while it is certain that the leader's own host will still
+//! wake the leader and give it a permit (`host/beats.rs`). That wake-up ends the delay. Without the wake-up,
+//! the leader could sleep for ever although a follower lacks entries.
 //!
 //! The delay is needed because a catch-up costs as much as several writes. Suppose that a host returns while
 //! the writes are spread evenly over 50,000 groups. If each write began the catch-up of its group, the hosts
-//! would lose most of their throughput. So a leader that has a quorum without the follower keeps seeing the
-//! old, closed host session, and sends nothing to this follower. To the follower, this looks like lost
+//! would lose most of their throughput. So a leader that has a quorum without the follower acts as if the
+//! host session were still closed, and sends nothing to this follower. To the follower, this looks like lost
 //! messages, which Raft tolerates. The host has a limited number of permits for wake-ups, and a leader begins
 //! its catch-up when it gets one. So only a few catch-ups run at a time.
 
@@ -73,7 +73,8 @@ impl Returns {
         self == Returns::Ignored
     }
 
-    /// Returns the old, closed host sessions that the replica keeps seeing in place of the current ones.
+    /// Returns the old, closed host sessions that the replica uses instead of the current ones while it
+    /// ignores the returned hosts.
     pub(super) fn hidden_sessions(self, sleeper: &Sleeper) -> SmallVec<[(NodeId, Session); 1]> {
         if !self.are_ignored() {
             return SmallVec::new();

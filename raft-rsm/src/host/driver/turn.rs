@@ -1,4 +1,4 @@
-//! Limits how many replicas of a host run their timers without a request.
+//! Limits how many of a host's replicas may run their timers while they are not serving a request.
 //!
 //! Invariant: unless a caller is waiting for it, a replica sends heartbeats and starts elections only during
 //! its *turn*, and each turn has a time limit. A turn requires a *permit*, and the host has a fixed number of

@@ -120,9 +120,9 @@ impl Surveys {
         let awaited = Vec::from_iter(self.peers.iter().filter(is_awaited).map(|(host, _)| *host));
         if awaited.is_empty() && !self.has_concluded {
             self.has_concluded = true;
-            // Change each `Need::Unknown` to `Need::None`. All hosts that are up have been surveyed, and a
-            // survey sets `Need::UpTo` on each replica whose vote is needed. So a replica that still has
-            // `Need::Unknown` is not needed by any of these hosts.
+            // Record which local replicas no other host needs as voters. All hosts that are up have now been
+            // surveyed, and a survey sets `Need::UpTo` on each replica whose vote is needed. So change each
+            // remaining `Need::Unknown` to `Need::None`.
             let replicas = healer.groups.replicas(GroupId(0), usize::MAX);
             replicas.iter().for_each(|replica| replica.raise_need(Need::None));
         }
@@ -138,7 +138,7 @@ async fn survey(healer: &Healer, host: NodeId) -> Result<(), GroupError> {
 }
 
 /// Compares another host's replica with the local replica of the same group. The other replica may itself be
-/// outdated, so a difference only leads to an examination.
+/// outdated, so a difference changes no replica directly. It only triggers an examination of the group.
 fn compare(healer: &Healer, theirs: &GroupStatus) {
     let host = healer.host();
     let members = &theirs.configuration;

@@ -151,13 +151,13 @@ impl Findings {
         self.silent().next().is_some() && !self.answers.values().flatten().any(is_informed)
     }
 
-    /// If the local replica is a sole voter, looks for another host that leads the same group with a
-    /// configuration that excludes this host. If there is one, then one of the two hosts is running on an old
-    /// copy of its directory, and only an operator knows which.
+    /// If the local replica is a sole voter, looks for another host whose replica leads the same group, and
+    /// whose configuration excludes this host. If there is one, then one of the two hosts is running on an
+    /// old copy of its directory, and only an operator knows which.
     ///
-    /// `known` is the host that the previous examination found. It is returned again as long as it does not
-    /// answer, or its configuration still excludes this host. This keeps `Warning::OtherLeader` from
-    /// disappearing while that host is in an election.
+    /// `known` is the host that the previous examination found. `Warning::OtherLeader` must not disappear
+    /// just because that host is in an election. So `known` is returned again if its configuration still
+    /// excludes this host, and also if it does not answer.
     pub(super) fn other_leader(&self, known: Option<NodeId>) -> Option<NodeId> {
         let own = &self.own.as_ref()?.status.configuration;
         let is_sole = !own.is_joint() && matches!(own.voters(), [voter] if self.is_own(voter));
@@ -181,8 +181,8 @@ impl Findings {
 
     /// Returns whether a member's host has answered that the group was destroyed. The same answer from a host
     /// without a member is ignored, because that host may have destroyed a different group with the same id.
-    /// But if no replica knows any members, any host's answer is accepted, because the local replica then has
-    /// no data to lose.
+    /// But if no replica has any members in its configuration, the local replica has no data to lose. In that
+    /// case, the answer is accepted from any host.
     fn is_destroyed(&self) -> bool {
         let own = self.own.as_ref().map(|own| &own.status.configuration);
         let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
@@ -250,7 +250,7 @@ impl Findings {
             return true;
         }
         // A leader that is a sole voter may itself run on an old copy, so two stricter rules apply to it.
-        // First, this leader must not be the only voter that has given the replica up, because a leader
+        // First, some other voter must have given the replica up. The leader alone proves nothing, because it
         // always follows itself. Second, a voter is not counted just because its host does not know the
         // group, since that host may merely have lost its disk.
         let leads_alone = leader.status.configuration.voters().len() == 1;

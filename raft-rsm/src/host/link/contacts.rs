@@ -204,9 +204,9 @@ impl Contacts {
                 }
             }
         });
-        // The received message may have changed the stamp or the `hears` flag for this host's own beats. If
-        // so, send a beat at once instead of at the next interval. A new host session then opens within a few
-        // round trips, and not only after several heartbeat intervals.
+        // The received message may have changed the stamp or the `hears` flag that this host puts in its own
+        // beats. If so, send a beat at once. A new host session then opens within a few round trips, instead
+        // of taking several heartbeat intervals.
         if before != (contact.stamp(), contact.hears()) {
             self.beat(from, contact);
         }
