@@ -33,11 +33,11 @@ pub struct ParcelId(pub u64);
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// The client number in the events of requests that come from the node's own process, and not from
-/// a client.
+/// The client number that an event has if its request comes from the node's own process, and not from a
+/// client.
 pub const OWN_PROCESS: u64 = u64::MAX;
 
-/// The id in an [`Event::RequestArrived`] that stands for a read by the node's own process. No other kind of
+/// The call id that marks an [`Event::RequestArrived`] as a read by the node's own process. No other kind of
 /// event is reported for such a read.
 pub(crate) const OWN_READ: CallId = CallId(u64::MAX);
 
@@ -191,8 +191,8 @@ pub enum Event {
         leader: Option<NodeId>,
         /// The last entry of the node's log.
         last: EntryId,
-        /// True if the node got another role, or became leader or candidate in a new term. False if
-        /// only the known leader or the term of a follower changed.
+        /// True if the node's role changed, or if the node is a leader or candidate in a new term. False if
+        /// the node only learned of another leader, or is a follower whose term changed.
         changed: bool,
     },
     /// A node's commit index, its last applied entry or the last entry of its log changed.

@@ -223,8 +223,8 @@ impl Executor {
         let parked = std::mem::take(&mut dying.parked_work);
         let tasks = state.tasks.remove_all(process);
         drop(state);
-        // A task that is dropped can wake or spawn other tasks, which needs the lock. The lock must
-        // be released first, otherwise this thread would wait for itself.
+        // Dropping a task can wake or spawn other tasks, which takes the executor's lock. So the lock must be
+        // released before the drop, or this thread would deadlock.
         drop(parked);
         drop(tasks);
     }
@@ -346,8 +346,8 @@ impl Executor {
         }
     }
 
-    /// Drops all tasks and scheduled actions. They hold references to the executor, which would
-    /// otherwise never be freed.
+    /// Drops all tasks and scheduled actions, so that the executor can be freed. Each of them can hold a
+    /// reference to the executor, which forms a reference cycle.
     pub fn clear(&self) {
         loop {
             let mut state = self.lock();

@@ -40,9 +40,9 @@ pub struct Faults {
     pub failing_disks: bool,
     /// Clocks run faster or slower than true time, by at most this many millionths.
     pub clock_drift_ppm: u32,
-    /// A bit flips on the disk of a node before the node starts again, so this fault occurs only together
-    /// with a fault that stops nodes. Only one node is damaged at a time, and that node repairs its data. If
-    /// the node refuses to start instead, the simulator restores the bit.
+    /// A bit flips on the disk of a stopped node. So this fault occurs only together with a fault that stops
+    /// nodes. Only one node is damaged at a time, and that node repairs its data. If the node refuses to
+    /// start instead, the simulator restores the bit.
     pub bit_rot: bool,
     /// A node restarts from an old copy of its disk, one node at a time. The node runs with
     /// `verify_start` in the cases in which the manual requires it.
@@ -66,9 +66,9 @@ pub struct Faults {
     /// member's address, a second cluster with the same id, copies of all nodes, and clones of a
     /// single node.
     pub foreign_nodes: bool,
-    /// In some runs, nodes are behind links of 250 kbit/s to 8 Mbit/s. At the end of such a run, a
-    /// follower must catch up over a slow link, without an election, a late heartbeat or a repeated
-    /// chunk.
+    /// In some runs, nodes are behind links of 250 kbit/s to 8 Mbit/s. At the end of such a run, a follower
+    /// must catch up over a slow link. The catch-up must not cause an election, a late heartbeat or the
+    /// retransmission of a snapshot chunk.
     pub slow_links: bool,
 }
 

@@ -134,8 +134,8 @@ impl<I, O> History<I, O> {
         self.stale.insert(id);
     }
 
-    /// Returns a copy in which each operation that is allowed a stale answer begins at the start of the run.
-    /// So a linearizability check of the copy lets such an answer show any earlier state.
+    /// Prepares a linearizability check that lets stale answers show any earlier state. Returns a copy of the
+    /// history in which each operation that is allowed a stale answer begins at the start of the run.
     #[must_use]
     pub fn with_stale_calls_first(&self) -> History<I, O>
     where

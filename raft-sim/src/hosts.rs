@@ -100,17 +100,17 @@ pub struct World {
     restarts: Mutex<BTreeSet<NodeId>>,
     /// The hosts that have the option `verify_start`.
     verifying: Mutex<BTreeSet<NodeId>>,
-    /// The hosts in `verifying` that no longer need that option, because [`World::check`] has succeeded since
-    /// their start on an old copy.
+    /// The hosts in `verifying` that no longer need `verify_start`. For each of these hosts, [`World::check`]
+    /// has succeeded since the host started from its old copy.
     verified: Mutex<BTreeSet<NodeId>>,
-    /// The hosts that have lost data in a run without healing. The checks accept that these hosts lack
+    /// The hosts that have lost data while healing was turned off. The checks accept that these hosts lack
     /// replicas, because only an operator can bring the replicas back, by placing the groups again.
     lost_replicas: Mutex<BTreeSet<NodeId>>,
     /// The hosts that have lost data at some time.
     victims: Mutex<BTreeSet<NodeId>>,
     /// The only host that is currently allowed to lose data: see `losses.rs`.
     unreliable: Mutex<Option<NodeId>>,
-    /// The capacity in bytes of each disk that stays limited after [`World::heal`].
+    /// The limits on disk capacity, in bytes, that stay in effect after [`World::heal`].
     capacities: Mutex<BTreeMap<NodeId, u64>>,
     directory: Arc<Mutex<Directory>>,
     /// The number of faults drawn so far, including those that [`Setup::keep`] has skipped.
@@ -132,8 +132,8 @@ struct Life {
     host: Arc<Mutex<Option<Host>>>,
     /// The error of a failed start, if an injected fault explains it. Any other failed start is a violation.
     refusal: Arc<Mutex<Option<String>>>,
-    /// Until this time, the state machines complete no command, except those that declare that they never
-    /// block.
+    /// Until this time, the host's state machines hang and complete no command. State machines that declare
+    /// `never_blocks` are not affected.
     machines_hang_until: Arc<Mutex<Duration>>,
 }
 

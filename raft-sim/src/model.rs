@@ -49,10 +49,11 @@ pub trait Model: Send + Sync + 'static {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// Hint: whether an operation with this answer, or with an unknown answer, can change at least one state.
-    /// Return `false` for reads and refusals. The checker looks for an order of all operations that explains
-    /// the answers. If an operation changes nothing, the checker puts it at the first place where the
-    /// operation's answer is correct, and tries no other place.
+    /// Hint: whether an operation that got the answer `output` can change the state. `output` is `None` if
+    /// the answer is unknown. Return `true` if there is any state that the operation would change. Return
+    /// `false` for reads and refusals. The checker looks for an order of all operations that explains the
+    /// answers. If an operation changes nothing, the checker puts it at the first place where the operation's
+    /// answer is correct, and tries no other place.
     fn may_change(&self, _input: &Self::Input, _output: Option<&Self::Output>) -> bool {
         true
     }
@@ -102,10 +103,10 @@ pub trait Model: Send + Sync + 'static {
     /// does not search for an order of the operations. Implement this method if an answer depends
     /// on the index of a command in the log, or on its log time.
     ///
-    /// `log` contains all entries that the state machines received, in log order, with serialized
-    /// commands. Each entry comes with the version of the state machine that was in force
-    /// ([`raft_rsm::StateMachine::version`]). `history` is sorted by call. A stale read counts as
-    /// called at the start of the run.
+    /// `log` contains all entries that the state machines received, in log order, with serialized commands.
+    /// Each entry comes with the version of the state machine that was in force
+    /// ([`raft_rsm::StateMachine::version`]). `history` is sorted by the times of the calls. A stale read
+    /// counts as called at the start of the run.
     fn judge_by_log(
         &self,
         _log: &[(u32, Told<Bytes>)],

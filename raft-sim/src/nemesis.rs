@@ -126,8 +126,9 @@ impl<M: StateMachine> Nemesis<M> {
             cluster.disk(id).heal();
             cluster.resume(id);
         }
-        // A node that a fault has stopped may still be shutting down, because it waits for its open calls.
-        // Waits until such nodes have ended, so that `start_all` can start them again.
+        // `start_all` can start a node again only after its old process has ended. A node that a fault has
+        // stopped may still be shutting down, because it waits for its open calls. So this code first waits
+        // for such nodes.
         let is_stopping = |id| cluster.status(id).is_some_and(|status| !status.running);
         let have_stopped = || (!cluster.ids().into_iter().any(is_stopping)).then_some(());
         self.when(cluster.now() + SHUTDOWN_TIMEOUT, have_stopped).await;

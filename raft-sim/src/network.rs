@@ -76,7 +76,7 @@ struct State {
     calls: BTreeMap<u64, Call>,
     random: Generators,
     lie: Option<Lie>,
-    /// The last answers that arrived at a client: one to a command, and one to a query. With
+    /// The latest answer to a command and the latest answer to a query, among all clients. With
     /// [`Lie::AnswersOfAnotherCall`], the network also delivers them to other calls.
     last_answers: [Option<Bytes>; 2],
     in_flight: usize,
@@ -177,8 +177,8 @@ impl Network {
         entry.absence = Absence::Refused;
         entry.life = Some(Life { id, process, endpoint: None, is_leaving: false });
         if was_silent {
-            // The machine lost power without closing its connections. Now that it runs again, it
-            // rejects packets on the old connections, and so the other nodes learn that these are
+            // The machine lost power without closing its connections. Now that the machine runs again, it
+            // rejects packets on the old connections. This tells the other nodes that those connections are
             // closed.
             self.notify_peers_closed(&mut state, node);
         }
@@ -189,9 +189,9 @@ impl Network {
     /// Cuts a node off from the network when it crashes. Nothing reaches the node from then on, and
     /// nothing that it sends leaves it. Call this before the node's tasks are dropped.
     ///
-    /// If the node was killed, its connections are closed: peers and waiting clients learn this
-    /// after a delay, and later calls are refused. If the machine lost power, nothing is reported,
-    /// and calls to it are not answered. Earlier packets of the node still arrive.
+    /// If the node was killed, its connections are closed: peers and waiting clients learn this after a
+    /// delay, and later calls are refused. If the machine lost power, peers and clients are not notified, and
+    /// calls to the node get no answer. In both cases, packets that the node sent earlier still arrive.
     pub fn end_life(&self, node: NodeId, crash: Crash) {
         self.end(node, None, crash);
     }
@@ -423,9 +423,9 @@ impl Network {
         let Some(entry) = state.nodes.get_mut(&node) else { return };
         let is_meant = |current: &mut Life| life.is_none_or(|life| life == current.id);
         let ended = entry.life.take_if(is_meant);
-        // A process can be killed before it has got its transport, so there is no life to end. If the machine
-        // had lost power earlier, `absence` must still change, because that process shows that the machine
-        // has power again.
+        // If a process is killed before it has got its transport, there is no life to end. But `absence` may
+        // still say that the machine has no power, from an earlier power loss. It must be updated, because
+        // the start of that process shows that the power is back.
         let has_power_again = life.is_none() && matches!(entry.absence, Absence::Silent);
         if ended.is_none() && !has_power_again {
             return;

@@ -35,7 +35,7 @@ pub struct Bounds {
     pub nodes: Option<usize>,
     /// The number of clients.
     pub clients: Option<usize>,
-    /// The total number of operations of all clients until the faults end.
+    /// The total number of operations that the clients make before the faults end.
     pub operations: Option<usize>,
     /// The average pause of a client between two operations. By default, the operations are spread
     /// over the duration of the faults.
@@ -105,7 +105,7 @@ pub struct Plan {
     pub setups: Vec<NodeSetup>,
     /// The number of clients.
     pub clients: usize,
-    /// The total number of operations of all clients until the faults end.
+    /// The total number of operations that the clients make before the faults end.
     pub operations: usize,
     /// The average pause of a client between two operations.
     pub pause: Duration,
@@ -261,8 +261,8 @@ impl Kind {
         kinds
     }
 
-    /// Draws a fault. The number of draws does not depend on the size of the cluster. In a smaller
-    /// cluster, a seed therefore still draws the same kinds of faults at the same times.
+    /// Draws a fault. A seed must draw the same kinds of faults at the same times in a smaller cluster too.
+    /// So this method consumes the same number of random values for every size of the cluster.
     fn draw(self, random: &mut Random, ids: &[NodeId], clients: usize) -> Fault {
         let place = random.index(ids.len());
         let id = ids[place];
@@ -375,7 +375,8 @@ pub(crate) fn has_read_bursts(seed: u64, bounds: &Bounds) -> bool {
     bounds.draws_settings && Random::new(seed).fork("read bursts").chance(0.33)
 }
 
-/// Returns reliable links with a steady round trip, on which heartbeat rounds for reads overlap.
+/// Returns reliable links with a steady round-trip time of 10 to 12 ms. This is long enough that the
+/// heartbeat rounds for different reads overlap.
 fn long_links() -> Conditions {
     let passage = Passage::through(Delay::Uniform(5 * MS..6 * MS));
     Conditions { requests: passage.clone(), responses: passage, ..Conditions::reliable() }

@@ -44,8 +44,8 @@ impl State {
 
     /// Drops each directory that its parent no longer lists, together with its content.
     fn drop_lost_directories(&mut self) {
-        // The map is sorted, so a directory comes after its parent. If the parent is dropped, the
-        // directory is dropped too.
+        // One pass is enough even for nested directories. The map is sorted, so the loop visits a parent
+        // first, and then drops the subdirectories of a parent that it has dropped.
         let paths: Vec<PathBuf> = self.directories.keys().cloned().collect();
         for path in paths {
             let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };

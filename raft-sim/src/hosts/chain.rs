@@ -110,8 +110,9 @@ impl Checks {
     /// is the first one to do so.
     fn applies(&self, group: GroupId, before: State, index: LogIndex, command: u64) {
         self.of(group, |history| {
-            // `inherit` has put into `commands` only the commands that the backup is sure to contain. If the
-            // restored group starts from a snapshot with more commands, the rest come from `inherited`.
+            // A restored group's snapshot can contain more commands than `commands` does, because `inherit`
+            // has added only those that the backup is sure to contain. So the missing commands are copied
+            // from `inherited`.
             if history.indexes.is_empty() {
                 let in_snapshot = history.inherited.get(history.commands.len()..before.0);
                 history.commands.extend(in_snapshot.unwrap_or_default());

@@ -153,8 +153,8 @@ impl World {
     fn inject(&self, faults: &[Fault], random: &mut Random) -> NodeId {
         let (kind, begin) = *random.choose(faults);
         let id = *random.choose(&self.ids);
-        // The fault gets its own generator. So the later draws stay the same if `Setup::keep` skips this
-        // fault.
+        // The fault gets its own random generator, so that the later draws stay the same even if
+        // `Setup::keep` skips this fault.
         let random = &mut Random::new(random.next());
         if self.happens(kind, id) {
             begin(self, id, random);
@@ -245,7 +245,8 @@ impl World {
         self.executor.spawn(life.process, DELIVERY_TASK, tell.boxed());
     }
 
-    /// Until the time `until`, the machines of the host complete no command, except those that never block.
+    /// Makes the host's state machines hang until the time `until`, so that they complete no command. State
+    /// machines that declare `never_blocks` are not affected.
     pub fn hang_machines(&self, id: NodeId, until: Duration) {
         self.life(id).iter().for_each(|life| *lock(&life.machines_hang_until) = until);
     }

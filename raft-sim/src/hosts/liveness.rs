@@ -18,7 +18,8 @@ use super::{World, lock};
 const SETTLES_WITHIN: Duration = Duration::from_secs(25);
 
 impl World {
-    /// Waits until `check` passes. Panics with its error after the time `within`.
+    /// Waits until `check` passes. If it still fails after the time `within`, panics with the error of
+    /// `check`.
     pub async fn until(&self, within: Duration, check: impl Fn() -> Result<(), String>) {
         let ends_at = self.now() + within + self.time_for_turns();
         while let Err(problem) = check() {
@@ -36,8 +37,9 @@ impl World {
             let explain = |problem| format!("group {id} {problem}{}", self.describe(*id));
             while let Err(problem) = self.is_settled(*id, down) {
                 assert!(self.now() < ends_at, "{}", explain(problem));
-                // A full disk can stop a replica during `restore`. `heal` restarts the hosts of such
-                // replicas, but misses a stop that is reported after the fault has ended.
+                // A full disk can stop a replica during `restore`, and its host then needs a restart. `heal`
+                // does that only for the stops that were reported before the fault ended. This call handles
+                // the later ones.
                 self.restart_stopped_restores();
                 if self.now() + within / 2 > ends_at {
                     self.end_needless_verification(*id);
@@ -53,7 +55,7 @@ impl World {
         Duration::from_secs(self.setup.crowd / (2 * self.setup.turns_max as u64))
     }
 
-    /// Checks whether a host is ready, by the conditions of its route `/readyz`.
+    /// Checks whether a host is ready, using the same conditions as the HTTP route `/readyz`.
     pub fn readiness(&self, id: NodeId) -> Result<(), String> {
         let status = self.host(id).ok_or(format!("host {id} does not run"))?.status();
         let led: usize = status.leaders.values().sum();
@@ -62,8 +64,8 @@ impl World {
         reason.map_or(Ok(()), |reason| Err(format!("host {id} waits for {reason}")))
     }
 
-    /// Checks all hosts by the conditions of the command `hosts --check`, except for its warning about small
-    /// disks.
+    /// Checks all hosts as the command `hosts --check` does, but leaves out that command's warning about
+    /// small disks.
     pub fn check(&self) -> Result<(), String> {
         let mut statuses = Vec::new();
         for id in &self.ids {
@@ -110,9 +112,10 @@ impl World {
                 Some(it)
                     if (it.leader, it.last, it.applied)
                         == (Some(leader.id), leader.last, leader.last.index) => {}
-                // A missing replica is acceptable in three cases. An interrupted move can leave a learner
-                // whose replica is deleted. And without healing, a host may have lost the replica, or never
-                // have started it.
+                // A missing replica is acceptable in three cases. First, an interrupted move can leave a
+                // learner whose replica is deleted. Second, a host without healing may have lost the replica.
+                // Third, a host without healing may never have started the replica when the group was
+                // created.
                 None if !leader.configuration.is_voter(host)
                     || lock(&self.lost_replicas).contains(&host)
                     || (!self.setup.heals && self.watch.missing_founders(id).contains(&host)) =>
@@ -140,9 +143,9 @@ impl World {
         self.await_none(groups, Duration::from_millis(400), SETTLES_WITHIN, |it| it.messages).await;
     }
 
-    /// Waits until each group has had a period without any packet. This can take minutes: a voter with a
-    /// higher priority keeps offering to lead, and each recent attempt to hand it the leadership doubles the
-    /// time that the leader waits before the next attempt.
+    /// Waits until each group has had a period without any packet. This can take minutes, because a voter
+    /// with a higher priority keeps sending offers until it is the leader. The current leader may be slow to
+    /// accept an offer: it doubles its waiting time with each recent attempt to transfer the leadership.
     pub async fn await_no_packets(&self, groups: &[GroupId]) {
         self.await_none(groups, Duration::from_secs(2), Duration::from_secs(300), |it| it.packets)
             .await;

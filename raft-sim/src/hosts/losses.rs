@@ -32,7 +32,7 @@ pub(super) const LOSSES: [Loss; 5] = [
     ("old copy", |world, id, _| async move { world.roll_back(id, true) }.boxed()),
 ];
 
-/// The time that a starting host needs at most to open its log, unless its disk is slow or full.
+/// The longest time that a starting host needs to open its log, unless its disk is slow or full.
 const OPENS_WITHIN: Duration = Duration::from_millis(20);
 
 /// The interval at which the operator looks for hosts that wait needlessly because of `verify_start`.
@@ -221,9 +221,9 @@ impl World {
     /// them without that option.
     ///
     /// Suppose that a host still has the option from an earlier rollback, and another host then loses its
-    /// voter of the group. When the first host restarts, it waits for the lost voter, because the host cannot
-    /// know that its own data is current. The operator does know this, and removes the option, as the host's
-    /// status advises.
+    /// voter of the group. When the first host restarts, it cannot know that its own data is current, so it
+    /// waits for an answer from the lost voter. The operator knows that the first host's data is current, and
+    /// removes the option, as the host's status advises.
     pub(super) fn end_needless_verification(&self, group: GroupId) {
         for (id, status) in self.watch.statuses(group) {
             if status.waits_for.is_some() && lock(&self.verified).remove(&id) {

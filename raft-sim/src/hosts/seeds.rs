@@ -27,7 +27,8 @@ pub struct Setup {
     /// The first host that may lose data. If it is set, each group needs at least three voters to survive the
     /// loss. With `None`, the drawn faults destroy no data.
     pub unreliable: Option<NodeId>,
-    /// Whether hosts may start with version 1 of their machines.
+    /// Whether a host can be chosen at random to start with an old program, which offers only version 1 of
+    /// its state machines.
     pub upgrades: bool,
     pub segment_bytes: u64,
     pub snapshot_log_bytes: u64,
@@ -40,7 +41,7 @@ pub struct Setup {
     pub busy_for: Duration,
     /// The size of the *crowd*: additional groups that get no commands.
     pub crowd: u64,
-    /// Whether the hosts have healing. Otherwise they imitate an earlier release, which leaves lost replicas
+    /// Whether the hosts have healing. If false, they imitate an earlier release, which leaves lost replicas
     /// to the operator.
     pub heals: bool,
     /// If set, only the faults with these numbers happen.
@@ -96,8 +97,8 @@ impl Setup {
     }
 }
 
-/// Runs the seeds on `jobs` threads, or on all cores. Passes each violation to `report` at once. Returns
-/// the counts of the other runs, and the violation of each failed seed.
+/// Runs the seeds on `jobs` threads, or on all cores. Passes each violation to `report` at once. Returns the
+/// summed counts of the runs that passed, and the violation of each failed seed.
 pub(crate) fn sweep(
     seeds: Range<u64>,
     jobs: Option<NonZeroUsize>,
@@ -126,8 +127,9 @@ pub(crate) fn sweep(
     (counts.into_inner().unwrap(), failed.into_inner().unwrap())
 }
 
-/// Runs the seeds of a test, and panics if one of them fails. With at least the default number of seeds, it
-/// also panics unless every kind of fault, and every event named in `work`, has occurred in at least one run.
+/// Runs the seeds of a test, and panics if one of them fails. If there are at least as many seeds as by
+/// default, it also checks the coverage: every kind of fault, and every event named in `work`, must have
+/// occurred in at least one run.
 pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, String> + Sync) {
     let seeds = std::env::var("HOST_SEEDS").map_or(0..SEEDS, |text| {
         let (first, end) = text.split_once("..").unwrap();

@@ -29,7 +29,7 @@ pub fn shrink(
     let all = || (0..FAULTS_MAX).collect();
     let mut kept = Vec::from_iter(setup.keep.clone().unwrap_or_else(all));
     // Try to leave out all faults, then each half of them, each quarter, and so on down to single faults. The
-    // late faults are tried first, because the run may fail before it reaches them.
+    // late faults are left out first, because the run may fail before it reaches them.
     let mut length = kept.len();
     while length > 0 {
         let mut end = kept.len();

@@ -25,7 +25,7 @@ type Machine = ObservedMachine<Chain>;
 const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::MAX - 1)];
 /// The only group in `GROUPS` that the operators may destroy while the clients work.
 const DESTROYED: GroupId = GROUPS[1];
-/// The id under which a backup is restored during the faults.
+/// The id of the group that is restored from a backup while the faults happen.
 const RESTORED: GroupId = GroupId(3);
 
 /// The id of the first group of [`Setup::crowd`].
@@ -92,7 +92,7 @@ struct Story<'a> {
     world: &'a World,
     checks: &'a Checks,
     client: HostClient,
-    /// The groups that have lost their majority before their creation had ended.
+    /// The groups that the operator has destroyed because they lost their majority during their creation.
     given_up: Mutex<Vec<GroupId>>,
 }
 
@@ -171,8 +171,8 @@ impl Story<'_> {
         }
     }
 
-    /// Creates the groups of the crowd. Errors are ignored, because the faults can interrupt these creations.
-    /// [`Story::run`] repeats them after the faults.
+    /// Creates the additional groups of `Setup::crowd`, which get no commands. Errors are ignored, because
+    /// the faults can interrupt these creations. [`Story::run`] repeats them after the faults.
     async fn gather_crowd(&self) {
         self.create_ballast(&self.world.client(11), &self.crowd()).await;
     }
@@ -389,9 +389,10 @@ impl Story<'_> {
                 "backup of {id} from host {from}: {:?}",
                 backup.as_ref().map(|it| it.as_ref().err())
             ));
-            // `source` is a status from before the backup. If a replica of the group has started since that
-            // status was read, the backup might have a shorter log than `source` shows, and the checks would
-            // expect too many commands. So such a backup is not used.
+            // The checks use `source`, a status from before the backup, to decide which commands the backup
+            // must contain. A replica that has started since then might have a shorter log than `source`
+            // shows, and the checks would expect too many commands. So the backup is not used if any replica
+            // of the group has started in the meantime.
             if !matches!(backup, Some(Ok(_))) || world.watch.totals(id).starts > starts {
                 continue;
             }

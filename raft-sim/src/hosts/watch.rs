@@ -65,7 +65,8 @@ struct Group {
     running: BTreeMap<NodeId, (ReadStatus, Seen)>,
     /// The incarnations of all replicas that have ever started.
     started: BTreeSet<Incarnation>,
-    /// The configuration of the first leader, and that of the leader that has last made progress.
+    /// Two configurations: that of the group's first leader, and that of the leader whose status has changed
+    /// most recently.
     configurations: Option<(Configuration, Configuration)>,
     totals: Totals,
 }
@@ -94,9 +95,9 @@ impl Default for Group {
 }
 
 impl Group {
-    /// Returns the hosts of the missing founders. These are voters that have never started, because the
-    /// creation of the group was interrupted, and that a repeated `create` cannot start either. `create`
-    /// cannot start a voter if the group's voters have changed since the creation, or if the voter's host has
+    /// Returns the hosts of the missing founders. A founder is missing if it has never started because the
+    /// group's creation was interrupted, and if repeating `create` cannot start it either. `create` cannot
+    /// start a founder if the group's voters have changed since the creation, or if the founder's host has
     /// had another replica of the group. Only a leader can replace such a voter.
     fn missing_founders(&self) -> Vec<NodeId> {
         let Some((first, latest)) = &self.configurations else { return Vec::new() };

@@ -23,8 +23,9 @@ use crate::event::Digest;
 use crate::history::History;
 use crate::observed::Told;
 
-/// The context that [`MachineModel`] passes with every command in [`Model::step`]. A search tries
-/// orders that differ from the log, so the commands have no real index, term and time.
+/// The context that [`MachineModel`] passes with every command in [`Model::step`]. The linearizability
+/// checker tries the commands in other orders than that of the log, so they have no real index, term and
+/// time.
 const CONTEXT: Context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
 
 /// A command or a query, encoded with postcard as on the network.
@@ -176,8 +177,9 @@ impl<M: StateMachine> MachineModel<M> {
         }
     }
 
-    /// Returns whether the commands of a log depend on their [`Context`]: whether states or
-    /// responses change if all commands get the same context, as in [`Model::step`].
+    /// Returns whether the commands of a log depend on their [`Context`]. To find out, applies the log to two
+    /// machines and compares their states and responses. One machine gets the real contexts. The other gets
+    /// the same context for every command, as in [`Model::step`].
     fn depends_on_context(&self, log: &[(u32, Told<Bytes>)]) -> Result<bool, Failure> {
         let mut machine = (self.machine)();
         let mut other = (self.machine)();
@@ -274,10 +276,10 @@ impl<M: StateMachine> Model for MachineModel<M> {
             return Some(verdict);
         }
         // The replay has not proved the history linearizable. If the commands ignore their context, this
-        // returns `None`, so that a search decides. The search may find another order that explains the
-        // answers, or may show that a command has taken effect twice. If the commands depend on their
-        // context, the verdict of the replay stands, because a search would pass them the wrong context,
-        // which can even make a command panic.
+        // returns `None`, so that the checker searches for an order of the operations. The search may find
+        // another order that explains the answers, or may show that a command has taken effect twice. If the
+        // commands depend on their context, the verdict of the replay stands, because a search would pass
+        // them the wrong context, which can even make a command panic.
         let depends = catch_unwind(AssertUnwindSafe(|| self.depends_on_context(log)));
         depends.unwrap_or(Ok(true)).ok()?.then_some(verdict)
     }
@@ -319,8 +321,8 @@ pub(crate) fn save<M: StateMachine>(machine: &mut M) -> io::Result<()> {
     machine.saved_bookmark().map_or(Ok(()), |_| machine.save_with_bookmark(b"simulated"))
 }
 
-/// Creates a machine in its initial state. If the machine has a [`raft_rsm::Database`], the database is
-/// opened in memory.
+/// Creates a machine in its initial state. If the machine has a [`raft_rsm::Database`], this function opens
+/// an in-memory database for it.
 pub(crate) fn create<M: StateMachine>(factory: &(impl Fn() -> M + ?Sized)) -> M {
     let mut machine = factory();
     if let Some(Err(error)) = machine.database().map(|database| database.open(None)) {
@@ -329,8 +331,8 @@ pub(crate) fn create<M: StateMachine>(factory: &(impl Fn() -> M + ?Sized)) -> M 
     machine
 }
 
-/// Calls the methods that a node calls at the beginning of an entry. `version` is the version in force from
-/// this entry on, and `in_force` is the one before it.
+/// Calls the methods that a node calls at the beginning of an entry. `version` is the state machine version
+/// in force from this entry on. `in_force` is the version that was in force before this entry.
 pub(crate) fn advance<M: StateMachine>(
     machine: &mut M,
     in_force: &mut u32,

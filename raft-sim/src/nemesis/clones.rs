@@ -17,7 +17,7 @@ use super::Nemesis;
 use crate::executor::WORLD;
 
 /// The clone's run id, which is the number by which a peer tells two processes of the same node apart. The
-/// original uses the number of its starts as its run id.
+/// original node's run id is the number of times that the node has started.
 const CLONE: u64 = u64::MAX;
 
 const DIAL_INTERVAL: Duration = Duration::from_secs(1);

@@ -48,7 +48,8 @@ impl<M: StateMachine> Nemesis<M> {
         while minority.len() > (listed.len() - 1) / 2 {
             minority.remove(random.index(minority.len()));
         }
-        // As after any lost disk, the operator changes no members until the nodes are back.
+        // Marks the nodes in `minority` as wiped, so that the operator requests no planned membership change
+        // until they have recovered. The same rule applies after any lost disk.
         self.operator().wiped.extend(minority.iter().map(|id| (*id, true)));
         let nemesis = self.clone();
         let task = async move {

@@ -41,8 +41,8 @@ impl<M: StateMachine> Nemesis<M> {
             let soon = || until.min(nemesis.cluster.now().saturating_add(WAIT_MAX));
             let when_idle = || nemesis.committed().filter(|_| nemesis.is_idle());
             let first = random.chance(0.5);
-            // The invalid removal is often impossible, because it needs three voters and a leader. So it is
-            // tried twice.
+            // The removal is tried twice, because an attempt is often skipped: it needs at least three voters
+            // and a leader.
             for removes in [first, !first, true] {
                 let Some(members) = nemesis.when(soon(), when_idle).await else { return };
                 match removes {

@@ -1,8 +1,8 @@
 //! Restarts nodes from old copies of their disks. A copy can have any age, and any other fault can
 //! be in effect.
 //!
-//! The checkers demand safety in every run. The manual promises safety in three cases, so each rollback uses
-//! one of them: see [`Start`].
+//! The checkers demand safety in every run. The manual promises that a start from an old copy is safe in
+//! three cases, so each rollback sets up one of these cases: see [`Start`].
 
 use std::time::Duration;
 
@@ -146,8 +146,8 @@ impl<M: StateMachine> Nemesis<M> {
         cluster.executor().spawn(WORLD, "operator", task.boxed());
     }
 
-    /// Whether the node's disk has the entries of `before` again, and its forgotten votes no longer
-    /// matter.
+    /// Whether the node has recovered from its rollback. Its disk must again hold the entries that it had in
+    /// the status `before`, and the votes that the rollback has erased must no longer matter.
     fn has_recovered(&self, before: &Status) -> bool {
         let Some(own) = self.cluster.status(before.id) else { return false };
         let is_latest = |member: &&Member| {

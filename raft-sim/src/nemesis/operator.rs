@@ -40,11 +40,13 @@ pub(super) struct Operator {
     /// The nodes that lost their disks and have not regained their earlier role yet. The flag is
     /// true for a former voter.
     pub(super) wiped: BTreeSet<(NodeId, bool)>,
-    /// The incarnations that leaders have filled in when a request added a member without one. Refused
-    /// requests do not count. A leader fills in the incarnation of whichever process answers as the new
-    /// member. This incarnation can be wrong, because that process may be running without the node's disk.
+    /// The incarnations that leaders have chosen for new members, and that the operator may have to correct.
+    /// If a request adds a member without an incarnation, the leader takes the incarnation of whichever
+    /// process answers as that member. This can be the wrong one, because that process may be running without
+    /// the node's disk. Refused requests are not recorded here.
     chosen: BTreeSet<Incarnation>,
-    /// The addresses that requests have given to nodes, apart from refused requests.
+    /// The addresses that the operator's requests have assigned to nodes. Refused requests are not recorded
+    /// here.
     addresses: BTreeSet<(NodeId, String)>,
 }
 
@@ -304,8 +306,8 @@ impl<M: StateMachine> Nemesis<M> {
     pub(crate) async fn recover(&self, within: Duration) {
         let until = self.cluster.now().saturating_add(within);
         while self.cluster.now() < until {
-            // This step does not wait for `is_idle`, because the operator may be waiting for the outdated
-            // learner itself to catch up.
+            // Wipes a learner whose own configuration is outdated: see `is_outdated`. This step cannot wait
+            // for `is_idle`, because the operator may be busy waiting for that very learner to catch up.
             let outdated = self.committed().and_then(|present| {
                 present.learners().iter().map(|it| it.id).find(|id| self.is_outdated(*id, &present))
             });
@@ -334,7 +336,7 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     /// If an earlier request of the operator has given `learner` a wrong address or incarnation, returns the
-    /// learner with the correct value. The manual says to add such a node again.
+    /// learner with the correct value. The manual says to correct such a mistake by adding the node again.
     fn corrected(&self, learner: &Member) -> Option<Member> {
         if let Some(address) = self.cluster.address_of_waiting(learner.id) {
             let was_given =
@@ -364,10 +366,10 @@ impl<M: StateMachine> Nemesis<M> {
             && !own.configuration.members().iter().any(is_present)
     }
 
-    /// For the time `during`, shuts down every node that is not a member, and starts it again when
-    /// it becomes a member. This is only necessary if a node runs without PreVote or CheckQuorum. A
-    /// removed node that does not know of its removal then starts elections forever (Raft
-    /// dissertation, §4.2.3), so the operator has to stop it.
+    /// For the time `during`, keeps all nodes that are not members shut down. A node that becomes a member is
+    /// started again. This is only necessary if a node runs without PreVote or CheckQuorum. A removed node
+    /// that does not know of its removal then starts elections forever (Raft dissertation, §4.2.3), so the
+    /// operator has to stop it.
     pub(crate) async fn shut_down_others(&self, during: Duration) {
         let cluster = &self.cluster;
         let until = cluster.now().saturating_add(during);

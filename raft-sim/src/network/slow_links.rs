@@ -14,7 +14,8 @@ const LONG_PACKET_BYTES: usize = 1024;
 /// The shortest time between two deliveries of the same heartbeat.
 pub(super) const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
-/// The link between one node and all other nodes. Its limits add to the general conditions.
+/// A slow link between one node and all other nodes. Its bandwidth limit and its delay apply in addition to
+/// the network's general conditions.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlowLink {
     pub(crate) node: NodeId,

@@ -1,7 +1,7 @@
 //! A [`Database`] keeps the saved state of any machine on the simulated disk of its node.
 //!
-//! A save stores the bookmark with an image of the machine. Each start of a node creates a new
-//! machine, which is restored from this image before the node sees it.
+//! A save stores the bookmark together with an image of the machine. At each start of a node, the simulator
+//! creates a new machine and restores it from this image. Only then does the node get the machine.
 
 use std::io;
 

@@ -1,8 +1,7 @@
 //! A [`Folder`] gives any state machine a [`raft_rsm::Database`] on the simulated disk of its node.
 //!
 //! Each database commit and each save stores the bookmark with an image of the machine. If the machine has a
-//! database of its own, that database is opened in memory, and the folder passes each commit and save on to
-//! it.
+//! database of its own, that database runs in memory, and the folder passes each commit and save on to it.
 
 use std::io;
 use std::path::Path;
@@ -84,7 +83,7 @@ impl<M: StateMachine> Folder<M> {
         }
     }
 
-    /// Replaces `machine` by one with the state in `folder`, and returns the bookmark.
+    /// Replaces `machine` by a new machine that has the state stored in `folder`, and returns the bookmark.
     pub(super) fn open(&mut self, machine: &mut M, folder: Option<&Path>) -> io::Result<Vec<u8>> {
         self.file = None;
         let Some(folder) = folder else { return Ok(Vec::new()) };
@@ -102,8 +101,9 @@ impl<M: StateMachine> Folder<M> {
         last_of(&self.bookmark)
     }
 
-    /// Stores the machine's state with a bookmark. A save replaces the bookmark by `frame`, and a database
-    /// commit appends `frame` to it.
+    /// Stores the machine's state with a bookmark. `frame` is the encoded part of the bookmark that the node
+    /// passes with this call. A save replaces the whole bookmark by `frame`. A database commit appends
+    /// `frame` to the bookmark.
     pub(super) fn write(
         &mut self,
         machine: &mut M,
@@ -184,9 +184,9 @@ fn decode(content: &[u8]) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
     Ok(Some((bookmark.to_vec(), image.to_vec())))
 }
 
-/// Returns the entry in the last frame of a bookmark. A bookmark is a series of frames: one from the latest
-/// save, and one from each database commit since. A frame has a checksum, and then a body that begins with
-/// the entry's id.
+/// Returns the id of the entry that the last frame of a bookmark names. A bookmark is a series of frames: one
+/// from the latest save, and one from each database commit since. A frame has a checksum, and then a body
+/// that begins with the entry's id.
 fn last_of(mut bookmark: &[u8]) -> Option<EntryId> {
     let mut body: &[u8] = &[];
     while !bookmark.is_empty() {

@@ -72,9 +72,9 @@ impl Ledger {
         self.lock().entries.get(&context.index).is_some_and(|(_, entry)| entry.command.is_none())
     }
 
-    /// Records the command of an entry, and the response of the first state machine that applied
-    /// it. The ledger needs no other response, because the state machine safety checker reports
-    /// differences between them.
+    /// Records the command of an entry, and the response of the first state machine that applied it. The
+    /// responses of the other state machines are not needed, because the state machine safety checker already
+    /// reports any response that differs.
     pub(super) fn applied(&self, context: &Context, command: Vec<u8>, response: Digest) {
         if let Some((_, entry)) = self.lock().entries.get_mut(&context.index) {
             entry.command = Some((command.into(), response));

@@ -40,9 +40,9 @@ pub struct ObservedMachine<M> {
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
     stalls: Option<Random>,
-    /// The rules that apply to a state machine outside of a node. The inner machine runs under these, so that
-    /// its [`Context::date`] follows from the log time, as it does in a model. The ledger still compares the
-    /// dates that the nodes really pass.
+    /// Makes the inner machine see the same [`Context::date`] as the model that checks its answers. These are
+    /// the `Rules` that apply outside of a node, under which the date depends only on the log time. The
+    /// ledger still compares the dates that the nodes really pass.
     rules: Rules,
 }
 
@@ -62,8 +62,8 @@ impl<M> ObservedMachine<M> {
     }
 
     /// Draws whether this wrapper passes the inner machine's `never_blocks` on to the node, or always returns
-    /// false. Without `is_quick`, which says that commands take little virtual time, the wrapper always
-    /// returns false.
+    /// false. `is_quick` says that commands take little virtual time. If they do not, the wrapper's
+    /// `never_blocks` always returns false.
     pub(crate) fn draw_inline(self, is_quick: bool, mut random: Random) -> ObservedMachine<M> {
         let may_run_inline = is_quick && random.chance(0.5);
         ObservedMachine { may_run_inline, stalls: Some(random), ..self }
@@ -129,8 +129,9 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
     }
 
     fn reader(&self) -> Option<Reader<M::Query, M::Answer>> {
-        // The restart is reported here because the node calls this method exactly once: after it has accepted
-        // the database's bookmark, or has moved the bookmark after a recovery.
+        // The restart is reported here because the node calls this method exactly once, when the bookmark for
+        // the start is settled. Normally that is after the node has accepted the database's bookmark. After a
+        // recovery, it is after the node has moved the bookmark.
         self.report_restart(self.folder.as_ref()?.last());
         let reader = self.folder.as_ref()?.reader(&mut self.machine())?;
         let ledger = Arc::clone(&self.observer.ledger);

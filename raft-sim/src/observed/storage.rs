@@ -36,7 +36,8 @@ impl ObservedStorage {
         ObservedStorage { inner, observer, is_unknown: false }
     }
 
-    /// If `is_unknown` is set, the start reports all stored entries, as after a repair.
+    /// Set `is_unknown` if the storage may hold entries whose writes the checkers have not seen. When the
+    /// node starts, all stored entries are then reported to the checkers, as after a repair.
     pub(crate) fn with_unknown_log(self, is_unknown: bool) -> ObservedStorage {
         ObservedStorage { is_unknown, ..self }
     }

@@ -131,8 +131,8 @@ fn draw_names(random: &mut Random, setups: &mut [NodeSetup]) {
     }
 }
 
-/// Enables leader leases in half of the clusters. The clock drift that the leases allow for is at
-/// least the drift that the clocks really have.
+/// Enables leader leases in half of the clusters. The leases are configured to tolerate at least as much
+/// drift as the clocks really have.
 fn draw_lease(random: &mut Random, setups: &mut [NodeSetup], drift_ppm: u32) {
     let has_leases = random.chance(0.5);
     let clock_drift_ppm = drift_ppm.max(*random.choose(&[0, 1000, 50_000]));

@@ -13,9 +13,9 @@ use super::{Machine, Story};
 use crate::Random;
 use crate::hosts::chain::State;
 
-/// An offset for the numbers of the writers, which are the tasks that propose commands during a departure.
-/// Each command contains its writer's number, so the offset makes it differ from all earlier commands of the
-/// run.
+/// An offset that makes the writers' commands differ from all earlier commands of the run. A writer is a task
+/// that proposes commands during a departure. Each of its commands contains the writer's number plus this
+/// offset.
 const FIRST_WRITER: u64 = 100;
 
 /// How a leader departs.
@@ -113,7 +113,7 @@ impl Story<'_> {
         let Story { world, checks, .. } = self;
         let random = &mut world.random(&format!("writer {writer}"));
         for number in (0..).take_while(|_| !has_departed.load(Ordering::Relaxed)) {
-            // The pauses grow, so that a long drain needs few commands.
+            // The pauses grow, so that the writer proposes only a few commands even if a drain takes long.
             world.pause(random, 10 + number).await;
             let command = ((FIRST_WRITER + writer) << 32) + number;
             let before = checks.acknowledged(id);

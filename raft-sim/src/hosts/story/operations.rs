@@ -21,7 +21,7 @@ const OPERATOR: u64 = 20;
 /// procedures repeat no earlier command of the run.
 const FIRST_COMMAND: u64 = 200 << 32;
 
-/// The id under which a group without a majority is restored.
+/// The new id under which the operator restores a group that has lost its majority.
 const REPLACEMENT: GroupId = GroupId(4);
 
 const HEALS_WITHIN: Duration = Duration::from_secs(60);
@@ -52,7 +52,8 @@ impl Story<'_> {
         }
     }
 
-    /// Returns the voters according to the newest log. The group may be between two leaders.
+    /// Returns the voters according to the most up-to-date log among the replicas. This also works while the
+    /// group has no leader.
     fn voters(&self, id: GroupId) -> Vec<NodeId> {
         let newest = self.world.watch.statuses(id).into_values().max_by_key(|status| status.last);
         let members = newest.map(|status| status.configuration).unwrap_or_default();

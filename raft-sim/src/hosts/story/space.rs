@@ -58,8 +58,8 @@ impl Story<'_> {
         self.append_to_all(groups, 0).await;
     }
 
-    /// Proposes this many commands to each group. They succeed even if one disk is full, because the other
-    /// two voters have room.
+    /// Proposes `commands` commands to each group. The proposals succeed even if one disk is full, because
+    /// the other two voters have room.
     async fn write_ballast(&self, groups: &[GroupId], commands: u64) {
         let command = &"x".repeat(150);
         let write = |id| async move {

@@ -41,14 +41,15 @@ pub(super) struct Replay<'h, M: StateMachine> {
     /// The operations that were called before the last entry was applied, and whose answers are not
     /// explained yet.
     open: Vec<Open<'h>>,
-    /// The commands of unknown outcome that were called by now, and have not appeared in the log.
+    /// The commands with an unknown outcome that clients have sent up to this point of the replay, and that
+    /// have not appeared in the log yet.
     unknown: BTreeMap<&'h Bytes, VecDeque<&'h Recorded>>,
     /// The clients' operations whose commands the copy has applied.
     applied: Vec<&'h Recorded>,
     /// The number of explained answers.
     explained: usize,
-    /// Whether the log contains a command more often than it was called. A client may have sent the
-    /// command again, or may have sent it without recording it.
+    /// Whether a command occurs more often in the log than in the history of the clients' calls. A client may
+    /// have sent the command again, or may have sent it without recording it.
     pub(super) has_extra_commands: bool,
 }
 
@@ -72,7 +73,7 @@ impl Open<'_> {
 }
 
 impl<'h, M: StateMachine> Replay<'h, M> {
-    /// `history` must be sorted by call.
+    /// `history` must be sorted by the times of the calls.
     pub(super) fn new(
         model: &'h MachineModel<M>,
         history: &'h History<Request, Bytes>,
