@@ -63,7 +63,7 @@ pub(crate) fn write(bytes: &[u8]) -> io::Result<()> {
     stdout.write_all(bytes).and_then(|()| stdout.flush())
 }
 
-/// Prints the error of a command with `--json`, unless the command has printed a result.
+/// Prints a command's error as JSON, for `--json`. Does nothing if the command has already written to stdout.
 pub(crate) fn print_json_error(failure: &Failure) {
     if !HAS_PRINTED.load(Ordering::Relaxed) {
         // Ignore a failure to print, because the error also appears on stderr.

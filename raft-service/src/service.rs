@@ -124,9 +124,9 @@ impl Service {
 
     /// Creates a program whose `node` subcommand takes the additional options `A`, and runs the node that
     /// `make` returns. No other subcommand calls `make`, so `make` is free to open a database or read a
-    /// secret. In return, the other subcommands have no state machine: `backup --data` cannot verify the
-    /// database of a stopped node, and prints a warning. `backup` and `restore` also cannot convert a plain
-    /// database file.
+    /// secret. The drawback is that the other subcommands have no instance of the state machine: for a
+    /// stopped node, `backup --data` cannot verify the database, and prints a warning. `backup` and `restore`
+    /// also cannot convert between a backup and a plain database file, such as an SQLite file.
     ///
     /// ```no_run
     /// # use raft_service::raft_rsm::StateMachine;

@@ -1,8 +1,8 @@
 //! Writes lines to stdout and stderr without ever blocking or stopping the program.
 //!
-//! A node keeps running if the process that reads its log has ended or hangs, or if the disk that
-//! holds the log is full. For this, each stream has a thread that writes the lines. All other
-//! threads only put lines into its queue.
+//! A node must keep running if the process that reads its output has ended or hangs, or if the output goes to
+//! a full disk. So stdout and stderr each have a writer thread, and all other threads only put lines into
+//! that thread's queue.
 //!
 //! So [`say`] and [`tell`] may drop lines. Print the result of a command with [`print_line`], which
 //! waits and reports an error.
@@ -72,8 +72,8 @@ impl Stream {
         Stream { items, missing }
     }
 
-    /// Queues a line. If earlier lines were dropped, puts a note with their number in front of the
-    /// line.
+    /// Queues a line. If earlier lines were dropped, puts a note in front of it that says how many are
+    /// missing.
     fn write(&self, mut line: Vec<u8>) {
         let missing = self.missing.swap(0, Ordering::Relaxed);
         if missing > 0 {

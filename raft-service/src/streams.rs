@@ -11,9 +11,9 @@ static CURRENT: RwLock<Option<Streams>> = RwLock::new(None);
 /// Lets all nodes, hosts, clients and commands of this crate use the connections of your application, instead of
 /// TCP ports of their own. Call this function before the command line is parsed.
 ///
-/// An address in `--cluster` may then be any text without a comma that your function for dialling understands.
-/// That function runs on the tokio runtime of the command. The command `node` refuses `--listen`, because your
-/// application accepts the connections.
+/// An address in `--cluster` may then be any text that your dial function understands, as long as it has no
+/// comma. That function runs on the tokio runtime of the command. The command `node` refuses `--listen`,
+/// because your application accepts the connections.
 ///
 /// ```no_run
 /// # use raft_service::raft_rsm::{StateMachine, transport::Streams};

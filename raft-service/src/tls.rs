@@ -31,8 +31,8 @@ const OFFLINE: [&str; 3] = ["certs", "recover", "restore"];
 
 static CURRENT: RwLock<Option<Tls>> = RwLock::new(None);
 
-/// Returns the certificate that [`parse`] has read. Returns `None` before that call, without `--tls`, and
-/// if the chosen subcommand has a `--tls` of its own.
+/// Returns the certificate that [`parse`] has read. Returns `None` if `parse` has not run yet, if `--tls` was
+/// not given, or if the chosen subcommand declares its own `--tls`.
 #[must_use]
 pub fn current() -> Option<Tls> {
     CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone()
@@ -50,9 +50,9 @@ pub fn client_options(list: impl Into<Addresses>) -> ConnectOptions {
 
 /// Parses a command line as [`crate::parse`] does, and stores `--tls` and `--cluster-id` for the process.
 ///
-/// This function first adds the two options to each subcommand that has an argument with the id `cluster`
-/// and none with the id `tls`. The names `node`, `coordinator`, `certs`, `recover` and `restore` are reserved
-/// for subcommands that get other options, so do not use them for your own clients.
+/// This function first adds the two options to each subcommand that has an argument with the id `cluster` and
+/// none with the id `tls`. Do not name a client subcommand `node`, `coordinator`, `certs`, `recover` or
+/// `restore`, because subcommands with these names do not get the same two options.
 ///
 /// # Errors
 /// Prints the error or the requested help, and returns the exit code.

@@ -155,7 +155,7 @@ fn shrunk<W: Workload>(
     Ok(())
 }
 
-/// Without `--html`, the timeline of a failing seed is written below `folder`.
+/// Runs a range of seeds. Without `--html`, a failing seed's timeline goes into `folder` or `folder/target`.
 fn many<W: Workload>(
     subject: &Subject<W>,
     command: &str,

@@ -85,9 +85,9 @@ pub struct NodeSetup {
     /// this range. The times are virtual times, so the drift of the node's clock does not change
     /// them.
     ///
-    /// If this range ends at 1 ms or less, then at half of the node's starts the simulator passes on the
-    /// state machine's claim that it [never blocks](StateMachine::never_blocks). Commands that the node then
-    /// applies in its own task take no virtual time.
+    /// A state machine can declare that it [never blocks](StateMachine::never_blocks), which lets the node
+    /// apply commands in the node's own task. Such commands take no virtual time. The simulator honours the
+    /// declaration only if this range ends at 1 ms or less, and then only at half of the node's starts.
     pub apply_time: Range<Duration>,
     /// Whether the node is a spare one: it starts without a configuration and waits to be added as
     /// a member.
@@ -129,7 +129,8 @@ struct Shared<M: StateMachine> {
     bits_rot: AtomicBool,
     databases: OnceLock<Databases>,
     has_own_storages: AtomicBool,
-    /// The virtual time, in seconds, that [`Cluster::requested_snapshots_end`] waits for.
+    /// The virtual time, in seconds, by which the nodes have released the snapshots that operators requested.
+    /// [`Cluster::requested_snapshots_end`] waits until then.
     snapshot_kept_until_seconds: AtomicU64,
     /// `None` unless the nodes start automatically.
     foundings: Mutex<Option<Foundings>>,
@@ -282,7 +283,7 @@ impl<M: StateMachine> Cluster<M> {
         self.nodes()[&id].disk.clone()
     }
 
-    /// Returns the handle of a node that is running and has finished its start.
+    /// Returns a node's handle, if the node is running and has finished its start.
     #[must_use]
     pub fn replica(&self, id: NodeId) -> Option<Replica<M>> {
         let nodes = self.nodes();
@@ -304,9 +305,8 @@ impl<M: StateMachine> Cluster<M> {
         leaders.max_by_key(|status| status.term).map(|status| status.id)
     }
 
-    /// Returns the applied log: all entries that at least one state machine has received so far, in
-    /// log order. The time and context of an entry are those at the first node that applied the
-    /// entry.
+    /// Returns the applied log: all entries that at least one state machine has received so far, in log
+    /// order. Each entry has the time and the context that were recorded when the first node applied it.
     #[must_use]
     #[doc(alias = "applied_entries")]
     pub fn told(&self) -> Vec<Told<M::Command>> {
@@ -376,9 +376,8 @@ impl<M: StateMachine> Cluster<M> {
         self.ids().into_iter().for_each(|id| self.start(id));
     }
 
-    /// Starts a node, if it is not running. The node finds on its disk what the last crash left.
-    /// The start takes several steps of the executor, so the node is not ready when this method
-    /// returns.
+    /// Starts a node, if it is not running. The node's disk is in the state in which the last crash left it.
+    /// The start takes several steps of the executor, so the node is not ready when this method returns.
     pub fn start(&self, id: NodeId) {
         let shared = &self.shared;
         self.draw_priority(id);

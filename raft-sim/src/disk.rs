@@ -71,9 +71,8 @@ struct State {
     /// The inode of the latest write.
     last_written: u64,
     counters: DiskCounters,
-    /// The generator for the effects of faults. The two generators below draw the times of disk
-    /// work and the lengths of short reads. They are separate so that additional work or reads do
-    /// not change the effects of the faults.
+    /// The generator for the effects of faults. Additional disk work or reads must not change these effects,
+    /// so `time_random` draws the durations of disk work, and `read_random` the lengths of short reads.
     random: Random,
     time_random: Random,
     read_random: Random,
@@ -199,8 +198,8 @@ impl Disk {
         time.saturating_mul(state.faults.speed.factor).saturating_add(stuck)
     }
 
-    /// Flips a random bit in a file without unsynced changes, and describes the position of the
-    /// bit. Returns `None` if there is no such file, or if all such files are empty.
+    /// Flips a random bit in a file without unsynced changes, and returns the bit's position as text. Returns
+    /// `None` if there is no such file, or if all such files are empty.
     pub fn rot(&self) -> Option<String> {
         self.flip().map(|flip| flip.to_string())
     }
@@ -215,8 +214,8 @@ impl Disk {
         self.lock().rot(&is_wanted)
     }
 
-    /// Zeroes an aligned block of `bytes` in one of the files that `is_wanted` accepts, as the loss of a
-    /// sector does. Returns the file and the offset.
+    /// Simulates a lost sector: zeroes an aligned block of length `bytes` in a file that `is_wanted` accepts.
+    /// Returns the file and the offset.
     pub(crate) fn lose_block(
         &self,
         bytes: usize,
@@ -267,10 +266,10 @@ impl Disk {
         self.lock().telling = lie.map(LieState::new);
     }
 
-    /// If `destroys` is set, a power loss destroys a sector of 4096 bytes: the one in which the
-    /// latest write begins, unless that write is durable. The synced data in this sector is lost
-    /// too, and so are the unsynced changes of all other files. The checker `durability` reports
-    /// the loss of synced data.
+    /// If `destroys` is set, a power loss destroys a sector of 4096 bytes: the one in which the latest write
+    /// begins, unless that write is durable. The synced data in this sector is lost too. The power loss also
+    /// undoes the unsynced changes of all other files. The checker `durability` reports the loss of synced
+    /// data.
     pub fn set_destroys_sectors(&self, destroys: bool) {
         self.lock().destroys_sectors = destroys;
     }

@@ -62,9 +62,9 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Deletes `items`, unless the store holds `last`, which marks a complete backup. In that case a
-    /// concurrent run may have written a complete backup under the same keys, and the deletion would
-    /// destroy that backup.
+    /// Deletes `items`, unless the store holds `last`, the item that marks a backup as complete. If `last`
+    /// exists, a concurrent run may have written a complete backup under the same keys, and deleting `items`
+    /// would destroy that backup.
     async fn delete_unless_complete(&self, items: &[Item], last: &Item) -> Outcome<()> {
         let mut is_complete = false;
         clean_up(self.store.head(&last.key).map_ok(|_| is_complete = true)).await?;

@@ -153,8 +153,8 @@ impl View {
     }
 }
 
-/// Returns the failure of a command that has asked the nodes for the members, and got only `errors`. The message
-/// names one error. It prefers a refusal by TLS, because that tells the operator what to correct.
+/// Returns the failure to report when no node has answered a request for the members. The message quotes one
+/// of the `errors`, preferably a TLS refusal, because such an error tells the operator what to correct.
 pub(super) fn no_members(errors: impl IntoIterator<Item = ClientError>) -> Failure {
     let problem = errors.into_iter().min_by_key(|error| !error.is_tls_refusal());
     let problem = problem.map_or_else(String::new, |error| format!(": {}", reason(&error)));
@@ -187,8 +187,9 @@ pub(super) fn in_words(configuration: &Configuration) -> String {
     sets.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// Asks all nodes that the client knows for their status. Their answers may name members that the
-/// client does not know yet. These members are asked next, in at most three rounds altogether.
+/// Asks all nodes that the client knows for their status. Their answers may name members that the client does
+/// not know yet. The function then asks these members too, and repeats this for at most three passes in
+/// total.
 ///
 /// Fails only if the client's address list has no node ids, and the client cannot learn the ids from the
 /// nodes.

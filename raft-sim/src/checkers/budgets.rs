@@ -16,7 +16,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The space that the limits allow for an entry in addition to its command, in bytes.
 const ENTRY_BYTES: usize = 128;
 
-/// The space that the limits allow for a member in addition to its address, in bytes.
+/// The space that the limits allow for each member of a configuration, not counting its address, in bytes.
 const MEMBER_BYTES: usize = 32;
 
 /// The space that the limits allow for a packet in addition to its entries or snapshot data, in
@@ -29,18 +29,17 @@ pub struct Budgets {
     /// The greatest length of a packet, in bytes. If a single command exceeds this limit, a packet with this
     /// command or with its answer is allowed to exceed it too.
     pub packet_bytes_max: usize,
-    /// The greatest size of a node's log on disk at the end of the run, in bytes. The limit only
-    /// applies to members, and only if all faults have ended. If the snapshot image is large, the
-    /// limit is its size times ([`Options::snapshot_log_ratio`] + 1), because a node does not write
-    /// a large snapshot to compact a small log.
+    /// The greatest size of a node's log on disk at the end of the run, in bytes. The limit only applies to
+    /// members, and only if all faults have ended. A node does not write a large snapshot to compact a small
+    /// log. So the checker raises the limit to the size of the snapshot image times
+    /// ([`Options::snapshot_log_ratio`] + 1), if that product is greater.
     pub log_bytes_max: u64,
     /// A node holds the end of its log in memory. This is the greatest size of that part, in bytes. The
     /// checker adds room for the longest command, because an entry cannot be split.
     pub tail_bytes_max: u64,
-    /// The greatest number of heartbeats that a leader sends to one peer within a second.
-    /// Heartbeats that only announce a commit index do not count. The limit grows by one for each
-    /// read and each new configuration of the last two seconds, because each of them can cause a
-    /// heartbeat to every peer.
+    /// The greatest number of heartbeats that a leader sends to one peer within a second. Heartbeats that
+    /// only announce a commit index do not count. A read or a new configuration can cause an extra heartbeat
+    /// to every peer, so the limit grows by one for each such event in the last two seconds.
     pub heartbeats_a_second_max: usize,
 }
 
@@ -123,9 +122,8 @@ impl BudgetsChecker {
     }
 
     fn tail(&self, node: NodeId, tail_bytes: u64) -> Result<(), String> {
-        // A leader accepts a configuration even if its log in memory is full. It also accepts the
-        // next configuration before the first is durable. So the limit leaves room for two
-        // configurations.
+        // The limit leaves room for two configuration entries. A leader appends such an entry even if the
+        // in-memory part of its log is full, and it can append a second one before the first is durable.
         let configurations = match self.longest.configuration_bytes {
             0 => 0,
             bytes => bytes.saturating_add(ENTRY_BYTES) as u64 * 2,

@@ -2,9 +2,9 @@
 //! (Raft paper, Fig. 2). Between two restarts, the node's term and commit index never decrease. A node that
 //! forgot its vote, for example, could vote again and elect a second leader in the same term.
 //!
-//! Only a leader may apply entries that are not yet on its own disk (early apply). No node may store a
-//! snapshot of its own, or save its database, with such entries. After a crash, its state would otherwise be
-//! ahead of its log.
+//! Only a leader may apply entries that are not yet on its own disk (early apply). Even a leader must not
+//! include such entries in a snapshot that it takes or in a save of its database. Otherwise, the node's state
+//! could be ahead of its log after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -12,16 +12,15 @@ use raft_rsm::raft_core::LogIndex;
 use super::{Checker, View};
 use crate::event::{CallId, CallOutcome, Digest, Event, RequestKind};
 
-/// Counts how often each command was sent, answered and applied. Equal commands share their counts, so one
-/// that is applied twice can go unnoticed if an equal one is never applied. The checker finds the most errors
-/// if all commands differ.
+/// Counts how often each command was sent, answered and applied. The checker works best if all commands
+/// differ, because equal commands share their counts. If one of two equal commands is applied twice and the
+/// other never, the counts still look right.
 #[derive(Debug, Default)]
 pub struct ExactlyOnce {
     commands: BTreeMap<Digest, Count>,
     calls: BTreeMap<CallId, Sent>,
-    /// The commands that a node recognizes when they are sent again, because they have an
-    /// idempotency key or belong to a session. The flag is true if a client has received an answer
-    /// to the command.
+    /// The commands that have an idempotency key or belong to a session, so that a node recognizes a retry.
+    /// The flag is true if a client has received an answer to the command.
     known: BTreeMap<Digest, bool>,
     /// The greatest index at which a node has applied a command.
     applied: LogIndex,

@@ -16,22 +16,22 @@
 //! search builds an order from the front, after Wing and Gong (1993). The search goes through the
 //! answers in the order of their times:
 //!
-//! - *Just in time* (Lowe 2017): the search adds an operation to the order at the latest possible
-//!   point, just before the operation's answer reaches the client. Before this operation, the
-//!   search may add other operations that were called by then. This restriction rejects no
-//!   linearizable history: if an order exists, this search can find one too. A *place* is a node of
-//!   the search. It consists of the next answer, the state, the operations that are in the order
-//!   but answered later, and the unknown operations in the order.
-//! - *No place is searched twice* (Lowe 2017). If two places only differ in their unknown
-//!   operations, and those of the first place are a subset of those of the second, only the first
-//!   place is searched. Every continuation of the second place is also possible from the first.
+//! - *Just in time* (Lowe 2017): the search adds an operation to the order at the latest possible point, just
+//!   before the operation's answer reaches the client. Before this operation, the search may add other
+//!   operations that were called by then. This restriction rejects no linearizable history: if an order
+//!   exists, this search can find one too. A *place* is a node of the search tree, and stands for a partly
+//!   built order. It has four parts: the next answer to explain, the model's state, the operations that were
+//!   added ahead of their answers, and the unknown operations that were added.
+//! - *No place is searched twice* (Lowe 2017). Suppose that places A and B differ only in that B has added
+//!   more unknown operations on top of those of A. Then only A is searched, because every continuation of B
+//!   is also possible from A.
 //! - *An operation that changes nothing*, such as a read or a refused write, is added at the first state in
 //!   which its answer is right. No later point is better, because the operation cannot affect other answers.
-//!   If the model does not say which operations change nothing, a first search assumes that they are those
-//!   that leave the current state as it is. If the first search finds no order, a second search works without
-//!   this assumption.
-//! - *Equal unknown operations* are interchangeable. The search lets them take effect in the order
-//!   of their calls, so only their number matters. The search tries places with few unknown
+//!   If the model does not say which operations change nothing, a first search applies this rule to every
+//!   operation that leaves the current state unchanged. That shortcut can miss an order, so if the first
+//!   search finds none, a second search runs without the shortcut.
+//! - *Equal unknown operations* are interchangeable. The search lets them take effect in the order of their
+//!   calls, so it only has to decide how many of them took effect. The search tries places with few unknown
 //!   operations first.
 //! - The search always continues from the place that explains the most answers, called the furthest
 //!   place. So it finds the order of most linearizable histories directly. If no order exists, the
@@ -115,8 +115,7 @@ pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>) -> Ver
 /// most two searches. In one step, the search tries an operation in a state, compares two
 /// incomplete orders, or stores a part of a set of operations.
 ///
-/// If several keys have violations, the verdict contains the one with the earliest unexplained
-/// answer.
+/// If several keys have violations, the verdict reports the violation with the earliest unexplained answer.
 ///
 /// # Panics
 /// As for [`check`].

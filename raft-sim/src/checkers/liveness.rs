@@ -13,9 +13,9 @@ pub(crate) use self::slow_link::{SLOW_CATCH_UP, SLOW_LINK_BYTES_PER_SECOND_MIN};
 use super::{Checker, View};
 use crate::event::Event;
 
-/// The longest time that the cluster is allowed to take to elect a leader after all faults have
-/// ended, in virtual time. Each operation that begins after this time must be answered, unless a
-/// node is still catching up.
+/// The longest time that the cluster is allowed to take to elect a leader after all faults have ended, in
+/// virtual time. Each operation that begins after this period must be answered, unless a node is still
+/// catching up.
 pub const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Checks how long clients wait, and how long the cluster has no leader.
@@ -29,8 +29,9 @@ pub struct Liveness {
     healed_at: Option<Duration>,
     /// The commit index at `healed_at`.
     healed_commit: LogIndex,
-    /// When a node last applied an entry up to `healed_commit`. A restarted node that still replays its log
-    /// is allowed to answer queries too late. A node that has stopped making progress gets no such allowance.
+    /// The last time at which a node made progress towards `healed_commit`. An operation that began before
+    /// this time is allowed to fail, because a restarted node may answer queries too late while it replays
+    /// its log. A node that is stuck does not advance this time, so it excuses no later failure.
     catching_up_at: Option<Duration>,
     /// Whether the cluster has had a leader since `healed_at`.
     led_since: bool,

@@ -23,7 +23,7 @@ pub(crate) fn round_number(round: u64) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct ReadRounds {
     leaders: BTreeMap<(NodeId, Term), Leader>,
-    /// The requests for a read index that are in flight, and the heartbeat responses in flight that could
+    /// The messages in flight that matter here: requests for a read index, and heartbeat responses that could
     /// confirm a read.
     in_flight: BTreeMap<ParcelId, Envelope>,
 }
@@ -34,7 +34,8 @@ struct Leader {
     sent: Option<u64>,
     /// The latest round that each peer has answered while a read was pending.
     answered: BTreeMap<NodeId, u64>,
-    /// The pending reads by sender and `context`, each with the value that `sent` had when the read arrived.
+    /// The pending reads by sender and `context`. Each value is the latest round that the leader had sent
+    /// when the read arrived. Only a later round may confirm the read.
     reads: BTreeMap<(NodeId, u64), Option<u64>>,
 }
 

@@ -44,8 +44,8 @@ impl StateMachineSafety {
                 "node {node} applied {index} after {before} and left out {left_out}"
             ));
         }
-        // No node has applied an entry at this index before. So each node that has already applied
-        // a later entry has skipped this one.
+        // If this node is the first to apply an entry at this index, any node that has already applied a
+        // later entry must have skipped this one.
         if !self.applied.contains_key(&index)
             && let Some((other, position)) = self.positions.iter().find(|(_, at)| **at > index)
         {

@@ -199,8 +199,8 @@ impl View {
         let unknown = self.learned.next()..=node.applied;
         let own_last = log.last();
         // A leader can apply entries of its term before it has written them itself (early apply). These
-        // entries are committed, so other nodes have stored them, and they are looked up in those nodes'
-        // logs.
+        // entries are missing from the leader's stored log, so look them up in the logs of the other nodes,
+        // which must have stored them for the commit.
         let others = self.nodes.values().filter(|_| node.applied > own_last.index);
         let early = others.flat_map(|other| other.stored.log.entries.range(unknown.clone()));
         let early = early.filter(|(_, entry)| entry.id.term == own_last.term);

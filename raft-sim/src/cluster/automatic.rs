@@ -62,8 +62,8 @@ impl<M: StateMachine> Cluster<M> {
         self.nodes().iter().filter(|(_, node)| !node.setup.is_spare).map(|(id, _)| *id).collect()
     }
 
-    /// Records the current address of a node that loses its disk. The node then starts again with
-    /// this address and with a list of all nodes.
+    /// Records the current address of a node that loses its disk. At its next start, the node keeps this
+    /// address, and is given the addresses of all nodes.
     pub(crate) fn remember_address(&self, id: NodeId) {
         let Some(leader) = self.leader().and_then(|leader| self.status(leader)) else { return };
         let member = leader.configuration.member(id);
@@ -106,8 +106,8 @@ impl Start {
     /// starts.
     pub(super) fn automatic<M: StateMachine>(&self, cluster: &Cluster<M>) -> Option<Automatic> {
         let moved = cluster.foundings().as_ref()?.addresses.get(&self.id).cloned();
-        // A spare node, or one that has lost its disk, gets the addresses of all nodes. The list of the
-        // initial members would not be enough, because all of these may have left the cluster by then.
+        // A spare node, or one that has lost its disk, gets the addresses of all nodes. The initial members
+        // alone would not be enough, because they may all have left the cluster by the time this node starts.
         let is_later = moved.is_some() || self.setup.is_spare;
         let listed = if is_later { cluster.ids() } else { cluster.listed() };
         let list: Vec<_> = listed.iter().map(|id| format!("{id}={HOST}{id}")).collect();

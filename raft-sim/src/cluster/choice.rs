@@ -1,8 +1,9 @@
 //! Checks that a client chooses its own cluster when one of its addresses leads to a node of
 //! another cluster (a foreign node).
 //!
-//! If no node of its own cluster answers in time, the client cannot recognize the foreign node. The
-//! connector then ignores the wrong choice, as if an operator had corrected it.
+//! If no node of its own cluster answers in time, the client cannot recognize the foreign node. Choosing the
+//! foreign cluster is then no violation, and the simulated connector discards that choice, as if an operator
+//! had corrected it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +22,7 @@ use super::automatic::{HOST, node_at};
 use super::ports::{LATENCY, unreachable};
 use super::start::CLUSTER;
 
-/// The longest time that a client waits for further answers before it chooses a cluster.
+/// The longest time that a client waits for the remaining nodes to answer before it chooses a cluster.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 struct Comparing<M: StateMachine> {

@@ -1,8 +1,8 @@
 //! Decides at each start of a node whether its state is in a database.
 //!
 //! The simulator provides the database, so any state machine can get one, depending on the seed. A state
-//! machine that declares a database of its own gets one in every run, of the declared kind (see
-//! `Databases::commit`).
+//! machine that declares a database of its own gets one in every run. If it implements `raft_rsm::Database`,
+//! the simulated database supports database commits too (see `Databases::commit`).
 
 use std::io;
 use std::path::Path;
@@ -54,8 +54,8 @@ impl<M: StateMachine> Cluster<M> {
         let mut drawn = random
             .chance(0.5)
             .then(|| Databases { only_newest: random.chance(0.5), commit: random.index(3) > 0 });
-        // If a disk already has a database file, it comes from a restored backup, whose state may be only in
-        // that file. The run must then use databases, whatever was drawn.
+        // A database file that is already on a disk comes from a restored backup, and may hold the only copy
+        // of the backup's state. The run must then use databases, whatever was drawn.
         if self.ids().into_iter().any(|id| self.disk(id).read_file(FOLDER_FILE.as_ref()).is_some())
         {
             drawn = Some(Databases { only_newest: false, commit: true });
@@ -65,7 +65,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Returns whether a panic in a query stops a node, for a machine without a database of its own.
+    /// Returns whether a panic in a query stops a node in this run. The result holds only for state machines
+    /// that declare no database of their own.
     pub(crate) fn stops_at_panics_in_queries(&self) -> bool {
         self.shared.databases.get().is_some_and(|databases| !databases.commit)
     }
@@ -108,9 +109,9 @@ impl<M: StateMachine> Cluster<M> {
         ObservedMachine::new(Arc::new(Mutex::new((shared.machine)())), observer).with_folder(folder)
     }
 
-    /// Draws whether the node runs an old program, which has no database. This is drawn at random, because a
-    /// node that offers an old state machine version could equally be the new program with a low
-    /// `version_max`.
+    /// Draws whether the node runs an old program, which has no database. A node that offers an old state
+    /// machine version can stand for either of two programs: the old one, or the new one with a low
+    /// `version_max`. The draw chooses between the two.
     fn is_old_program(
         &self,
         databases: Databases,

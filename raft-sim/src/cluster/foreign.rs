@@ -1,7 +1,9 @@
 //! Starts foreign nodes: real nodes that do not belong to the cluster, but use the ids of its
 //! nodes.
 //!
-//! Foreign nodes report no events, so the checkers see only their effects on the cluster.
+//! A foreign node belongs either to a cluster with another id, or to a second founding: a second cluster that
+//! the initial members create with the same id, because they start on empty disks by mistake. Foreign nodes
+//! report no events, so the checkers see only their effects on the real cluster.
 
 use std::io;
 use std::sync::Arc;
@@ -34,7 +36,7 @@ pub(super) const OTHER_CLUSTER: ClusterId = ClusterId(0xf0e1);
 /// The address of a node that runs on a copy of another node's disk.
 const COPY: &str = "copy:1";
 
-/// The leader of a foreign cluster gets a command at this interval.
+/// The pause between two commands that a foreign node proposes.
 const COMMAND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state machine of a foreign node.
@@ -120,9 +122,9 @@ impl<M: StateMachine> Cluster<M> {
             } else {
                 Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await.map(drop)
             };
-            // The copy can detect the original only if it knows the original's address, which it takes from
-            // the configuration on its disk. So it is a violation for the copy to start only if that
-            // configuration lists the original.
+            // The copy must refuse to start, but it can detect the original only if the configuration on the
+            // copied disk has the original's address. Without that address, a successful start is no
+            // violation.
             let has_address =
                 status.configuration.contains(id) && status.durable == status.last.index;
             if opened.is_ok() && has_address && cluster.life(id) == life {
@@ -183,10 +185,10 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Returns the node `second` of a second founding, if the node `id` of the real cluster can reach it. The
-    /// manual says that a node cannot always tell the two clusters apart. The simulator therefore connects
-    /// them only if node `id` is able to tell them apart. For this, node `id` must know a committed command,
-    /// and its configuration must name its own incarnation. If that configuration lists `second`, it must
-    /// name an incarnation for `second` too.
+    /// manual says that a node cannot always tell the two clusters apart. So the simulator connects the two
+    /// nodes only if node `id` can, which requires three things. Node `id` knows that a command is committed.
+    /// Its configuration records its own incarnation. And if `second` is a member, the configuration records
+    /// an incarnation for `second` too.
     pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Endpoint> {
         let endpoint = {
             let ports = self.ports();

@@ -2,8 +2,8 @@
 //! damage, does not know its free space, and does not notice that its files were replaced.
 //!
 //! It keeps its data in a [`FileStorage`] without background work. A write takes as long as the simulated
-//! disk needs. A read returns at once, because a backup blocks its thread while it waits for a read. The
-//! simulator has only one thread, so a delayed read could never complete.
+//! disk needs. A read returns at once, because a delayed read would deadlock a backup: the backup blocks its
+//! thread while it waits for the read, and the simulator has no other thread that could complete the read.
 
 use std::path::Path;
 use std::sync::Arc;

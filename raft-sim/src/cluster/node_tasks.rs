@@ -34,9 +34,9 @@ impl<M: StateMachine> Cluster<M> {
         tasks.iter().for_each(|task| self.spawn_on(id, task));
     }
 
-    /// Reports a linearizable query at node `at`, after each step of one of the service's tasks on that node.
-    /// The step might have begun a query or called `Leadership::confirm`, so the checkers must allow one more
-    /// heartbeat round.
+    /// Makes the checkers allow one more heartbeat round at node `at`, by reporting a linearizable query
+    /// there. This is called after each poll of a service task on that node, because the task might have
+    /// begun a query or called `Leadership::confirm`.
     pub(super) fn node_task_ran(&self, at: NodeId) {
         let call = self.network().local_call();
         let kind = RequestKind::Query(Consistency::Linearizable);

@@ -16,8 +16,8 @@ pub(super) enum Lost {
     /// The operator knows that the disk was lost. The node starts with a new incarnation and waits
     /// to be added as a member again.
     Noticed,
-    /// The operator does not know that the disk was lost. The node starts with the first
-    /// configuration of the cluster and with this incarnation, which is its old one.
+    /// The operator does not know that the disk was lost. The node starts with the cluster's first
+    /// configuration, and keeps its old incarnation, which this variant holds.
     Unnoticed(Incarnation),
 }
 

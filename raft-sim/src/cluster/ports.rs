@@ -43,7 +43,8 @@ pub(super) struct Ports {
     /// How many foreign nodes have started. `None` if the clients of this run do not compare
     /// cluster ids.
     pub(super) arrivals: Option<u64>,
-    /// Whether the nodes of a second founding reach the cluster.
+    /// Whether the real cluster can be reached from a second founding (another cluster that was created with
+    /// the same cluster id).
     pub(super) second_is_connected: bool,
     pub(super) old_copies: BTreeMap<NodeId, Witnesses>,
 }
@@ -171,8 +172,8 @@ impl<M: StateMachine> Connector for NodeConnector<M> {
         let may_lead_alone =
             cluster.ports().old_copies.get(&self.id).is_some_and(|all| all.may_lead_alone);
         let second = cluster.second_node(self.id, to).filter(|_| !may_lead_alone);
-        // The network treats this connector as a client, so it would ignore partitions between
-        // nodes. They are checked here instead.
+        // Check for a partition between the two nodes here. The simulated network does not, because it treats
+        // this connector as a client.
         let is_apart = cluster.are_apart(self.id, to);
         let is_second = second.is_some();
         let is_forwarded = read_request(&request) == Some(Request::Forwarded);

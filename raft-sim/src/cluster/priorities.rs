@@ -18,11 +18,13 @@ const CHANGE_CHANCE: f64 = 0.25;
 
 /// The number of election timeouts within which the leadership must settle. A leader that the operator has
 /// chosen keeps its role for 120 timeouts. Each hand-over to a voter with a higher priority then takes at
-/// most 194 timeouts. There are three priorities, so two hand-overs can follow each other.
+/// most 194 timeouts. There are three priorities, so two hand-overs can follow each other. This limit covers
+/// the sum, 120 + 2 * 194 = 508 timeouts.
 const SETTLED_WITHIN_TIMEOUTS: u32 = 600;
 
-/// For how many election timeouts the leader must keep its role once the leadership has settled. This is
-/// twice the time that a first hand-over would take, so the check notices a needless hand-over.
+/// For how many election timeouts the leader must keep its role once the leadership has settled. The wait
+/// must be long enough to reveal a needless hand-over, so it is twice the time that a first hand-over would
+/// take.
 const STAYS_TIMEOUTS: u32 = 16;
 
 #[derive(Default)]

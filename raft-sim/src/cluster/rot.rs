@@ -23,13 +23,13 @@ const CHANCE: f64 = 0.25;
 pub(super) struct Rot {
     /// The flipped bit, until the node has opened its storage.
     flip: Option<Flip>,
-    /// Whether a power failure has lost the sync marker, which names the last synced record. The
-    /// node would then mistake damage in this record for a torn write. So no bit flips until the
-    /// node has written a new marker.
+    /// Whether a power failure has lost the sync marker, which names the last synced record. Without the
+    /// marker, the node would mistake damage in that record for a torn write. So the simulator flips no bit
+    /// on this disk until the node has written a new marker.
     mark_is_lost: bool,
-    /// Whether the node runs on a deleted or replaced directory. Such a node can still send its entries to a
-    /// node under repair, but is about to lose them. A flipped bit on another disk could then destroy the
-    /// last copy of an entry.
+    /// Whether the node runs on a deleted or replaced directory. Such a node still serves its entries, but is
+    /// about to lose them. So the simulator flips no bit on any disk meanwhile, because the flip could
+    /// destroy the only remaining copy of an entry.
     has_lost_directory: bool,
 }
 
@@ -97,8 +97,8 @@ impl<M: StateMachine> Cluster<M> {
             && self.shared.random.fork(&format!("rot {id} {}", node.lives)).chance(CHANCE)
         {
             node.rot.flip = node.disk.flip();
-            // A flip in the file `database` is undone, because the library does not repair a database that a
-            // state machine has opened by itself.
+            // Undo a flip in the file `database`. The state machine opens that database itself, so the
+            // library does not repair it.
             let own = Path::new(DATA).join("database");
             if let Some(flip) = node.rot.flip.take_if(|flip| flip.path() == own) {
                 node.disk.undo(&flip);
@@ -120,8 +120,8 @@ impl<M: StateMachine> Cluster<M> {
             "bit rot (repaired)"
         } else {
             // A node with a database does not read a snapshot that it does not need, so the flipped bit can
-            // stay unnoticed. The flip is undone. Otherwise this disk could still be damaged when a later
-            // flip damages a second one.
+            // stay unnoticed. Undo such a flip, or a later flip on another node would leave two disks damaged
+            // at once.
             if flip.path().starts_with(storage_folder(&node.disk).join("snapshots")) {
                 node.disk.undo(&flip);
             }

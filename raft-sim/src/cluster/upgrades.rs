@@ -25,9 +25,9 @@ pub(super) struct Versions {
     /// Whether the node was outside the configuration when a state machine version came into force. The
     /// cluster did not wait for this node, so the node may be too old when it becomes a member.
     was_outside: bool,
-    /// Set while the node joins: the leader's last index when its configuration first listed the node. It is
-    /// cleared when the leader has applied that index. Until then, an earlier entry may still put a version
-    /// in force that the node lacks.
+    /// While the node joins: the leader's last index at the time when the leader's configuration first listed
+    /// the node. An entry up to this index may still put a state machine version in force without waiting for
+    /// the node. The field is cleared once the leader has applied this index.
     joins_at: Option<LogIndex>,
     /// Whether the configuration in the leader's latest status contains the node.
     is_listed: bool,
@@ -113,9 +113,9 @@ impl<M: StateMachine> Node<M> {
         self.versions.offered = self.versions.offered.max(self.versions.now);
     }
 
-    /// Returns whether the node has stopped for an expected reason: its program is too old. That
-    /// happens if the node was downgraded just as the newer version came into force, or if it
-    /// joined with an older program. The node then gets the newest program.
+    /// Returns whether the node has stopped for an expected reason: its program is too old. That happens if
+    /// the node was downgraded just as the newer version came into force, or if it joined with an older
+    /// program. After such a stop, this method gives the node the newest program.
     fn is_expected_version_stop(&mut self, reason: &StopReason) -> bool {
         let Versions { offered, now, was_outside, .. } = self.versions;
         let lacks_version = matches!(

@@ -1,8 +1,8 @@
 //! Watches a node that starts from an old copy of its disk without the option `verify_start`.
 //!
-//! The manual promises safety only if all other members answer the node in time, and the node
-//! votes only while it has its vote limit. As soon as one of these conditions fails, the simulator
-//! drops all packets of the node, and the operator restarts it with `verify_start`.
+//! The manual promises safety only under two conditions: all other members answer the node in time, and the
+//! node casts no vote after its vote limit has expired. As soon as one of these conditions fails, the
+//! simulator drops all packets of the node, and the operator restarts it with `verify_start`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,20 +13,21 @@ use raft_rsm::transport::Packet;
 
 use super::Cluster;
 
-/// For how many election timeouts the simulator relies on the node's vote limit. The node's vote limit covers
-/// the uncommitted entries of its peers for four timeouts, but this value is lower because the node's clock
-/// can be fast.
+/// For how many election timeouts the simulator relies on the node's vote limit. For four timeouts by the
+/// node's own clock, that limit also covers the peers' uncommitted entries. The simulator relies on it for
+/// only three, because the node's clock can be fast.
 const CAREFUL_TIMEOUTS: u32 = 3;
 
-/// How long the simulator relies on the node to wait for answers. The node itself waits for a
-/// second, but its clock can be fast, and the operator needs a moment to stop it.
+/// How long the simulator relies on the node to wait for answers. The node itself waits for one second. This
+/// value is shorter, because the node's clock can be fast, and the operator needs a moment to stop the node.
 const WAITS_FOR: Duration = Duration::from_millis(800);
 
 /// The other members, which may know what the watched node has forgotten, and their answers so far.
 pub(super) struct Witnesses {
     members: BTreeSet<NodeId>,
-    /// Whether the node might believe that it is the only voter. It can then do harm without sending a
-    /// packet, so the operator must stop it while it still waits for answers.
+    /// Whether the node might believe that it is the only voter. Such a node could elect itself without
+    /// sending a packet, so dropping its packets is not enough. The operator must stop the node while it
+    /// still waits for answers.
     pub(super) may_lead_alone: bool,
     /// When the node began to accept connections. `None` before that.
     started_at: Option<Duration>,

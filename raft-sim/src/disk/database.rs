@@ -45,8 +45,8 @@ impl Disk {
 }
 
 impl DatabaseFile {
-    /// Replaces the content durably, without using any of the node's free space. After an error, the
-    /// file has the old content or the new one.
+    /// Replaces the content durably, as if the file were on another disk: the free space of the node's disk
+    /// does not change. After an error, the file has the old content or the new one.
     pub(crate) fn save_elsewhere(&self, content: Vec<u8>) -> io::Result<()> {
         let state = &mut *self.disk.lock();
         let used_before = state.used_bytes();

@@ -19,9 +19,9 @@ pub(super) enum Node {
     Directory,
 }
 
-/// A change of the names in a directory. Renames and removals identify the file by its inode, not
-/// by its old name, because a power loss can undo an earlier rename and keep this change. Even
-/// then, a rename leaves the file only under its new name, and a removal leaves it without a name.
+/// A change of the names in a directory. Renames and removals identify the file by its inode, not by its old
+/// name. A power loss can keep a change but undo an earlier rename, and the file then has a different old
+/// name. With the inode, the surviving change still finds the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NameChange {
     Create(String, Node),

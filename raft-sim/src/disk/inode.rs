@@ -153,7 +153,7 @@ impl Inode {
         }
     }
 
-    /// Makes the changes durable that were falsely reported as durable.
+    /// Takes the changes that earlier syncs falsely reported as durable, and really makes them durable.
     pub(super) fn write_back(&mut self) {
         let acknowledged: usize = self.acknowledged.drain(..).sum();
         self.pending.drain(..acknowledged);

@@ -14,9 +14,9 @@ const CACHED_SYNCS_MAX: usize = 64;
 
 /// A way in which a disk breaks its promises.
 ///
-/// With the first two variants, a power loss removes only the end of a node's log, so that the node
-/// can still start. To ensure this, syncs of directories and the first sync of each file are
-/// honest. The first sync of a file also makes all falsely reported changes of the other files
+/// With `AcknowledgesBeforeDurable` and `ForgetsSynced`, the node must still be able to start after a power
+/// loss, so only the end of its log may be lost. To ensure this, syncs of directories and the first sync of
+/// each file are honest. The first sync of a file also makes all falsely reported changes of the other files
 /// durable. So when the log continues in a new file, the earlier files are complete.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Lie {

@@ -17,7 +17,7 @@ use crate::stdio::{one_line, tell};
 /// The pause between two updates of the progress bar.
 const BAR_EACH: Duration = Duration::from_millis(250);
 
-/// The pause between two lines of progress, if stderr is no terminal.
+/// The pause between two progress lines, which replace the bar if stderr is not a terminal.
 const LINE_EACH: Duration = Duration::from_secs(5);
 
 /// The shortest time between two warnings that the node does not catch up.

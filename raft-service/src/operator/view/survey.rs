@@ -38,7 +38,7 @@ pub(crate) struct Survey {
     /// The id, address and identity of each node that answers at an address in `--cluster`, sorted by id. The
     /// id is the one in `--cluster`, or the node's own if `--cluster` has no ids.
     found: Vec<(NodeId, String, Identity)>,
-    /// The addresses without a listed id that do not answer, with the reason.
+    /// The addresses that do not answer and have no node id in `--cluster`, each with its error.
     silent: Vec<(String, ClientError)>,
     list: Addresses,
     options: ConnectOptions,

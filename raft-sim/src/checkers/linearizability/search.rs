@@ -85,18 +85,18 @@ pub(super) struct Prefix {
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PrefixId(u32);
 
-/// The operations with which the search extends a prefix next.
+/// Which operations the search tries next to extend a prefix.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// The operation that is answered next.
     Next,
     /// The operations that were already called, but whose answers come after the next answer.
     Early,
-    /// The operations of unknown outcome after which the model gives the next recorded answer. The search
-    /// tries one at a time. The number counts the kinds of such operations that it has already tried on this
-    /// prefix.
+    /// The operations of unknown outcome that lead to a state in which the next recorded answer is right. The
+    /// search tries one at a time. The number says how many kinds (groups of equal operations) the search has
+    /// already examined for this prefix.
     Fitting(u32),
-    /// The operations of unknown outcome after which the model still does not give the next recorded answer.
+    /// The operations of unknown outcome that lead to a state in which the next recorded answer is wrong.
     Rest,
 }
 
@@ -127,9 +127,9 @@ pub(super) struct Search<'t, 'h, M: Model> {
     counts: Counts,
     pub(super) prefixes: Vec<Prefix>,
     states: States<M::State>,
-    /// The visited prefixes, grouped by `position`, `state` and `early`. Each list contains the
-    /// `used` counts of the prefixes in its group. The search drops a prefix that has used at least
-    /// as many unknown operations of each kind as another prefix of the group, because the other
+    /// The visited prefixes, grouped by `position`, `state` and `early`. Each list contains the `used` counts
+    /// of the prefixes in its group. The search uses them to drop redundant prefixes. A prefix is redundant
+    /// if an earlier one in its group has used no more unknown operations of any kind, because the earlier
     /// prefix can continue in all the same ways.
     seen: FixedHashMap<(u32, StateId, SetId), Vec<CountsId>>,
     remembered: FixedHashMap<(StateId, Move), Option<StateId>>,
@@ -301,8 +301,8 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         let next = self.timeline.next_answer(from.position);
         let mut others = std::mem::take(&mut self.scratch);
         self.sets.difference(self.pending[from.position as usize], from.early, &mut others);
-        // Only operations that may change a state are tried. Any other operation would already be
-        // in the order if its answer were right in this state.
+        // Only operations that may change a state are tried. `enter` has already added each read-only
+        // operation whose answer is right in this state.
         let is_tried =
             |other: &u32| *other != next && self.timeline.answered[*other as usize].may_change;
         others.retain(is_tried);
@@ -329,10 +329,10 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         is_order
     }
 
-    /// Extends a prefix by one unknown operation. Returns true if that completes an order. With
-    /// `makes_next_fit`, adds only the first operation after which the next answer is right, and
-    /// skips the first `tried` kinds of operations. Without it, tries each operation after which
-    /// the next answer is still wrong.
+    /// Extends a prefix by one unknown operation. Returns true if that completes an order. The first `tried`
+    /// kinds of operations are skipped. If `makes_next_fit` is true, the method adds only the first operation
+    /// that makes the next answer right. If it is false, the method tries each operation that leads to a
+    /// state in which the next answer is wrong.
     fn try_unknown(&mut self, id: PrefixId, makes_next_fit: bool, tried: u32) -> bool {
         let from = *self.prefix(id);
         let next = Move::Answered(self.timeline.next_answer(from.position));
@@ -373,9 +373,10 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         false
     }
 
-    /// Extends a prefix as far as possible without branching, and then queues the prefix for the search. To
-    /// extend it, this method adds the operations selected by `may_fit` that leave the state unchanged, and
-    /// skips the answers whose operation is already in the order. Returns true if the order is complete.
+    /// Extends a prefix as far as possible without branching, and then queues the prefix for the search. The
+    /// method repeats two steps. First, it tries the operations that `may_fit` selects, and adds those that
+    /// leave the state unchanged. Second, it moves past the next answer if that answer's operation is already
+    /// in the order. Returns true if the order is complete.
     fn enter(&mut self, mut prefix: Prefix, mut may_fit: Fits) -> bool {
         loop {
             if prefix.position as usize == self.timeline.answers.len() {

@@ -22,8 +22,8 @@ pub(super) struct Timeline<'h, M: Model> {
     /// For each position, the operations that were called since the previous position, as indexes
     /// into `answered`.
     pub(super) called: Vec<Range<u32>>,
-    /// The operations of unknown outcome in groups of equal operations. These groups are called
-    /// kinds, and are sorted by their first call.
+    /// The operations of unknown outcome. Equal operations form a group, which is called a kind. The kinds
+    /// are sorted by the time of their first call.
     pub(super) unknown: Vec<Unknown<'h, M>>,
     /// For each [`Model::mark`] (a number that distinguishes states): the kinds of unknown operations that
     /// can change only states with this mark, as indexes into `unknown`.

@@ -17,10 +17,10 @@ const STATES_SHOWN_MAX: usize = 4;
 /// The greatest number of concurrent operations that a report shows.
 const OPEN_SHOWN_MAX: usize = 16;
 
-/// A violation of linearizability: the first answer about a key that no order of the operations
-/// explains. Some order explains all earlier answers. Such an order may contain operations that
-/// were still in progress at the time of the unexplained answer. If such an operation was answered
-/// later, the order must explain that answer too.
+/// A violation of linearizability: the first answer about a key that no order of the operations explains.
+/// Some order explains all earlier answers. That order may contain an operation that was still in progress at
+/// the time of the unexplained answer. If the operation was answered later, the order must explain this later
+/// answer too.
 #[derive(Clone, Debug)]
 pub struct Violation {
     /// The key that the operations read or changed. `None`: the checker did not separate the
@@ -174,7 +174,7 @@ fn changes<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> Vec<Shown> 
 }
 
 /// Returns the operations that might have taken effect before the unexplained answer. These are the
-/// operations that were answered later, and operations without an answer that would change one of
+/// operations in progress that were answered later, plus each unanswered operation that would change one of
 /// the reported states. Also returns how many operations the list leaves out.
 fn open<M: Model>(
     search: &Search<'_, '_, M>,

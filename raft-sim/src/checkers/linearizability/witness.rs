@@ -126,12 +126,12 @@ impl<S> Commands<S> {
     /// was answered first. If no candidate has such an answer, `find` takes a candidate of unknown
     /// outcome.
     ///
-    /// This choice assigns all answered operations if any choice can. Proof by exchange: compare it with
-    /// another choice that assigns all of them, at the first command where the two differ. The operation that
-    /// `find` takes here was answered, so the other choice assigns it to a later command. Exchange the two
-    /// operations in the other choice. This is possible because both were called by now, both have the same
-    /// answer, and the operation that moves to the later command is unknown or was answered later. The result
-    /// still assigns all answered operations.
+    /// If any matching assigns every answered operation to a command, this greedy one does too. For the
+    /// proof, take such a complete matching, and look at the first command where it differs from the greedy
+    /// one. Suppose that `find` takes operation A there, and the complete matching takes B. A was answered,
+    /// so the complete matching assigns A to a later command. A and B can swap commands: both were called
+    /// before the earlier command, and B either has an unknown outcome or got the same answer as A at a later
+    /// time. After the swap, the matching is still complete, and agrees with `find` on one more command.
     fn find<M: Model<State = S>>(
         model: &M,
         operations: &[&OperationOf<M>],
@@ -165,9 +165,9 @@ impl<S> Commands<S> {
     /// conditions: its answer is right there, and all operations that were answered before its call
     /// come earlier. Returns `None` if there is no such point for a read.
     ///
-    /// The first such point is always the best one. A read changes no state, and at a later point
-    /// it would only delay the operations that were called after its answer. So if there is any way
-    /// to insert all reads, this method finds one.
+    /// The first such point is always the best one. A read changes no state, so inserting it later has only
+    /// one effect: the operations that were called after the read's answer must come later too. So if there
+    /// is any way to insert all reads, this method finds one.
     fn with_reads<M: Model<State = S>>(
         &self,
         model: &M,

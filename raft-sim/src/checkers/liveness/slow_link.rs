@@ -10,14 +10,14 @@ use raft_rsm::transport::Packet;
 use super::View;
 use crate::event::{Event, ParcelId};
 
-/// The name of the fault whose start and end mark such a catch-up in the events.
+/// The fault kind in the events `Fault` and `FaultEnded` that mark the start and the end of a slow catch-up.
 pub(crate) const SLOW_CATCH_UP: &str = "catch-up on a slow link";
 
 /// The rate of the slowest link: 250 kbit/s.
 pub(crate) const SLOW_LINK_BYTES_PER_SECOND_MIN: u64 = 31_250;
 
-/// How long a heartbeat is allowed to wait behind the data of a full send window. The checker adds twice the
-/// time that the link needs to carry the longest command.
+/// How long a heartbeat is allowed to wait behind the data of a full send window. To this limit, the checker
+/// adds twice the time that the link needs to carry the longest command.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
