@@ -168,7 +168,7 @@ impl Inner {
     }
 }
 
-/// The kind of [`Event::Fault`] that reports an operator's mistake that the library has failed to notice. The
+/// An [`Event::Fault`] of this kind means that the library has failed to notice an operator's mistake. The
 /// recorder reports it as a violation at once, because the harm would no longer be visible to the checkers
 /// once the faults have ended.
 pub(crate) const UNNOTICED: &str = "unnoticed mistake";

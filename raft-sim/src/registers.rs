@@ -1,5 +1,5 @@
-//! The state machine and the workload of the simulator's own command line: versioned registers,
-//! whose writes name the version that they replace.
+//! The state machine and the workload of the simulator's own command line: versioned registers. Each write
+//! states which version of the register it expects to replace.
 
 mod forwarded;
 mod panicking;
@@ -18,7 +18,8 @@ use crate::model::register::{Reply, Request, VersionedStore};
 use crate::random::Random;
 use crate::workload::{Factory, Session, Workload, command_failed};
 
-/// A value of this length occupies the slowest link for longer than any election timeout of a plan.
+/// Sending a value of this length over the slowest link takes longer than any election timeout that a plan
+/// can choose.
 const SLOW_LINK_VALUE_BYTES_MAX: usize = 20_000;
 
 /// A set of registers. The version of a register is the number of its writes.
@@ -113,8 +114,8 @@ impl StateMachine for Registers {
 pub struct ReadsAndWrites {
     /// How many registers there are.
     pub registers: u8,
-    /// The maximum length of a value, in bytes, without the 16 bytes that make it unique. In a run
-    /// with [slow links](crate::faults::Faults::slow_links), the maximum is at least 20,000.
+    /// The maximum length of a value, in bytes, not counting the 16 bytes that are appended to make it
+    /// unique. In a run with [slow links](crate::faults::Faults::slow_links), the maximum is at least 20,000.
     pub value_bytes_max: usize,
 }
 
@@ -188,9 +189,8 @@ async fn write(session: &mut Session<ReadsAndWrites>, write: Write) -> Outcome {
     session.record(request, call).await
 }
 
-/// Sends the write again and again until an answer arrives. If the answer says that the version
-/// does not match, an earlier transmission of the same write can be the reason. The outcome is then
-/// unknown.
+/// Sends the write again and again until an answer arrives. If a resent write is answered with a version
+/// mismatch, an earlier transmission may have succeeded and changed the version. The outcome is then unknown.
 async fn write_until_answered(session: &mut Session<ReadsAndWrites>, write: Write) -> Outcome {
     let client = session.client();
     let request = request(&write);

@@ -19,11 +19,13 @@ use crate::event::{
 };
 use crate::network::NetworkCounters;
 
-/// Kinds of [`Event::Fault`] that are normal work, so [`Counts::workload`] counts them.
+/// These kinds of [`Event::Fault`] report normal work, so they are counted in [`Counts::workload`] instead of
+/// `Counts::faults`.
 pub(crate) const HAND_OVER: &str = "hand-over by priority";
 pub(crate) const LEADER_WORK: &str = "work of a leader";
 
-/// Keys of [`Counts::workload`] for a state machine that is ahead of the log on its node's disk.
+/// The keys in [`Counts::workload`] that count early applies, in which a node applies an entry before the
+/// entry is on its own disk.
 const EARLY_APPLIES: &str = "entries applied early";
 const EARLY_CRASHES: &str = "crashes after an early apply";
 
@@ -341,8 +343,8 @@ pub struct Report {
     pub events: u64,
     /// Counts of what happened.
     pub counts: Counts,
-    /// Set if the linearizability checker gave up before it could explain the answers. The run then
-    /// counts as passed, although it might have a violation.
+    /// Set if the linearizability checker gave up before it found an order of the operations that explains
+    /// the answers. The run then counts as passed, although it might have a violation.
     pub undecided: Option<Undecided>,
 }
 

@@ -104,9 +104,9 @@ impl Runtime for ProcessRuntime {
         true
     }
 
-    /// In an audit, the driver verifies that a light step has skipped no work of the duties. The duties then
-    /// run in more driver rounds than in production, which could hide a bug. So only every second process has
-    /// audits.
+    /// Turns audits on in only half of the processes, because an audit can itself hide a bug. In an audit,
+    /// the driver verifies that the duties really had no work when a light step skipped them. So the duties
+    /// run more often than in production.
     fn audits_steps(&self) -> bool {
         self.process.is_odd()
     }

@@ -44,8 +44,8 @@ struct Search<'s, W: Workload> {
 }
 
 /// Looks for a run with fewer faults, nodes, clients and operations in which the same checker as in
-/// `violated` finds a violation. The run with `seed` and `bounds` must have ended with `violated`.
-/// `progress` is called before each run that is tried, with its number and the smallest bounds so
+/// `violated` finds a violation. The original run, given by `seed` and `bounds`, must have ended with
+/// `violated`. `progress` is called before each run that is tried, with its number and the smallest bounds so
 /// far.
 ///
 /// # Errors
@@ -206,9 +206,9 @@ impl<W: Workload> Search<'_, W> {
         self.fewer(|bounds| &mut bounds.operations);
     }
 
-    /// Reduces one of the numbers in the bounds, such as the number of operations. First subtracts
-    /// half of the number for as long as the run still fails, then a quarter, and so on, down to
-    /// one.
+    /// Reduces one of the numbers in the bounds, such as the number of operations. The first amount to
+    /// subtract is half of the number. Whenever the smaller run no longer fails, the amount is halved, until
+    /// it is zero.
     fn fewer(&mut self, number: fn(&mut Bounds) -> &mut Option<usize>) {
         let mut less = number(&mut self.best.0).unwrap_or(0) / 2;
         while less > 0 {

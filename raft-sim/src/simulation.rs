@@ -54,8 +54,8 @@ const OPERATION_MAX: Duration = Duration::from_secs(12);
 /// disks. This time starts some seconds after the last fault, so that the cluster can first elect a leader.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(40);
 
-/// How long a run can go on after its last fault, in virtual time. All other limits of a run
-/// together are much shorter.
+/// How long a run is allowed to go on after its last fault, in virtual time. This is much longer than the sum
+/// of the run's other time limits.
 const OVERTIME_MAX: Duration = Duration::from_secs(600);
 
 /// A simulation of a cluster. Set its bounds, state machine and workload, then run it: see the
@@ -236,8 +236,8 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         self.carry_out(&plan, plant)
     }
 
-    /// Runs an existing plan and checks the result. A plan contains no bit flips and no rollbacks
-    /// of disks: they depend on [`Faults::bit_rot`] and [`Faults::old_copies`] of this simulation.
+    /// Runs an existing plan and checks the result. Bit flips and disk rollbacks are not part of a plan. They
+    /// happen if this simulation has [`Faults::bit_rot`] and [`Faults::old_copies`] set, respectively.
     ///
     /// # Errors
     /// A checker found a violation, or [`Simulation::watched_by`] named an unknown checker.

@@ -1,7 +1,7 @@
 //! A [`Timeline`] records a run and turns it into a web page with a space-time diagram.
 //!
 //! - `record.rs`: the parts of an event that are kept, and the links between events.
-//! - `steps.rs`: selects the events that led to the violation; `steps/answers.rs` for a wrong answer.
+//! - `steps.rs`: selects the events that led to the violation. `steps/answers.rs` does so for a wrong answer.
 //! - `json.rs`: the data of the page.
 //! - `page.html`: draws the data.
 #![expect(clippy::wildcard_enum_match_arm, reason = "each search needs a few kinds of events")]
@@ -23,10 +23,10 @@ use crate::recorder::Violation;
 
 const PAGE: &str = include_str!("timeline/page.html");
 
-/// The text in the page that the data replaces.
+/// The text in `page.html` that is replaced by the recorded data.
 const PLACEHOLDER: &str = "\"DATA\"";
 
-/// The memory for each of the two queues of a recording.
+/// The memory limit for each of a recording's two queues, `states` and `others`.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// Records a run, and turns it into an HTML page that needs no other file and no network. Clones

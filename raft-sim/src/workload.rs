@@ -61,8 +61,9 @@ pub trait Workload: Sized + Send + Sync + 'static {
     /// or [`Session::query`].
     async fn operation(&self, session: &mut Session<Self>);
 
-    /// Draws a query for a subscriber, who follows it through the whole run on a node or on a client. The
-    /// simulator checks each answer against the log. By default, there are no subscribers.
+    /// Draws a query for a subscriber. The subscriber runs on a node or on a client, and stays subscribed to
+    /// the query for the whole run. The simulator checks each answer against the log. By default, there are
+    /// no subscribers.
     fn subscription(&self, _random: &mut Random) -> Option<<Self::Machine as StateMachine>::Query> {
         None
     }
@@ -107,8 +108,8 @@ pub(crate) struct Shared<S: Model> {
     pub(crate) model: S,
     pub(crate) history: Mutex<History<S::Input, S::Output>>,
     pub(crate) stale: Mutex<StaleReads>,
-    /// The clients for which [`Workload::operation`] has not returned, each with the time of the
-    /// call.
+    /// The clients that are in a call of [`Workload::operation`], each with the time at which that call
+    /// began.
     pub(crate) busy: Mutex<BTreeMap<u64, Duration>>,
     /// The counts for the summary that the simulator adds to [`Workload::counts`].
     pub(crate) counts: Mutex<BTreeMap<String, u64>>,
@@ -146,9 +147,9 @@ impl<W: Workload> Session<W> {
         self.client.clone()
     }
 
-    /// Returns whether all faults have ended, so that every request must be answered. From then on
-    /// a workload must avoid operations that can fail without a fault, such as a command in a
-    /// session that does not fit into the nodes' session table.
+    /// Returns whether all faults have ended, so that every request must be answered. From then on a workload
+    /// must avoid operations that can fail without a fault, such as a command that needs a new client session
+    /// while the nodes' session table is full.
     #[must_use]
     pub fn must_be_answered(&self) -> bool {
         self.must_be_answered

@@ -1,6 +1,6 @@
 //! The table `_raft_bookmark`, in which the node stores its bookmark: the last applied entry and the client
-//! sessions. Each database commit adds a row with one *frame*, the bytes that the commit appends to the
-//! bookmark. Each save replaces all rows.
+//! sessions. The bytes that one database commit appends to the bookmark are called a *frame*. Each frame has
+//! its own row. Each save replaces all rows.
 //!
 //! The bookmark must change in the same transaction as the user's tables. Otherwise a crash could keep the
 //! changes of a command without its bookmark, and the restarted node would apply the command again.

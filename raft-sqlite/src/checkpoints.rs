@@ -1,9 +1,10 @@
 //! Runs checkpoints, which move the pages of SQLite's write-ahead log (WAL) into the database file. SQLite
 //! would do this during a commit, and commands would wait for its syncs. Here a thread does most of the work.
 //!
-//! SQLite reuses the WAL from its beginning only if a new transaction finds that all pages are moved. Under
-//! load, commits add pages while the thread works, so the WAL would grow without limit. Therefore the writer
-//! moves the last few pages itself, between two transactions.
+//! SQLite reuses the WAL from its beginning only if a new transaction finds that all pages are already in the
+//! database file. Under load, commits add pages while the thread works, so the WAL would grow without limit.
+//! Therefore the writer, the connection that applies commands, moves the last few pages itself, between two
+//! transactions.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -18,13 +19,14 @@ use crate::folder::Folder;
 use crate::views::OpenFile;
 use crate::{SqlError, lock};
 
-/// The thread runs whenever the WAL has grown by this many pages.
+/// A background checkpoint starts whenever the WAL has grown by this many pages.
 const STEP_PAGES: i32 = 256;
-/// If the WAL has at least this many pages, the writer moves the pages that the thread has left.
+/// If the WAL has at least this many pages, the writer itself moves the pages that are still only in the WAL
+/// after a background checkpoint.
 const LONG_PAGES: i32 = 4096;
 /// If the WAL has at least this many pages, new queries wait until SQLite reuses it from its beginning.
 const TOO_LONG_PAGES: i32 = 16_384;
-/// How long a new query waits for a WAL that is too long.
+/// The longest time for which a new query is held back while the WAL is too long.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The length of the WAL. A checkpoint cannot move pages that were written after a running query began. So as
@@ -34,8 +36,9 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 pub(crate) struct WalLength {
     /// The length of the WAL after the latest commit, in pages.
     pages: AtomicI32,
-    /// The length of the WAL when a wait last timed out because of a long read, or 0. Queries wait again only
-    /// when the WAL is twice as long.
+    /// The length of the WAL when a new query last stopped waiting after `WAIT_MAX`, or 0. Such a timeout
+    /// means that a long read blocks the checkpoints. New queries are held back again only once the WAL has
+    /// doubled.
     waited_at_pages: Mutex<i32>,
 }
 
@@ -74,8 +77,8 @@ struct Shared {
     /// The thread's own connection, so that the writer can go on meanwhile. The first checkpoint opens it.
     connection: Mutex<Option<Connection>>,
     folder: Folder,
-    /// Whether the thread's latest checkpoint has moved all pages that it found. No query is then in the way,
-    /// and only the pages of later commits are left for the writer.
+    /// Whether the thread's latest checkpoint has moved all pages that it found. If so, no query has blocked
+    /// that checkpoint, and the writer only has to move the pages of the commits since then.
     is_nearly_done: AtomicBool,
     failure: Mutex<Option<io::Error>>,
     file: Arc<OpenFile>,
@@ -103,8 +106,8 @@ impl Checkpoints {
         Checkpoints { shared: Arc::new(shared), started_at_pages: 0, thread: None }
     }
 
-    /// Starts or completes a checkpoint if one is due. Call this after each commit of `writer`. Also returns
-    /// the error of an earlier checkpoint of the thread.
+    /// Starts or completes a checkpoint if one is due. Call this after each commit of `writer`. Also fails if
+    /// an earlier background checkpoint has failed.
     pub(crate) fn committed(&mut self, writer: &Connection) -> io::Result<()> {
         let Shared { file, is_nearly_done, failure, .. } = &*self.shared;
         if let Some(error) = lock(failure).take() {
@@ -159,7 +162,8 @@ impl Drop for Checkpoints {
     }
 }
 
-/// Returns whether all pages are moved. On a full disk they stay in the WAL, which loses nothing.
+/// Runs a checkpoint, and returns whether it has moved all pages. A full disk is not an error here, because
+/// the pages stay safely in the WAL.
 fn checkpoint(connection: &Connection, file: &OpenFile) -> io::Result<bool> {
     let mut is_complete = false;
     let moved = file.pages.moved_by(|| {

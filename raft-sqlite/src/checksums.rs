@@ -1,10 +1,10 @@
 //! The file `checksums`, which has a CRC-32 for each page of the database.
 //!
 //! This file must never make an intact database look damaged, because the node would delete that database.
-//! But the file is written after a commit and never synced, so a crash can leave it behind the database or
-//! ahead of it. Therefore each record holds the id of its database commit, and is used only if the database
-//! is at exactly that commit. Without such a record, the node computes all checksums anew. Numbers are
-//! little-endian.
+//! But the file is written after a commit and never synced, so after a crash it can describe an older or a
+//! newer commit than the database contains. Therefore each record holds the id of its database commit, and is
+//! used only if the database is at exactly that commit. If no record matches, the node computes all checksums
+//! anew. Numbers are little-endian.
 //!
 //! ```text
 //! file    = record*

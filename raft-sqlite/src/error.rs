@@ -45,8 +45,9 @@ impl SqlError {
                 | ffi::SQLITE_AUTH
                 | ffi::SQLITE_RANGE
         );
-        // These two codes look like faults of the disk, but a statement causes them on every node: a command
-        // can damage a virtual table, and a query can try to write.
+        // These two codes look like faults of the disk, but a statement causes them on every node.
+        // `SQLITE_CORRUPT_VTAB` occurs if a command has damaged a virtual table. `SQLITE_READONLY` occurs if
+        // a query tries to write.
         !is_determined && ![ffi::SQLITE_CORRUPT_VTAB, ffi::SQLITE_READONLY].contains(&self.code)
     }
 

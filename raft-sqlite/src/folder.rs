@@ -1,9 +1,9 @@
 //! The files in the folder that the node provides.
 //!
 //! A crash during a restore must leave either the old database or the whole new one. The new database must
-//! also never meet the old WAL, because SQLite would apply the old pages to it. So the rename to
-//! `restored.db` is the moment at which a restore takes effect. `Folder::recover` then deletes the old WAL,
-//! and syncs the folder, before it gives the file its final name.
+//! also never be opened with the old write-ahead log (WAL), because SQLite would apply the old pages to it.
+//! So the rename to `restored.db` is the moment at which a restore takes effect. `Folder::recover` then
+//! deletes the old WAL, and syncs the folder, before it gives the file its final name.
 //!
 //! ```text
 //! state.db       the database, with state.db-wal and state.db-shm
@@ -49,7 +49,8 @@ pub(crate) struct Folder {
 }
 
 impl Folder {
-    /// Completes a saved restore, and discards an unsaved one. Then fails if the database is known to be damaged.
+    /// Cleans up after a restore: `restoring.db` is deleted, and `restored.db` replaces the database. Then
+    /// fails if the database is known to be damaged.
     pub(crate) fn recover(&self) -> io::Result<()> {
         self.remove(RESTORING)?;
         if self.path.join(RESTORED).try_exists()? {
@@ -143,8 +144,8 @@ impl Folder {
     }
 
     /// Returns the error for a database that does not open. The checksums decide whether it is damaged,
-    /// because SQLite's error code is unreliable: SQLite reports damage for an intact file whose schema it
-    /// cannot accept, and other errors for some real damage.
+    /// because SQLite's error code is unreliable. SQLite reports an intact file as damaged if it cannot
+    /// accept the file's schema. Conversely, some real damage causes other error codes.
     fn diagnose(&self, error: SqlError) -> io::Error {
         let may_hide_damage = !error.is_local()
             || error.is_damage()
@@ -185,8 +186,8 @@ impl Folder {
         Ok(Connection::open_with_flags(self.file(DATABASE), flags)?)
     }
 
-    /// Creates the file into which a snapshot is restored, with the given pages. A crash discards the file, so it
-    /// needs no journal.
+    /// Creates `restoring.db`, into which a snapshot is restored, and fills it with `pages` if they are
+    /// given. The file needs no journal, because it is deleted after a crash.
     pub(crate) fn begin_restore(
         &self,
         pages: Option<(Size, &mut dyn Read)>,
@@ -204,7 +205,8 @@ impl Folder {
         })
     }
 
-    /// Makes the closed file of a restore durable. From then on, it is the database.
+    /// Syncs `restoring.db`, which must be closed, and renames it to `restored.db`. From then on, that file
+    /// counts as the database.
     pub(crate) fn save_restore(&self) -> io::Result<()> {
         wait_for_descriptors(|| File::options().write(true).open(self.path.join(RESTORING)))?
             .sync_all()?;

@@ -4,13 +4,14 @@
 //! `CURRENT_TIMESTAMP`. With SQLite's own function, each node would store the time of its own clock, and the
 //! databases would diverge.
 //!
-//! A replacement also applies in defaults, triggers and views. In a command, it uses the date of the entry
-//! instead of the clock, or fails if no common result is possible, as for `random()`. It then calls SQLite's
-//! own function, on a second connection.
+//! A replacement also applies in defaults, triggers and views. In a command, a date function uses the date of
+//! the log entry instead of the node's clock. A function that cannot give the same result on all nodes, such
+//! as `random()`, fails. To compute its result, a replacement calls SQLite's own function on a second
+//! connection.
 //!
-//! The texts of the errors are a part of the responses, which the nodes compare. While entries have no date,
-//! other members may still run release 0.1.2. So the errors that a command can get without a date must keep
-//! the texts of that release.
+//! The errors that a command can get in an entry without a date must keep the texts of release 0.1.2. While
+//! entries have no date, other members may still run that release. The nodes compare their responses, and an
+//! error's text is a part of the response.
 
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -29,7 +30,7 @@ const ZONE: &str = "it reads the time zone; store UTC, and convert it in a query
 const RANDOM: &str = "it is random; put the random value into the command";
 const LOCAL: &str = "it describes this node's SQLite";
 
-/// The functions that always differ, each with the reason.
+/// The functions whose results can differ between nodes whatever their arguments, each with the reason.
 const DIFFERING: [(&str, &str); 7] = [
     ("random", RANDOM),
     ("randomblob", RANDOM),
@@ -40,7 +41,7 @@ const DIFFERING: [(&str, &str); 7] = [
     ("total_changes", LOCAL),
 ];
 
-/// The functions behind the keywords for the present time, each with the date function that it stands for.
+/// The functions that implement keywords such as `CURRENT_DATE`, each with the equivalent date function.
 const KEYWORDS: [(&str, &str); 3] =
     [("current_date", "date"), ("current_time", "time"), ("current_timestamp", "datetime")];
 
@@ -88,8 +89,8 @@ pub(crate) fn always_differs(name: &str) -> bool {
     DIFFERING.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
 }
 
-/// Returns whether a statement that calls the functions `names` may need the date. `has_present` tells
-/// whether a date function may be asked for the current time, as in `date('now')`.
+/// Returns whether a statement that calls the functions `names` may need the entry's date. `has_present`
+/// tells whether a date function may be asked for the current time, as in `date('now')`.
 pub(crate) fn may_read_clock(names: &[&str], has_present: impl FnOnce() -> bool) -> bool {
     KEYWORDS.iter().any(|(keyword, _)| names.contains(keyword))
         || (DATES.iter().any(|date| names.contains(date)) && has_present())

@@ -6,8 +6,8 @@
 //! node would lack that table, and answer later commands differently.
 //!
 //! The guard watches the user's code through SQLite's hooks. The authorizer refuses a statement when it is
-//! prepared. The other hooks record in [`Seen`] what the running statements do, and the writer acts on this
-//! record after the call.
+//! prepared. The other hooks record in [`Seen`] what the running statements do, and the writer (`writer.rs`)
+//! acts on this record when the user's code has returned.
 
 use std::hash::{BuildHasher, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -45,9 +45,9 @@ const PRAGMAS: [&str; 10] = [
 /// The pragmas that change nothing if they have no argument.
 const READABLE_PRAGMAS: [&str; 3] = ["data_version", "page_size", "user_version"];
 
-/// Runs a statement of this crate. A random comment is added to the SQL, so that no statement of a user has
-/// the same text. Otherwise the user's code could get this crate's statement from the statement cache, and a
-/// cached statement is not checked by the authorizer.
+/// Runs one of this crate's own statements. The user's code must not get such a statement from the statement
+/// cache, because the authorizer does not check cached statements. So a random comment is added to the SQL,
+/// which makes its text differ from that of any user statement.
 pub(crate) fn run_own(connection: &Connection, sql: &str) -> rusqlite::Result<()> {
     prepare_own(connection, sql)?.execute([]).map(drop)
 }
@@ -96,8 +96,9 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// Returns the shadow tables that existed before this command, which it must not change. Returns `None`
-    /// if that rule does not apply: for queries, for migrations, and for entries without a date.
+    /// Returns the shadow tables that existed before this command. Virtual tables keep their data in shadow
+    /// tables, so the command must not change them directly. Returns `None` if that rule does not apply: for
+    /// queries, for migrations, and for entries without a date.
     fn shadow_tables(&self, clock: Clock) -> Option<&Vec<String>> {
         match self {
             Role::Command(schema) | Role::SchemaCommand(schema) if clock.date.is_some() => {
@@ -117,8 +118,8 @@ pub(crate) struct Seen {
     pub(crate) has_prepared_local_read: bool,
     /// Whether a statement has run that changes the schema in any way.
     pub(crate) has_changed_schema: bool,
-    /// Whether a change of the schema has declared a deferred foreign key. A violation of such a key would
-    /// fail the commit, even if the command has dropped the key again.
+    /// Whether a change of the schema has declared a deferred foreign key. SQLite checks such a key only at
+    /// the database commit, which a violation would make fail even if the command has dropped the key again.
     pub(crate) has_deferred_key: bool,
     /// The shadow tables that the statements of this call have created.
     new_shadow_tables: Vec<String>,
@@ -128,7 +129,8 @@ pub(crate) struct Seen {
     pub(crate) has_rolled_back: bool,
     /// Whether an SQL function has asked for the date of the entry.
     pub(crate) has_asked_date: bool,
-    /// The date functions that were called for the current time, whether or not that was allowed.
+    /// The date functions that were asked for the current time, as in `date('now')`, whether or not that was
+    /// allowed.
     pub(crate) now_in: DateFunctions,
     /// Why the call must fail, even if the user's code has handled all errors and returns `Ok`.
     pub(crate) fault: Option<&'static str>,
@@ -141,7 +143,7 @@ struct Call {
     role: Role,
     clock: Clock,
     seen: Seen,
-    /// Interrupts the connection at a rollback: see [`Guard::until_rollback`].
+    /// If set, the rollback hook uses this handle to interrupt the connection: see [`Guard::until_rollback`].
     at_rollback: Option<InterruptHandle>,
 }
 
@@ -149,7 +151,7 @@ struct Call {
 #[derive(Default)]
 pub(crate) struct Guard {
     call: Mutex<Option<Call>>,
-    /// Whether there is a call that must be deterministic.
+    /// Whether user code that must be deterministic is running: a command, a digest or a migration.
     is_command: AtomicBool,
 }
 
@@ -246,9 +248,10 @@ impl Guard {
         connection: &Connection,
         work: impl FnOnce() -> Result<T, SqlError>,
     ) -> Result<T, SqlError> {
-        // Turns the statement cache off. After the rollback, a cached statement would fail when it runs,
-        // whereas an uncached one fails earlier, when it is prepared. The command could notice this
-        // difference. The caches of the nodes differ, so their responses could differ too.
+        // Turns the statement cache off, so that a statement fails in the same way on all nodes. After the
+        // rollback, a cached statement would fail when it runs, whereas an uncached one fails when it is
+        // prepared. The command could notice this difference, and the nodes have different statements in
+        // their caches.
         connection.set_prepared_statement_cache_capacity(0);
         // The rollback interrupts the connection, which makes the further statements fail. But SQLite forgets
         // an interrupt once no statement runs. So this dummy statement stays open until `work` returns.
@@ -277,9 +280,9 @@ impl Guard {
     pub(crate) fn allows_now_in(&self, function: DateFunctions) -> bool {
         let allows = self.in_call(|call| {
             call.seen.now_in = call.seen.now_in.with(function);
-            // An index or a generated column must not depend on the clock, so a command may not pass `'now'`
-            // to a function that one of these uses. A command that changes the schema is exempt, because
-            // `Writer::check_stored_dates` checks the result afterwards.
+            // An index or a generated column must not depend on the clock, so a command must not pass `'now'`
+            // to a date function that occurs in any index or generated column. A command that changes the
+            // schema is exempt, because `Writer::check_stored_dates` checks the result afterwards.
             !matches!(&call.role, Role::Command(schema) if schema.stored_dates.overlaps(function))
         });
         allows == Some(true)
@@ -322,9 +325,9 @@ impl Call {
 
     /// Records that a statement begins to run. Unlike the authorizer, this also sees cached statements.
     fn begins(&mut self, sql: &str, is_nested: bool) {
-        // Nested statements, which run within triggers and virtual tables, are ignored. SQLite reports them
-        // as SQL comments, but the later lines of a comment with several lines would be mistaken for a
-        // statement.
+        // Nested statements, which run within triggers and virtual tables, are ignored. SQLite reports such a
+        // statement with `--` in front. That comments out only its first line, so any further lines would be
+        // mistaken for a statement of the user.
         if is_nested {
             return;
         }
@@ -375,8 +378,8 @@ impl Call {
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
         use AuthAction::{AlterTable, CreateTable, CreateView, CreateVtable, Pragma};
         let action = context.action;
-        // Stops a query whose caller has left. The progress handler cannot stop a series of short statements,
-        // because SQLite counts the steps of each statement separately.
+        // Stops a query whose caller is no longer waiting. The progress handler cannot stop a series of short
+        // statements, because SQLite counts the steps of each statement separately.
         if self.is_abandoned() {
             return Authorization::Deny;
         }
@@ -388,7 +391,7 @@ impl Call {
             return Authorization::Allow;
         }
         // Only the user's own `PRAGMA data_version` counts. Full-text tables run this pragma internally, but
-        // they always name their database.
+        // always with a database name, as in `PRAGMA main.data_version`.
         let reads_data_version =
             context.database_name.is_none() && is_pragma(action, "data_version");
         self.seen.has_prepared_local_read |= reads_data_version;
@@ -404,8 +407,8 @@ impl Call {
             refusal => refusal,
         };
         if let Some(reason) = refusal {
-            // Only a migration's error names the pragma. The error of a command is its response, which must
-            // be the same on all nodes, whichever release they run.
+            // The pragma's name is added to the message only in a migration. A command's error is its
+            // response, so its text must stay the same as on nodes that run an older release.
             self.seen.refusal = Some(match (action, is_migration) {
                 (Pragma { pragma_name, .. }, true) => format!("{reason}: {pragma_name}"),
                 _ => reason.to_owned(),

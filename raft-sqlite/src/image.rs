@@ -102,7 +102,7 @@ impl Size {
     }
 }
 
-/// Writes the image of an in-memory database.
+/// Writes an image of the in-memory database that `connection` has open.
 pub(crate) fn write_from_memory(
     connection: &mut Connection,
     image: &mut dyn Write,
@@ -112,7 +112,7 @@ pub(crate) fn write_from_memory(
     size.copy(&mut &*pages, size.begin(image)?)
 }
 
-/// Returns a database in memory with the pages of `image`.
+/// Returns an in-memory database that contains the pages of `image`.
 pub(crate) fn read_into_memory(size: Size, image: &mut dyn Read) -> io::Result<Connection> {
     // The buffer grows as the pages arrive, so a wrong size in the image cannot cause a huge allocation.
     let mut pages = Vec::new();
@@ -123,7 +123,7 @@ pub(crate) fn read_into_memory(size: Size, image: &mut dyn Read) -> io::Result<C
         let mut no_limit = i64::MAX;
         source.file_control(Some(MAIN_DB), FileControl::SizeLimit(&mut no_limit))?;
         // A deserialized database does not behave in every way like one that was created in memory. So its
-        // pages are copied into such a database.
+        // pages are copied into a newly created in-memory database.
         let mut copy = Connection::open_in_memory()?;
         copy.pragma_update(None, "page_size", i64::try_from(size.page_bytes).unwrap_or_default())?;
         Backup::new(&source, &mut copy)?.step(-1)?;

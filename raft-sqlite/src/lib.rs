@@ -1,7 +1,8 @@
 //! A replicated state machine for [`raft_rsm`] whose state is an SQLite database.
 //!
 //! You implement [`SqlMachine`]: a list of migrations, `apply` and `query`. [`Sqlite`] does the rest:
-//! transactions, sessions, snapshots, queries beside commands, and the repair of a lost file.
+//! transactions, sessions, snapshots, queries that run concurrently with commands, and the repair of a lost
+//! file.
 //!
 //! ```
 //! use raft_rsm::testing::TestCluster;
@@ -38,7 +39,7 @@
 //! # Ok::<(), raft_rsm::ClientError>(())
 //! ```
 //!
-//! The page "SQLite" of the manual has the rules for SQL, and explains the operation.
+//! The page "SQLite" of the manual has the rules for SQL, and explains how to operate such a service.
 //!
 //! The feature `bundled` is on by default. Without it, the crate links the SQLite of the system, which
 //! must have version 3.45 or later.
@@ -124,7 +125,8 @@ pub trait SqlMachine: 'static {
     /// start them again.
     const MIGRATIONS: &'static [&'static str];
 
-    /// Returns the SQL of the migration to `version`. The tests of this crate replace it by generated statements.
+    /// Returns the SQL of the migration to `version`. This crate's tests override the method to return
+    /// generated statements.
     #[doc(hidden)]
     #[must_use]
     fn migration(version: u32) -> String {
@@ -141,7 +143,7 @@ pub trait SqlMachine: 'static {
     ///
     /// # Errors
     /// The command changes nothing, and the client gets the error. An error of the disk stops the node
-    /// instead. So pass on each error that you do not expect, with `?`.
+    /// instead. So use `?` to return every error that you do not expect.
     fn apply(
         transaction: &Connection,
         context: &Context,

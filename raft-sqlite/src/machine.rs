@@ -47,7 +47,8 @@ impl<M: SqlMachine> Sqlite<M> {
         })
     }
 
-    /// Runs the first migration if it has waited for the date. Returns whether the database has a schema.
+    /// Runs the first migration if it was postponed until an entry has a date, and this entry has one.
+    /// Returns whether the database has a schema.
     fn ensure_schema(&self, context: &Context) -> bool {
         let store = self.store();
         if store.lacks_schema.load(Ordering::Relaxed) && context.date().is_some() {
@@ -154,7 +155,8 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
                 written => Ok(written),
             }
         });
-        // A wrong statement fails on all nodes, and should not stop them.
+        // A mistake in the SQL of `digest_sql` is only logged. It occurs on all nodes, and must not stop them
+        // all.
         or_stop(written)
             .inspect_err(|error| tracing::error!(%error, "the statement of digest_sql has failed"))
             .map(|()| crc32fast::hash(&rows).into())
@@ -165,7 +167,8 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
         let store = Arc::clone(self.store());
         let has_pages = Rules::current().have_dates();
         if store.folder().is_none() {
-            // No second connection can read a database in memory, so its image is written at once.
+            // An in-memory database cannot be read through a second connection, so its image is written at
+            // once.
             let mut bytes = Vec::new();
             or_stop(or_stop(store.with_writer(|writer| match has_pages {
                 true => Ok(image::write_from_memory(&mut writer.connection, &mut bytes)),
@@ -324,7 +327,8 @@ fn initialize<M: SqlMachine>(store: &Arc<Store>) -> io::Result<()> {
     }
 }
 
-/// Returns the answer of a query, whatever its error. Only damage on this disk stops the node.
+/// Returns a query's result unchanged, even if it is an error. But if a page on this node's disk is found to
+/// be damaged, stops the node instead.
 fn unless_damaged<T>(store: &Store, answer: Result<T, SqlError>) -> Result<T, SqlError> {
     if answer.as_ref().is_err_and(SqlError::is_damage) {
         store.suspect_damage();
@@ -353,8 +357,9 @@ fn or_stop<T>(result: io::Result<T>) -> T {
     result.unwrap_or_else(|error| stop(&error))
 }
 
-/// Stops the node by a panic whose payload is an `io::Error`. The node runs on after any other panic in a
-/// query, but this type tells it that the database has failed. The node reports the text.
+/// Stops the node by a panic whose payload is an `io::Error`. This payload type tells the node that the
+/// database has failed, and the node reports the error's text. After any other panic in a query, the node
+/// keeps running.
 fn stop(error: &io::Error) -> ! {
     resume_unwind(Box::new(io::Error::new(error.kind(), format!("SQLite: {error}"))))
 }

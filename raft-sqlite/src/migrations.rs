@@ -15,7 +15,7 @@ use crate::tokens::{self, tokens};
 use crate::writer::Writer;
 use crate::{SqlError, SqlMachine, functions, lock};
 
-/// The file with the checksum of each migration, one line each, as they were when they ran on this node.
+/// This file has one line for each migration: the checksum of its SQL at the time when it ran on this node.
 const RECORD: &str = "migrations";
 
 const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPOCH) };
@@ -23,11 +23,12 @@ const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPO
 /// The results of a trial run of the migrations on an empty database.
 #[derive(Clone, Default)]
 pub(crate) struct Findings {
-    /// The calls that would fail for real rows, each with the version of its migration.
+    /// The function calls that would be refused once the database has rows, such as `random()`. Each item has
+    /// the migration's version and the error message.
     refused: Vec<(u32, String)>,
-    /// The versions whose migrations may need the date. If the first migration needs it, the set contains
-    /// version 2 instead: the first migration can wait for the date, but the second migration cannot run
-    /// before the first.
+    /// The versions whose migrations may need an entry's date. Version 1 is never listed, because the first
+    /// migration can be postponed until an entry has a date. Version 2 is then listed in its place, because
+    /// the second migration cannot run before the first.
     pub(crate) dated: BTreeSet<u32>,
 }
 
@@ -39,7 +40,8 @@ fn failed(version: u32, error: SqlError) -> SqlError {
     SqlError { message: format!("the migration to version {version} has failed: {error}"), ..error }
 }
 
-/// Runs the migration to `version`. Returns `false` if it is the first one, and must wait for the date.
+/// Runs the migration to `version`. Returns `false` if it is the first migration and must be postponed until
+/// an entry has a date.
 pub(crate) fn run<M: SqlMachine>(
     writer: &mut Writer,
     clock: Clock,
@@ -53,7 +55,7 @@ pub(crate) fn run<M: SqlMachine>(
     }
 }
 
-/// Returns an empty database in memory, without a schema.
+/// Returns an empty in-memory database without a schema.
 pub(crate) fn in_memory<M: SqlMachine>() -> Result<Writer, SqlError> {
     let writer = Writer::new(Connection::open_in_memory()?, M::add_functions)?;
     writer.set_up().map(|()| writer)
@@ -116,9 +118,10 @@ pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
     })
 }
 
-/// Records the refused calls of a statement, and whether it may need the date. The trial database has few
-/// rows, so a call may never run there. Therefore this searches the statement's *program*, the bytecode that
-/// `EXPLAIN` shows. The program includes the defaults, the views and the triggers.
+/// Records a statement's calls of refused functions, such as `random()`, and whether the statement may need
+/// the entry's date. The trial database has few rows, so a call may never run there. Therefore this searches
+/// the statement's *program*, the bytecode that `EXPLAIN` shows. The program includes the defaults, the views
+/// and the triggers.
 fn examine(
     connection: &Connection,
     statement: &str,

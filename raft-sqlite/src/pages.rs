@@ -1,7 +1,8 @@
 //! Reads the pages of a database, and checks them against their checksums.
 //!
-//! SQLite has no checksums, and without `unsafe` code we cannot watch its reads. But each page that it writes passes
-//! through the WAL, so [`Pages::committed`] finds it there.
+//! SQLite has no checksums, and without `unsafe` code we cannot watch its reads. But each page that it writes
+//! passes through the write-ahead log (WAL) as a *frame*. So [`Pages::committed`] reads the new pages from
+//! the WAL, and computes their checksums.
 //!
 //! A new checksum must never be computed from damaged data. Suppose that a command adds a row to a damaged
 //! page. The new version of the page then has the damage too, and would get a matching checksum. So the old
@@ -45,7 +46,8 @@ impl Damage {
 #[derive(Clone)]
 pub(crate) struct Layout {
     pub(crate) checksums: Checksums,
-    /// The latest frame of each page that SQLite reads from the WAL.
+    /// For each page that SQLite reads from the WAL instead of the database file: the index of its latest
+    /// frame.
     frames: HashMap<usize, u32>,
     frame_count: u32,
     salt: Salt,
@@ -81,7 +83,7 @@ pub(crate) struct Found {
     pub(crate) page_bytes: usize,
     pub(crate) pages: usize,
     /// The length of the WAL in frames, if SQLite has reported it. This is more reliable than the WAL file,
-    /// which after a killed process may contain one more commit than SQLite uses.
+    /// which may contain one more commit than SQLite uses if a process was killed.
     pub(crate) frames: Option<u32>,
 }
 
@@ -174,9 +176,10 @@ impl Pages {
         (latest.commit, latest.layout.frame_count)
     }
 
-    /// Runs `commit`, which returns its id and the length of the WAL. Then computes the checksums of the
-    /// pages that it has written. The inner error is that of `commit`. The outer error means that the commit
-    /// has succeeded, but that its pages could not be read, or that a page which it replaced was damaged.
+    /// Runs `commit`, which returns the commit's id and the length of the WAL. Then computes the checksums of
+    /// the pages that the commit has written. The inner error is that of `commit`. The outer error means that
+    /// the commit has succeeded, but that its pages could not be read, or that a page which it replaced was
+    /// damaged.
     pub(crate) fn committed<E>(
         &self,
         commit: impl FnOnce() -> Result<(CommitId, u32), E>,
@@ -193,8 +196,8 @@ impl Pages {
     }
 
     /// Runs `checkpoint`, which returns how many frames of the WAL are in the database file by now. SQLite
-    /// then reads these pages from the database file. So the layout forgets the frames, and later checks read
-    /// the same copies as SQLite.
+    /// then reads these pages from the database file. These frames are removed from the `Layout`, so that
+    /// later checks read the same copies of the pages as SQLite.
     pub(crate) fn moved_by(&self, checkpoint: impl FnOnce() -> io::Result<u32>) -> io::Result<()> {
         let salt = lock(&self.latest).layout.salt;
         let moved = checkpoint()?;
@@ -215,7 +218,7 @@ impl Pages {
         }
     }
 
-    /// Writes the file of the checksums anew if it lacks the latest commit.
+    /// Rewrites the file `checksums` if a failed write has left it without the latest commit.
     pub(crate) fn flush(&self) {
         let Latest { commit, layout, file } = &mut *lock(&self.latest);
         if file.has_failed() {
@@ -299,8 +302,8 @@ impl Pages {
         first: usize,
         block: &mut Vec<u8>,
     ) -> io::Result<Option<usize>> {
-        // Reads the block once without the lock, to get it into the cache of the operating system. The second
-        // read holds the lock that commits need, and then does not wait for the disk.
+        // Commits need the lock too, so it should not be held while waiting for the disk. The block is
+        // therefore first read without the lock, which gets it into the operating system's cache.
         block.resize(BLOCK_BYTES, 0);
         self.read_database(first, block)?;
         let layout = &lock(&self.latest).layout;

@@ -35,9 +35,9 @@ const OUTLINE: &str = r"
 /// The command `restore` starts a cluster from that backup, and `group restore` a group. A program of
 /// `raft_service::run` also takes the file itself for `restore --from`.
 ///
-/// The file must have all tables, columns, indexes, views and triggers that the first migrations of `M` create. It
-/// may have further objects. The cluster runs only the later migrations. If several versions have the same objects, the
-/// `user_version` of the file must name one of them.
+/// The file must have all tables, columns, indexes, views and triggers that the first migrations of `M`
+/// create. It may have further objects. The cluster runs only the later migrations. If the file fits several
+/// versions of `M` equally well, its `user_version` must be one of these versions.
 ///
 /// The call does not change the file, and other programs may use it meanwhile. The call needs free space for
 /// four copies of the database in the parent directory of `backup`.
@@ -103,8 +103,8 @@ fn version_of<M: SqlMachine>(file: &Connection) -> Result<u32, SqlError> {
     migrations::try_all::<M>(|version, trial| {
         let wanted = outline(trial)?;
         missing = Vec::from_iter(wanted.difference(&own).cloned());
-        // Several versions can fit, for example if a migration only drops a table. The best one leaves the
-        // fewest objects of the file unexplained.
+        // Several versions can fit, for example if a migration only drops a table. The best one is the
+        // version whose schema lacks the fewest of the file's objects.
         let further = own.difference(&wanted).count();
         if missing.is_empty() {
             fitting.push((further, version));
@@ -169,8 +169,8 @@ pub fn export<M: SqlMachine>(backup: &Path, file: &Path) -> io::Result<()> {
 async fn start_alone<M: SqlMachine>(dir: &Path) -> io::Result<Raft<Sqlite<M>>> {
     let id = NodeId(1);
     let runtime = Arc::new(ThreadRuntime::new());
-    // Node 2 does not exist. A version comes into force only when all members offer it, so this member keeps
-    // the temporary node from running later migrations.
+    // Node 2 does not exist, and is listed only to keep the temporary node from running later migrations. A
+    // version comes into force only when all members offer it, which node 2 never does.
     let members =
         Cluster::new([(id, "localhost:1"), (NodeId(2), "localhost:2")]).map_err(failure)?;
     let recovery =
@@ -200,7 +200,7 @@ async fn apply_and_save<M: SqlMachine>(raft: &Raft<Sqlite<M>>) -> io::Result<()>
     raft.snapshot().await.map(drop).map_err(failure)
 }
 
-/// Copies a database to a new file without a WAL, and without the bookmark of its node.
+/// Copies a database to a new file. The copy uses no write-ahead log, and has no bookmark table.
 fn copy_of(source: &Connection, to: &Path) -> Result<Connection, SqlError> {
     let mut copy = Connection::open(Path::new(".").join(to))?;
     if Backup::new(source, &mut copy)?.step(-1)? != StepResult::Done {
@@ -231,7 +231,7 @@ fn drop_tables(connection: &Connection, condition: &str) -> Result<(), SqlError>
     tables(connection, condition)?.iter().try_for_each(drop)
 }
 
-/// Returns a temporary folder on the same disk as `path`, which has room for the data.
+/// Returns a temporary folder next to `path`, because that disk is expected to have room for the data.
 fn scratch_beside(path: &Path) -> io::Result<TempDir> {
     let parent =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));

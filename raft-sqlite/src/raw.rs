@@ -2,8 +2,8 @@
 //!
 //! The process must close no descriptor of a database file while a connection uses that file. On Unix, a
 //! process loses all its locks on a file when it closes any descriptor of it. An `sqlite3` shell would then
-//! conclude that it is the only user, and delete the WAL at its exit. So the process has only one descriptor
-//! of a database besides those of SQLite, and keeps it until the last connection is closed.
+//! conclude that it is the only user, and delete the WAL at its exit. So this crate opens only one descriptor
+//! of its own for each database file, and keeps that descriptor until the last connection is closed.
 
 use std::fs::File;
 use std::io;
@@ -17,8 +17,8 @@ pub(crate) fn open_shared(path: &Path) -> io::Result<Arc<File>> {
     use std::os::unix::fs::MetadataExt;
     use std::sync::{Mutex, Weak};
 
-    // All users of one file share the descriptor. There can be several, because the view of a snapshot can
-    // outlive its node, and that node can start again in the same process.
+    // All callers that open the same file share one descriptor. There can be several callers, because a
+    // snapshot's read transaction can outlive its node, and that node can start again in the same process.
     static OPEN: Mutex<BTreeMap<(u64, u64), Weak<File>>> = Mutex::new(BTreeMap::new());
     let metadata = std::fs::metadata(path)?;
     let inode = (metadata.dev(), metadata.ino());
@@ -37,7 +37,7 @@ pub(crate) fn open_shared(path: &Path) -> io::Result<Arc<File>> {
     File::open(path).map(Arc::new)
 }
 
-/// Fills `buffer` from `offset` on. Beyond the end of the file it gets zeroes, as SQLite does.
+/// Fills `buffer` from `offset` on. Bytes beyond the end of the file are read as zeroes, as in SQLite.
 pub(crate) fn read_at(file: &File, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
     while !buffer.is_empty() {
         #[cfg(unix)]

@@ -1,4 +1,4 @@
-//! The facts about a schema on which the rules for commands depend.
+//! Collects the facts about a schema that are needed to decide what a command is allowed to do.
 
 use rusqlite::Connection;
 
@@ -11,7 +11,8 @@ use crate::{SqlError, quoted, shadows};
 pub(crate) struct Schema {
     pub(crate) has_virtual_tables: bool,
     pub(crate) shadow_tables: Vec<String>,
-    /// The date functions in indexes and in generated columns, whose results must never change.
+    /// The date functions that occur in indexes and generated columns. There, their results must never
+    /// change.
     pub(crate) stored_dates: DateFunctions,
     /// The tables with such an index or column.
     pub(crate) dated_tables: Vec<String>,
@@ -91,8 +92,9 @@ pub(crate) fn check_tables(connection: &Connection) -> Result<Option<String>, Sq
         match connection.query_row(&sql, [], |row| row.get::<_, String>(0)).map_err(SqlError::from)
         {
             Ok(found) => (found != "ok").then(|| Ok(found.replace('\n', " "))),
-            // Only an error of this node counts. Other errors prove no damage: a generated column may fail
-            // for an intact row, and an index may use a function that this connection lacks.
+            // Only an error that depends on this node, such as a disk error, is returned. Other errors prove
+            // no damage: a generated column may fail for an intact row, and an index may use a function that
+            // this connection lacks.
             Err(error) => error.is_local().then_some(Err(error)),
         }
     };

@@ -25,7 +25,8 @@ use crate::views::{NoView, OpenFile, View};
 use crate::writer::{Change, Writer};
 use crate::{AddFunctions, SqlError, lock, upkeep};
 
-/// An idle database keeps a WAL with up to this many pages, so that it can close without a sync.
+/// An idle database closes without a checkpoint if its write-ahead log (WAL) has at most this many pages.
+/// That avoids a sync.
 const KEPT_WAL_PAGES: u32 = 64;
 
 /// Whether a database has the process's resources to itself, or shares them with other databases.
@@ -38,7 +39,7 @@ pub(crate) enum Share {
 }
 
 impl Share {
-    /// A database up to this size is checked as a whole when it is opened, in bytes.
+    /// The largest size, in bytes, at which all pages of a database are checked when it is opened.
     fn checked_bytes_max(self) -> u64 {
         match self {
             Share::Whole => 256 * 1024 * 1024,
@@ -68,14 +69,14 @@ pub(crate) struct Store {
     searched_at: Mutex<Option<Instant>>,
     /// The damage that was found, with advice. Each later use of the database fails.
     damage: OnceLock<String>,
-    /// Whether the first migration waits for the date.
+    /// Whether the first migration is postponed until an entry has a date.
     pub(crate) lacks_schema: AtomicBool,
     /// The latest result of `Writer::wants_commit`, which the node can read here without the lock of `state`.
     pub(crate) wants_commit: AtomicBool,
 }
 
 enum State {
-    /// The writer has a database in memory, or a restored file that is not saved yet.
+    /// The writer has an in-memory database, or a restored file that is not saved yet.
     Detached(Box<Writer>),
     Open(Box<Open>),
     /// The files are closed. Holds the id of the latest database commit, and the uncommitted changes, which
@@ -84,8 +85,9 @@ enum State {
     Ended,
 }
 
-/// The order of the fields matters, because they are dropped in it. The writer's connection closes after that
-/// of the checkpoints, and removes the WAL. `file` must outlive both connections: see `raw.rs`.
+/// The order of the fields matters, because they are dropped from top to bottom. The writer's connection
+/// removes the WAL, so it must close after the checkpoints' connection. `file` must outlive both connections:
+/// see `raw.rs`.
 struct Open {
     checkpoints: Checkpoints,
     writer: Writer,
@@ -207,8 +209,8 @@ impl Store {
         self.wake_patiently(&mut state)?;
         self.mark_used();
         self.wants_commit.store(false, Ordering::Relaxed);
-        // A database in memory gets a fixed rowid. It has no checksums that need a unique commit id, and it
-        // may run in a simulation, which must be deterministic.
+        // An in-memory database gets a fixed rowid, because it may run in a simulation, which must be
+        // deterministic. A random rowid is needed only for the page checksums, and such a database has none.
         let first_row = is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
         // Once SQLite has committed, no error may have the kind `StorageFull`. That kind tells the node that
         // the commit has not happened, and that it can try again.
@@ -335,7 +337,7 @@ impl Store {
     }
 
     /// Looks for damage after a query has failed with SQLite's error for a damaged database. A wrong
-    /// full-text index can cause that error at each query, so the search is not repeated for a minute.
+    /// full-text index can cause that error at each query, so the search runs at most once a minute.
     pub(crate) fn suspect_damage(&self) {
         let mut searched_at = lock(&self.searched_at);
         if searched_at.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
@@ -366,8 +368,8 @@ impl Store {
         lock(&self.used_at).elapsed()
     }
 
-    /// Closes the files unless they are in use. `drops_changes` allows this within a transaction, whose changes are
-    /// then made again at the next use. Returns whether the files were closed.
+    /// Closes the files unless they are in use. With `drops_changes`, they are closed even if there are
+    /// uncommitted changes, which are then made again at the next use. Returns whether the files were closed.
     pub(crate) fn rest(&self, drops_changes: bool) -> bool {
         let mut state = match self.state.try_lock() {
             Ok(state) => state,
@@ -401,7 +403,7 @@ impl Store {
         true
     }
 
-    /// Closes the database for good. Only views that have begun can still read it.
+    /// Closes the database for good. Read transactions that have already begun can still read it.
     pub(crate) fn end(&self) {
         self.close(&mut lock(&self.state));
     }

@@ -73,7 +73,7 @@ fn skip_blanks(mut sql: &str) -> &str {
     }
 }
 
-/// `tokens` begins right after an opening parenthesis. Returns the tokens before the matching closing one.
+/// Returns the tokens inside a pair of parentheses. `tokens` must begin right after the opening one.
 pub(crate) fn enclosed<'t, 's>(tokens: &'t [Token<'s>]) -> &'t [Token<'s>] {
     let mut depth = 1;
     let is_end = |token: &Token<'_>| {

@@ -1,5 +1,5 @@
-//! One thread looks after all open databases of the process, and ends when there is none. It checks their pages at a
-//! limited rate, and closes the idle ones of a host.
+//! One thread looks after all open databases of the process, and ends when there is none. It checks their
+//! pages at a limited rate. On a host, it also closes idle databases.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, Weak};
@@ -14,7 +14,7 @@ use crate::views::OpenFile;
 const BLOCK_PAUSE: Duration = Duration::from_micros(15_625);
 /// The pause between two passes through one database.
 const PASS_PAUSE: Duration = Duration::from_secs(60);
-/// The time between two searches for idle databases, and for those whose next pass is due.
+/// How often the thread looks for databases that are idle or are due for their next pass.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A database on a host closes after it was not used for this time.
 const IDLE_MAX: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ struct Watched {
     has_thread: bool,
 }
 
-/// A database, for as long as it has this file open.
+/// A database that the thread looks after. It is removed from the list once `file` is closed.
 #[derive(Clone)]
 struct Database {
     store: Weak<Store>,

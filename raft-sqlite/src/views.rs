@@ -107,8 +107,8 @@ impl View {
         answer
     }
 
-    /// Returns the pages that this view sees. Call this before the next commit, because the result always
-    /// describes the latest commit.
+    /// Returns the pages that this view sees. The result is correct only if no database commit has happened
+    /// since the view began, because it always describes the latest commit.
     pub(crate) fn layout(&self) -> Layout {
         self.file.pages.layout()
     }

@@ -5,7 +5,7 @@ use std::io;
 
 use crate::raw::read_at;
 
-/// The first word of the file. Its lowest bit tells the order of the bytes for the checksums.
+/// The first word of the file. Its lowest bit gives the byte order in which the checksums are computed.
 const MAGIC: u32 = 0x377f_0682;
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
@@ -53,7 +53,7 @@ impl Wal {
         read_at(&self.file, self.offset(frame) + FRAME_HEADER_BYTES as u64, page)
     }
 
-    /// Calls `visit` for the frames from `first` to before `end`, while it returns `true`.
+    /// Calls `visit` for each frame in `first..end`, and stops early if `visit` returns `false`.
     pub(crate) fn visit(
         &self,
         first: u32,

@@ -3,14 +3,16 @@
 //! A command must see only the replicated state. But the nodes commit and restart at different entries, and a
 //! connection has more state than its database:
 //!
-//! - All commands between two commits share one transaction, and each has a savepoint. SQLite rolls back the whole
-//!   transaction if the disk is full, and for `OR ROLLBACK`. The writer then repeats the earlier commands.
+//! - All commands between two commits share one transaction, and each has a savepoint. SQLite rolls back the
+//!   whole transaction if the disk is full, or if a statement with `OR ROLLBACK` violates a constraint. The
+//!   writer then repeats the earlier commands.
 //! - After such a rollback, a command would see this node's latest database commit. So the command runs
 //!   again, and all its statements after the rollback fail.
 //! - A cached statement does not notice a new schema until it runs. So a command that turns out to change the schema
 //!   runs again, without a cache.
 //! - A failed `CREATE VIRTUAL TABLE` leaves its table in the connection, which must then read the schema again.
-//! - A virtual table keeps changes in memory. The writer lets it store them after each command.
+//! - A virtual table keeps changes in memory. After each command, the writer makes the table write these
+//!   changes to the database.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -22,7 +24,7 @@ use crate::guard::{Clock, Guard, ROLLED_BACK, Role, Seen, TEMPORARY, prepare_own
 use crate::schema::Schema;
 use crate::{AddFunctions, SqlError, bookmark, functions, merges, quoted};
 
-/// A transaction stays in memory, so a full disk shows only at its commit.
+/// These settings keep a transaction's changes in memory, so a full disk causes an error only at the commit.
 const SETTINGS: &str = "
     PRAGMA foreign_keys = ON;
     PRAGMA temp_store = MEMORY;
@@ -39,8 +41,9 @@ const SEEMS_DEFERRED: &str = "
 
 const CACHED_STATEMENTS: usize = 256;
 
-/// After a rollback of the whole transaction, the writer asks the node to commit often during this many
-/// commands. A further rollback then has few commands to repeat.
+/// After a rollback of the whole transaction, the writer asks the node for frequent database commits, so that
+/// few commands must be repeated after another rollback. This is the number of commands for which it keeps
+/// doing so.
 const WARY_COMMANDS: u32 = 1000;
 /// While `Writer::wary_commands` is above 0, the writer asks for a database commit after this many commands.
 /// Repeating them costs about as much as one commit.
@@ -81,7 +84,8 @@ pub(crate) struct Writer {
     has_reloaded: bool,
     /// For how many more commands the writer asks for short transactions: see [`WARY_COMMANDS`].
     wary_commands: u32,
-    /// Whether the changes are repeated because a full-text table has failed their commit: see `merges.rs`.
+    /// Whether the changes are repeated because a full-text table has made their database commit fail: see
+    /// `merges.rs`.
     suspends_merges: bool,
 }
 
@@ -252,7 +256,8 @@ impl Writer {
         Ok(schema)
     }
 
-    /// Completes a change whose own code has succeeded. An error undoes it.
+    /// Does the final checks and steps after the user's command or migration has succeeded. If they fail, the
+    /// caller undoes the change.
     fn complete(&mut self, clock: Clock, kind: Kind, seen: &Seen) -> Result<(), SqlError> {
         let schema = self.schema()?;
         let deferred = match kind {
@@ -468,9 +473,10 @@ fn must_run_again(clock: Clock, kind: Kind, seen: &Seen) -> bool {
 /// Separates the two kinds of errors. An error that only this node may have becomes the outer one, which
 /// stops the node. Any other error stays the inner one, which is the command's response.
 fn unless_local<T>(result: Result<T, SqlError>) -> Result<Result<T, SqlError>, SqlError> {
-    // These two codes usually mean a full disk and a locked database. But a command writes only to memory,
-    // and already holds the lock. So here they mean that a table has run out of rowids, or that an unfinished
-    // statement blocks a savepoint. Both happen on every node.
+    // In a command, these two errors happen on every node alike. `SQLITE_FULL` cannot mean a full disk,
+    // because a command writes only to memory. It means that a table has run out of rowids. `SQLITE_BUSY`
+    // cannot mean a locked database, because the writer already holds the lock. It means that an unfinished
+    // statement blocks a savepoint.
     let is_own_fault = |code| [ffi::SQLITE_FULL, ffi::SQLITE_BUSY].contains(&code);
     match result {
         Err(error) if error.is_local() && !is_own_fault(error.code) => Err(error),

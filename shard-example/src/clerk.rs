@@ -67,7 +67,8 @@ impl Clerk {
         Err(Error::Refused(format!("a key with its value can have at most {ROW_BYTES_MAX} bytes")))
     }
 
-    /// A repeated write keeps its sequence number, so it takes effect once even if the shard moves.
+    /// Sends a request, and retries it until the shard's group answers or the deadline passes. A retried
+    /// write keeps its sequence number, so it takes effect once even if the shard moves.
     async fn send(&mut self, key: &str, request: &Request) -> Result<Reply, Error> {
         let shard = shard_of(key);
         let ends_at = self.runtime.now() + DEADLINE;

@@ -1,4 +1,5 @@
-//! Assigns the shards to groups. It plans the next assignment only when the previous one is carried out.
+//! Assigns the shards to groups. The controller plans the next assignment only after all moves of the
+//! previous one are complete.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,10 +1,10 @@
 //! Holds the shards of one group.
 //!
 //! A move has three steps: the old group freezes the shard, the new group installs its rows, and the old
-//! group deletes them. The process that sends these steps is the *mover*. Each step names the number of its
-//! assignment, and a shard ignores the steps of older assignments. So steps can be repeated, and any process
-//! can complete a move. Without the number, a late step of a slow mover could overwrite newer values with old
-//! rows.
+//! group deletes them. The process that sends these steps is the *mover*. The controller numbers its
+//! assignments of shards to groups. Each step carries the number of its assignment, and a shard ignores the
+//! steps of older assignments. So steps can be repeated, and any process can complete a move. Without the
+//! number, a late step of a slow mover could overwrite newer values with old rows.
 //!
 //! A client session of the library belongs to one group, so it cannot recognize a write that is repeated at
 //! another group after a move. Each shard therefore has a row with the last write of each clerk, and these
@@ -35,7 +35,7 @@ struct Shard {
     /// The number of the latest assignment that has moved this shard to or from this group.
     number: u64,
     phase: Phase,
-    /// A snapshot shares the rows until the shard changes.
+    /// Shared with snapshots, and copied only when the shard changes.
     rows: Arc<BTreeMap<RowKey, Row>>,
 }
 

@@ -38,8 +38,8 @@ impl Store {
         Ok(self.hosts.create::<Controller>(CONTROLLER, hosts).await?)
     }
 
-    /// Creates a group, and moves its share of the shards to it. If the group was restored from the backup of a
-    /// group that is destroyed now, it takes the place of that one instead.
+    /// Creates a group, and moves its share of the shards to it. If `group` was restored from a backup of a
+    /// destroyed group, it takes over the destroyed group's shards instead.
     pub async fn join(&self, group: GroupId, hosts: &[NodeId]) -> Result<(), Error> {
         let state = self.state().await?;
         if group == CONTROLLER {

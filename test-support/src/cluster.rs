@@ -48,7 +48,7 @@ impl ProcessCluster {
         self.dir.data(id)
     }
 
-    /// Returns the file that gets a node's output on stderr. Each start of the node empties it.
+    /// Returns the file to which a node's stderr is redirected. Each start of the node empties the file.
     pub fn log(&self, id: usize) -> PathBuf {
         self.data(id).with_extension("log")
     }

@@ -11,7 +11,7 @@ const LISTEN: &str = "127.0.0.1:8080";
 
 /// Returns the configuration of the manual, with `server` in place of the address `documented`.
 pub fn of_manual(documented: &str, server: &str) -> String {
-    // With `include_str!`, each change of the page would rebuild all tests.
+    // Reads the page at run time. With `include_str!`, each edit of the page would rebuild all tests.
     let manual = std::fs::read_to_string(MANUAL).unwrap();
     let (_, rest) = manual.split_once("```nginx\n").expect("the manual has a configuration");
     let (configuration, _) = rest.split_once("```").unwrap();

@@ -27,8 +27,8 @@ impl Process {
         Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()))
     }
 
-    /// Starts a process with the streams that `command` sets. Collects the output that is piped.
-    /// The process gets `RAFT_*` and `NOTIFY_SOCKET` only if `command` sets them.
+    /// Starts a process with the streams that `command` sets. Collects the output that is piped. The
+    /// environment variables `RAFT_*` and `NOTIFY_SOCKET` are not inherited, but `command` can set them.
     pub fn spawn(command: &mut Command) -> Process {
         for (name, _) in std::env::vars_os() {
             let is_option =
@@ -194,8 +194,8 @@ impl Stream {
     }
 }
 
-/// Sends a signal to a process, or to a process group if `process` is negative. Returns whether the
-/// receiver exists. This uses the `kill` of the shell, because a separate program may be missing.
+/// Sends a signal to a process, or to a process group if `process` is negative. Returns whether the receiver
+/// exists. This uses the shell's built-in `kill`, because the program `kill` may not be installed.
 ///
 /// # Panics
 ///

@@ -1,5 +1,5 @@
-//! Writes that a client hands to any node, as to the HTTP port of a service. The node forwards them
-//! to its leader.
+//! Forwarded writes. A client hands such a write to any node, as it would through a service's HTTP port, and
+//! the node forwards the write to its leader.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const FORWARDED_CHANCE: f64 = 0.3;
 /// longer than any operation.
 const NAMES_REMEMBERED_MIN: Duration = Duration::from_secs(30);
 
-/// A client begins no further attempt after this time, so that its operation ends in time.
+/// A client retries a write for at most this long, so that its operation stays within the time limit.
 const RETRIES_WITHIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -88,14 +88,16 @@ struct Attempts {
     random: Random,
     known: Deduplication,
     may_fail: bool,
-    /// The outcome of each attempt at a node other than the leader, as the name of a counter in the summary.
+    /// For each attempt at a node other than the leader: the name of the summary's counter for its outcome.
     outcomes: Vec<&'static str>,
 }
 
 impl Attempts {
-    /// Sends the write, and repeats it in three cases: the node is busy; the node has stopped or was removed,
-    /// and the write must not fail; or the outcome is unknown, and a name or a session makes a repetition
-    /// safe.
+    /// Sends the write, and retries it in three cases:
+    ///
+    /// - The node is busy.
+    /// - The node has stopped or was removed, and `may_fail` is false.
+    /// - The outcome is unknown, and the write has a name or a session, which makes a retry safe.
     async fn run(&mut self, write: &Write) -> Result<Written, ProposeError> {
         let ends_at = self.cluster.now() + RETRIES_WITHIN;
         let mut uncertain = None;
@@ -119,8 +121,8 @@ impl Attempts {
                 return Err(uncertain.unwrap_or(error));
             }
             self.cluster.sleep(RETRY_PAUSE).await;
-            // During a membership change, `self.nodes` may hold only the node that departs. So the list is
-            // replaced by the current members.
+            // During a membership change, `self.nodes` may hold only the node that has stopped or was
+            // removed. A write that must not fail is therefore retried at the current members.
             let members = current_members(&self.cluster);
             if departs && !self.may_fail && !members.is_empty() {
                 self.nodes = members;

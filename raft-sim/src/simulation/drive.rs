@@ -2,8 +2,8 @@
 //!
 //! - No task can continue, or a task loops without waiting. The executor notices both.
 //! - The run goes on in virtual time long after it should have ended.
-//! - A step does not return, for example because a state machine loops in `apply`. No safe code can
-//!   interrupt it. So the steps run in a thread of their own, which is abandoned in this case.
+//! - A step does not return, for example because a state machine loops in `apply`. Safe code cannot interrupt
+//!   such a step. So the steps run in a thread of their own, which is abandoned in this case.
 
 use std::convert::Infallible;
 use std::future::Future;

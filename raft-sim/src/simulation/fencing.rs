@@ -1,8 +1,8 @@
-//! Runs work of the leader on each node, and checks its fencing numbers and confirmations.
+//! Gives each node work that runs only while the node leads, and checks the fencing numbers of that work.
 //!
 //! The work is a task of `Raft::while_leading`. The work of a later term must have a greater fencing number,
-//! also after a restore. A number must not be confirmed once work with a greater one has started. Otherwise
-//! an external system could accept the writes of a former leader.
+//! also after a restore. `Leadership::confirm` must fail if work with a greater number started before the
+//! call. Otherwise an external system could accept the writes of a former leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +16,7 @@ use crate::event::Event;
 use crate::random::Random;
 use crate::report::LEADER_WORK;
 
-/// The share of the runs with work of the leader.
+/// The share of the runs in which the leaders run such work.
 const SHARE: f64 = 0.33;
 
 /// The longest pause between two confirmations.

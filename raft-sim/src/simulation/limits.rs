@@ -9,9 +9,9 @@ pub(super) fn budgets(setups: &[NodeSetup]) -> BudgetsChecker {
     /// reasons for more: clocks can run fast, a new leader sends a heartbeat at once, and a
     /// membership change checks twice that a majority answers.
     const HEARTBEATS_MORE: u128 = 5;
-    /// By how many bytes the log is allowed to exceed its limit. The length that a node computes for its log
-    /// can be off by a sixteenth or by a few hundred bytes, and a node cannot compact entries that are not
-    /// applied yet.
+    /// By how many bytes the log is allowed to exceed its limit. There are two reasons for this margin.
+    /// First, the log size that a node computes can be off by a sixteenth or by a few hundred bytes. Second,
+    /// a node cannot compact entries that are not applied yet.
     const LOG_BYTES_MORE: u64 = 8 * 1024;
     let mut budgets = Budgets {
         packet_bytes_max: 0,

@@ -1,5 +1,5 @@
-//! Bursts of linearizable reads in the processes of the nodes. The clients of a run read too seldom
-//! to make heartbeat rounds overlap.
+//! Makes heartbeat rounds overlap, by starting bursts of linearizable reads within the nodes' processes. The
+//! clients of a run read too seldom to cause such overlaps.
 
 use std::time::Duration;
 

@@ -1,10 +1,9 @@
 //! Backs up nodes during a run, and afterwards restores new clusters from these backups.
 //!
-//! A restore undoes acknowledged writes, so each restored cluster is a separate run with its own
-//! checkers. It begins as one node with a random id, and grows to the size of the first cluster. It
-//! runs under some of the same faults, and its client repeats commands of the first run. A restored
-//! cluster is backed up too, so a later restore may use the same backup, a newer one or an older
-//! one.
+//! A restore undoes acknowledged writes, so each restored cluster is a separate run with its own checkers.
+//! The restored cluster begins as one node with a random id, and grows to the size of the first cluster. It
+//! runs under some of the same faults, and its client repeats commands of the first run. A restored cluster
+//! is backed up too, and each later restore picks at random from all backups so far.
 //!
 //! - `backup.rs`: makes, damages and restores a backup.
 //! - `lineage.rs`: the entries that a cluster has inherited, and the checks of its state and indexes.
@@ -66,9 +65,10 @@ pub(super) struct Restores<M> {
     random: Random,
     /// The backups so far, each with the index of its cluster in `lineages`.
     backups: Arc<Mutex<Vec<(usize, Backup)>>>,
-    /// The lineage of each cluster that has ended.
+    /// For each cluster whose run has ended: the entries that it applied or inherited from a backup.
     lineages: Vec<Lineage>,
-    /// The longest entries of the first cluster, once it has ended.
+    /// The sizes of the first cluster's longest command and longest configuration. Set when that cluster's
+    /// run has ended.
     longest: Longest,
 }
 
@@ -258,8 +258,8 @@ impl<M: StateMachine> Restores<M> {
         ))
     }
 
-    /// Returns the plan of a cluster in which only `node` has data. It repeats the faults of a few
-    /// seconds of the plan `first`.
+    /// Returns the plan of a cluster in which only `node` has data. Its faults are copied from a random
+    /// period of a few seconds in the plan `first`.
     fn plan(&mut self, first: &Plan, node: NodeId) -> Plan {
         let duration = first.duration.min(DURATION_MAX);
         let from = self.random.duration(&(Duration::ZERO..first.duration - duration));

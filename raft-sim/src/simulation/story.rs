@@ -28,7 +28,7 @@ const LAST_OPERATIONS: usize = 2;
 /// How many operations a follower misses before it catches up over a slow link.
 const MISSED_OPERATIONS: usize = 30;
 
-/// How many operations each client does while the leader departs.
+/// How many operations each client does while the leader is being made to give up its leadership.
 const OPERATIONS_BESIDE_DEPARTURE: usize = 10;
 
 /// A whole run: the clients work while faults happen. Then all faults end, and every further
@@ -142,7 +142,8 @@ async fn spawn<M: StateMachine, T: Send + 'static>(
     receiver.await.ok()
 }
 
-/// Waits until all members have applied the leader's last entry, for `CATCH_UP_MAX` at most.
+/// Waits until all members have applied the leader's last entry, or until the slowest member has made no
+/// progress during a period of `CATCH_UP_MAX`.
 pub(super) async fn catch_up<M: StateMachine>(cluster: &Cluster<M>) {
     let leader = cluster.leader().and_then(|id| cluster.status(id));
     // The applied index of the slowest member, if it lacks entries that are committed now.

@@ -102,10 +102,11 @@ pub(super) enum Promise {
 /// A record with its place in the diagram.
 pub(super) struct Row<'r> {
     pub(super) record: &'r Record,
-    /// `None`: the event concerns the whole cluster.
+    /// The node or client on whose line the diagram shows the event. `None`: the event concerns the whole
+    /// cluster.
     pub(super) lane: Option<Site>,
-    /// The position of the row that led to this one. An arrival points to its sending, an end to
-    /// its beginning, a request to its operation, and an applied command to its request.
+    /// The position of the row that led to this one. For example, the arrival of a message points to the row
+    /// in which the message was sent, and an applied command points to the request that carried the command.
     pub(super) origin: Option<usize>,
 }
 
@@ -262,10 +263,11 @@ fn promise(packet: &Packet) -> Option<Promise> {
     }
 }
 
-/// Finds the lane and the origin of each record.
+/// Turns the records into rows. For each one, finds its line in the diagram (`Row::lane`) and the earlier row
+/// that led to it (`Row::origin`).
 pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'r>> {
     let mut rows: Vec<Row<'r>> = Vec::with_capacity(records.len());
-    // The write of each node, and the operation of each client, that is in progress.
+    // For each node, its unfinished write. For each client, its unfinished operation.
     let mut open = BTreeMap::new();
     let mut sent = BTreeMap::new();
     let mut entries = BTreeMap::new();

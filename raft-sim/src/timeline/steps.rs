@@ -13,8 +13,8 @@ use crate::checkers::CheckerKind;
 use crate::event::{CallOutcome, Site};
 use crate::recorder::Violation;
 
-/// The maximum number of steps. Beyond it, the oldest steps are left out, and suspect steps are
-/// kept longest.
+/// The maximum number of steps. If there are more, the oldest ones are left out. Steps that contradict an
+/// earlier event (`Step::is_suspect`) are the last to be left out.
 const STEPS_MAX: usize = 40;
 
 /// The maximum number of events of one kind that are added as background.
@@ -318,7 +318,8 @@ impl<'r> Selection<'r> {
         }
     }
 
-    /// Lists the commands after the index `after` that a snapshot up to `last` contains.
+    /// Lists the commands that a restored snapshot has skipped: those with an index above `after`, up to and
+    /// including `last`.
     fn commands(&self, after: LogIndex, last: LogIndex) -> String {
         let commands = self.facts().filter_map(|(at, _, fact)| match fact {
             Fact::Applied { id, .. } if after < id.index && id.index <= last => {
@@ -428,8 +429,9 @@ impl<'r> Selection<'r> {
         }
     }
 
-    /// Adds the last leader and fault, for violations that name no term, entry or command. Also adds
-    /// the last request, unless the violation is only about nodes.
+    /// This is the fallback for a violation that names no term, entry or command. Adds the last election of a
+    /// leader and the last fault. Also adds the last operation and its last request, unless the violation
+    /// names nodes but no client.
     fn ending(&mut self, problem: &str, names_nodes: bool) {
         let end = self.rows.len();
         self.leader(end);

@@ -1,7 +1,8 @@
-//! Subscribers on nodes and on clients, which follow a query of the workload through all faults.
+//! Subscribers, which stay subscribed to a query of the workload through all faults. Each runs on a node or
+//! on a client, and receives a stream of *items*: answers, each with its log index.
 //!
 //! - Each item must be the answer that a single copy of the state machine gives at the item's index.
-//! - The indexes of a subscriber must rise, also when it resumes at another node.
+//! - The indexes of a subscriber's items must rise, also when it resumes at another node.
 //! - Within one stream, each answer must differ from the previous one.
 //! - After the faults have ended, each subscriber must get the final answer.
 
@@ -262,8 +263,8 @@ fn summary<A: serde::Serialize>(update: Update<A>) -> (LogIndex, Digest) {
     (update.index, Digest::of_value(&update.answer))
 }
 
-/// Returns whether `machine` gives this answer. Two forms are accepted: a subscriber on a client gets the
-/// answer as serialized for the version in force, whereas a subscriber on a node gets it unchanged.
+/// Returns whether `machine` gives this answer. The answer is accepted in two forms. A subscriber on a client
+/// gets it as serialized for the version in force. A subscriber on a node gets it unchanged.
 fn gives<M: StateMachine>(machine: &M, version: u32, query: M::Query, answer: Digest) -> bool {
     let own = machine.query(query);
     Digest::of_value(&own) == answer

@@ -48,15 +48,16 @@ impl<'c> Insert<'c> {
         Ok(())
     }
 
-    /// Gives the table its expressions back.
+    /// Puts back the column expressions that were replaced by `NULL`.
     pub(super) fn end(&mut self) -> io::Result<()> {
         let Some(Table { name, original, .. }) = self.table.take() else { return Ok(()) };
         redefine(self.connection, &name, &original).map_err(to_io)
     }
 
-    /// Replaces the last remaining expression by `NULL`. Returns `false` if none is left. Only columns that
-    /// were added later can fail, and they come last in the table. So, going backwards, the insert succeeds
-    /// before this method reaches a column that an index or a stored column needs.
+    /// Replaces the last remaining expression by `NULL`. Returns `false` if none is left. The method goes
+    /// backwards so that it never replaces an expression that an index or a stored column needs. Only columns
+    /// that were added later can fail, and they come last in the table. So the insert succeeds before the
+    /// method reaches a needed expression.
     fn replace_last_expression(&mut self) -> rusqlite::Result<bool> {
         if self.table.is_none() {
             self.table = self.find_table()?;
@@ -83,7 +84,7 @@ impl<'c> Insert<'c> {
     }
 }
 
-/// Returns the places of the expressions of the virtual columns in a statement `CREATE TABLE`.
+/// Returns the byte range of each virtual column's expression in a `CREATE TABLE` statement.
 fn virtual_expressions(sql: &str) -> Vec<Range<usize>> {
     let (tokens, ends): (Vec<_>, Vec<_>) = tokens_with_ends(sql).unzip();
     let is_opening =

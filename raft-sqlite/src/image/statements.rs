@@ -1,5 +1,5 @@
-//! Format 1 of an image, the only one of release 0.1.2: the statements and rows that create the database again.
-//! Numbers are little-endian.
+//! Image format 1, which consists of the statements and rows that recreate the database. Release 0.1.2 knows
+//! no other format. Numbers are little-endian.
 //!
 //! ```text
 //! image  = 1:u8 record* 0:u8
@@ -26,7 +26,7 @@ const RUN: u8 = 1;
 const PREPARE: u8 = 2;
 const ROW: u8 = 3;
 
-/// The name, the kind, the SQL, and whether there are rowids, for all tables of the user.
+/// Selects the user's tables. For each table, gives its name, its kind, its SQL, and whether it has rowids.
 const TABLES: &str = r"
     SELECT own.name, list.type, own.sql, NOT list.wr
     FROM sqlite_schema AS own JOIN pragma_table_list AS list USING (name)
@@ -80,9 +80,10 @@ pub(crate) fn write(connection: &Connection, image: &mut dyn Write) -> io::Resul
         let sql = table.sql.replacen("CREATE TABLE", "CREATE TABLE IF NOT EXISTS", 1);
         write_bytes(image, RUN, sql.as_bytes())?;
     }
-    // `sqlite_sequence` stays after the last table with `AUTOINCREMENT` is dropped, so the statements above
-    // may not create it. SQLite forbids creating `sqlite_sequence` directly, so the image creates a table
-    // with `AUTOINCREMENT`, and drops that table again.
+    // Makes sure that the restored database has `sqlite_sequence` if the original has it. The statements
+    // above do not create it if all tables with `AUTOINCREMENT` have been dropped. SQLite forbids creating
+    // `sqlite_sequence` directly, so the image creates a table with `AUTOINCREMENT`, and drops that table
+    // again.
     let has_sequence = tables.iter().any(|table| table.name == "sqlite_sequence");
     if has_sequence {
         write_bytes(
@@ -167,7 +168,7 @@ fn select<T>(
     connection.prepare(sql).and_then(|mut rows| rows.query_map([], item)?.collect()).map_err(to_io)
 }
 
-/// Fills the empty database of `connection` from the rest of an image, after its format.
+/// Fills the empty database of `connection` from an image whose format byte has already been read.
 pub(crate) fn read(connection: &Connection, image: &mut dyn Read) -> io::Result<()> {
     connection.execute_batch(RESTORE).map_err(to_io)?;
     let mut insert: Option<Insert<'_>> = None;

@@ -1,4 +1,4 @@
-//! Finds the groups that were restored under new ids, after they had lost their majorities.
+//! Finds restored groups. A group that has lost its majority is restored from a backup under a new id.
 //!
 //! The store uses a restored group only after its original is destroyed. Otherwise both could serve the same
 //! keys.
@@ -18,7 +18,8 @@ impl Store {
         matches!(self.hosts.locate(group).await, Err(GroupError::Destroyed(_)))
     }
 
-    /// Returns the group that runs the machine of the controller, if the hosts that answer have exactly one.
+    /// Asks each host for the groups that run the controller's state machine. Returns such a group if exactly
+    /// one is found. Hosts that do not answer are skipped.
     pub(super) async fn find_controller(&self) -> Option<GroupId> {
         let mut found = BTreeSet::new();
         for host in self.hosts.hosts() {

@@ -44,7 +44,7 @@ pub(super) struct Backup {
     pub(super) snapshot: LogIndex,
     /// Up to this index, the entries were on the node's disk and known to be committed.
     pub(super) commit: LogIndex,
-    /// A byte of the log that is damaged before the recovery: the file, and the offset.
+    /// The file and the offset of a log byte that the simulator damages before the recovery.
     damage: Option<(PathBuf, usize)>,
     /// How many times the operator runs the recovery before the node starts.
     recoveries: u32,
@@ -308,8 +308,8 @@ fn disk_with(files: &Files) -> Result<Arc<dyn FileSystem>, StorageError> {
     Ok(source)
 }
 
-/// Returns the runtime of the operator's tool. Its first random number becomes the cluster id, so that
-/// must be the id that the simulated nodes expect.
+/// Returns the runtime for the operator's recovery tool. The recovery uses its first random number as the new
+/// cluster id. So that number is fixed to the id that the simulated nodes expect.
 fn tool_runtime(wall_time: Duration, seed: u64) -> Arc<Inline> {
     Inline::new(wall_time, CLUSTER.0, seed)
 }

@@ -51,8 +51,8 @@ pub(super) struct Lineage {
     skips: Skips,
 }
 
-/// For each restore: the log index of the entry that makes the indexes jump ahead, and the index
-/// that the state machine sees for that entry.
+/// A restore appends an entry at which `Context::index` jumps ahead of the log index. This list has one pair
+/// for each such entry: its log index, and the value to which `Context::index` jumps.
 #[derive(Clone, Default)]
 struct Skips(Vec<(LogIndex, LogIndex)>);
 
@@ -90,8 +90,9 @@ impl Lineage {
         let last = backup.last.index;
         let kept = backup.commit.max(backup.snapshot);
         skips.0.retain(|(at, _)| *at <= last.max(kept));
-        // A recovery may have cut off an entry that made the indexes jump (see `Skips`). The indexes in the
-        // backup's database still include that jump. So the jump is assigned to the last remaining entry.
+        // A recovery may have cut off an entry at which `Context::index` jumped (see `Skips`). The backup's
+        // database has already applied that entry, so the jump still holds. It is therefore recorded at the
+        // last entry that remains in the log.
         for (at, to) in skips.0.iter_mut().filter(|(at, _)| *at > last) {
             (*at, *to) = (last, LogIndex(to.0 - (at.0 - last.0)));
         }

@@ -75,8 +75,8 @@ impl Selection<'_> {
         );
     }
 
-    /// Adds the latest operations that have more log entries than their client expects: a command
-    /// with several entries, or a failed operation with an entry.
+    /// Adds the latest operations that have more log entries than their client expects. Either a command was
+    /// applied as several entries, or it was applied although the client recorded its operation as failed.
     fn surplus_entries(&mut self, before: usize) {
         let mut entries = BTreeMap::<_, BTreeMap<_, _>>::new();
         let mut failures = BTreeMap::new();
