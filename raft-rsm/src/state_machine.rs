@@ -60,9 +60,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies one committed command.
     ///
-    /// Every node calls this for every command, and again after a restart for commands that are not
-    /// in its snapshot. A panic stops the node, and every other node at the same command. Return
-    /// errors in the response instead.
+    /// Every node calls this for every command. After a restart, a node calls it again for the commands that
+    /// are not in its snapshot. A panic stops the node, and every other node stops too when it reaches the
+    /// same command. Return errors in the response instead.
     fn apply(&mut self, context: &Context, command: Self::Command) -> Self::Response;
 
     /// Answers a query from the current state.
@@ -70,19 +70,19 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a frozen view of the state.
     ///
-    /// Commands wait until this method returns, so it must be cheap: use a persistent map or
-    /// reference counts. The node writes the view to disk while it applies further commands.
-    /// [`crate::snapshot_of`] and [`crate::restore_into`] implement this method and
-    /// [`StateMachine::restore`] for a state with the traits of `serde`.
+    /// Commands wait until this method returns, so it must be cheap: use a persistent map or reference
+    /// counts. The node writes the view to disk while it applies further commands. [`crate::snapshot_of`] and
+    /// [`crate::restore_into`] do the work of this method and of [`StateMachine::restore`], if the state
+    /// implements the `serde` traits.
     fn snapshot(&self) -> Box<dyn SnapshotView>;
 
     /// Replaces the whole state with the state in the image of a snapshot. Nothing of the previous
     /// state may remain.
     ///
-    /// The image may come from another version of the program: the node may have been upgraded
-    /// since the snapshot, or the leader that sent the image may run another version. Fields that
-    /// are marked with [`Since`](crate::Since) are read as they were written, if `postcard` reads
-    /// the image within this method. For other changes, an image should begin with a version
+    /// The image may come from another version of the program: the node may have been upgraded since the
+    /// snapshot, or the leader that sent the image may run another version. If you decode the image with
+    /// `postcard` inside this method, fields that are marked with [`Since`](crate::Since) are decoded
+    /// correctly, whichever version wrote them. For other changes, an image should begin with a version
     /// number.
     ///
     /// # Errors
@@ -103,9 +103,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns the earliest deadline in the state, in log time ([`Context::time`]).
     ///
-    /// If no command arrives by then, the leader writes a tick entry, which holds only the time. It
-    /// also writes such entries while it waits: one every 1 to 5 seconds, and up to ten per second
-    /// after a change of leader or the return of a follower.
+    /// If no command arrives by then, the leader writes a tick entry, which holds only the time. While it
+    /// waits for the deadline, the leader also writes a tick entry every 1 to 5 seconds. After a change of
+    /// leader or the return of a follower, it writes up to ten per second.
     ///
     /// A deadline never passes early. Log time stands still while the cluster has no leader, so each such
     /// period delays the deadline. If all nodes restart, or the new leader was down or cut off, the time
@@ -131,9 +131,9 @@ pub trait StateMachine: Send + 'static {
     /// Returns the name of the service, such as `"inventory"`. Default: `None`. Never change the name.
     ///
     /// A client sends its service name with each command and query. A node with a different service name
-    /// refuses these requests with [`crate::ClientError::Refused`]. If one side has no name, or runs release
-    /// 0.1.1 or older, the node applies every command whose bytes it can decode. The requests of operators
-    /// work with any service.
+    /// refuses these requests with [`crate::ClientError::Refused`]. The names are not compared if the client
+    /// or the node has no name, or runs release 0.1.1 or older. The node then applies every command whose
+    /// bytes it can decode. The requests of operators work with any service.
     #[must_use]
     fn service_name() -> Option<&'static str>
     where
@@ -159,9 +159,9 @@ pub trait StateMachine: Send + 'static {
     /// the log. The function gets `None` for an anonymous client: one without a certificate, whose
     /// connection did not come through [`Streams::accept_as`](crate::transport::Streams::accept_as).
     ///
-    /// The node calls the function after it has checked the client's role, and before
-    /// [`StateMachine::admission`], whose rules apply here too. Commands from the node's own process
-    /// ([`crate::Raft::propose`]) have no client and skip this check. If a node
+    /// The node calls the function after it has checked the client's role, and before the function from
+    /// [`StateMachine::admission`]. The rules documented for that function apply to this one too. Commands
+    /// from the node's own process ([`crate::Raft::propose`]) have no client and skip this check. If a node
     /// [forwards](crate::Forwarding::for_client) a command, the function gets the original client, both on
     /// the forwarding node and on the leader. By default, the function accepts every command, so only the
     /// role is checked.
@@ -181,8 +181,8 @@ pub trait StateMachine: Send + 'static {
     ///   the old program.
     /// - From then on, a node with an older program stops with [`crate::StopReason::Unreadable`].
     ///
-    /// [`crate::Status::version`] shows the version in force, and [`crate::Options::version_max`]
-    /// holds it back.
+    /// [`crate::Status::version`] shows the version in force, and [`crate::Options::version_max`] keeps a
+    /// newer version from coming into force.
     #[must_use]
     fn version() -> u32
     where
@@ -208,10 +208,10 @@ pub trait StateMachine: Send + 'static {
     /// By default, it does nothing.
     ///
     /// Every node calls this method at the entry that puts the version in force, before
-    /// [`StateMachine::advance`]. It does so once for each version from 2 on, in ascending order, and
-    /// [`Context::version`] returns that version. A new cluster begins with version 1 too, so it runs all
-    /// migrations. The method must be as deterministic as [`StateMachine::apply`], and commands wait until it
-    /// returns.
+    /// [`StateMachine::advance`]. There is one call for each version from 2 on, in ascending order. During a
+    /// call, [`Context::version`] returns the version to migrate to. A new cluster begins with version 1 too,
+    /// so it runs all migrations. The method must be as deterministic as [`StateMachine::apply`], and
+    /// commands wait until it returns.
     fn migrate(&mut self, context: &Context) {
         let _ = context;
     }
@@ -231,9 +231,9 @@ pub trait StateMachine: Send + 'static {
     /// the database is new. By default, the method returns `None`, which means that the state is only in
     /// memory.
     ///
-    /// [`StateMachine::database`] supersedes both methods. They remain for a machine that opens a database
-    /// by itself, outside of the data directory. The node never asks such a machine for a database commit
-    /// between two saves.
+    /// [`StateMachine::database`] supersedes this method and `save_with_bookmark`. They remain for a machine
+    /// that manages a database of its own, located outside of the data directory. The node never asks such a
+    /// machine for a database commit between two saves.
     ///
     /// A *bookmark* names the last entry that the saved state contains, and holds the sessions at
     /// that entry. The node calls this method once, when it starts. It then applies only the entries
@@ -285,16 +285,17 @@ pub trait StateMachine: Send + 'static {
     /// switches of threads. Work that the node expects to take 1 ms or more still runs on another thread
     /// ([`crate::Options::apply_inline_max`]), and so do snapshots, restores and saves.
     ///
-    /// The node estimates the time from the previous batch, and cannot interrupt a call. If a call blocks
-    /// or computes for long after all, the node sends no heartbeats and ends no requests meanwhile, and
-    /// occupies a thread of the runtime. The nodes of a cluster may differ in this value.
+    /// The node estimates how long the work will take from the duration of the previous batch. It cannot
+    /// interrupt a call that turns out to block or to compute for long. Such a call occupies a thread of the
+    /// runtime, and until it returns, the node sends no heartbeats and completes no requests. The nodes of a
+    /// cluster may differ in this value.
     fn never_blocks(&self) -> bool {
         false
     }
 
-    /// Returns a digest of the state or of a part of it. The nodes compare it together with their
-    /// responses ([`crate::Options::divergence_check_entries`]), and so find a difference that no response
-    /// shows. Default: `None`.
+    /// Returns a digest of the state or of a part of it. The nodes compare their digests in addition to their
+    /// responses ([`crate::Options::divergence_check_entries`]). This lets them detect a divergence that does
+    /// not show in any response. Default: `None`.
     ///
     /// Commands wait until this method returns. So keep a running checksum, or digest only a part of the
     /// state, selected by [`Context::index`]. If you add or change a digest, use the new one only once a new
@@ -306,9 +307,9 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Tells the machine that a new cluster begins here, from a backup or from one surviving node
-    /// ([`crate::storage::Recovery`]). Clients may have seen changes that the recovered state lacks. So if a
-    /// client asks to continue from an index below [`Context::index`], as a watch does, the machine should
-    /// answer with an error.
+    /// ([`crate::storage::Recovery`]). Clients may have seen changes that the recovered state lacks. So the
+    /// machine should remember the [`Context::index`] of this call, and answer with an error if a client asks
+    /// to resume from a lower index, for example to continue a watch.
     ///
     /// Every node calls this method at the same entry. Nodes with release 0.1.1 or older do not call
     /// it, so responses must not depend on it while such nodes are members. By default, it does nothing.
@@ -357,7 +358,7 @@ pub trait SnapshotView: Send + 'static {
     fn write_to(&self, image: &mut dyn io::Write) -> io::Result<()>;
 }
 
-/// A closure that owns the data that it writes.
+/// A closure can serve as a view, if it owns the data that it writes.
 impl<F> SnapshotView for F
 where
     F: Fn(&mut dyn io::Write) -> io::Result<()> + Send + 'static,
@@ -373,9 +374,9 @@ pub struct Context {
     /// The index of the command's entry. It increases with each entry, so it can serve as a
     /// revision or a fencing token.
     ///
-    /// When a cluster is restored or recovered ([`crate::storage::Recovery`]), the index skips ahead,
-    /// because the lost nodes may have used the next numbers. From then on, it is greater than the
-    /// index in [`crate::Status`].
+    /// When a cluster is restored or recovered ([`crate::storage::Recovery`]), the index skips ahead, because
+    /// the lost nodes may have used the next numbers. From then on, this field is greater than the entry's
+    /// real log index, which [`crate::Status`] reports.
     pub index: LogIndex,
     /// The term of the entry.
     pub term: Term,
@@ -406,8 +407,8 @@ impl Context {
     ///
     /// The result is `None` until version 2 of the library is in force ([`crate::Status::library_version`]).
     /// So it is `None` in a new cluster until all members have started, and during an upgrade from release
-    /// 0.1.2. Outside of a node, and on other threads, the result is the beginning of 2025 plus
-    /// [`Context::time`].
+    /// 0.1.2. Outside of a node, the result is the beginning of 2025 plus [`Context::time`]. The same holds
+    /// on any thread except the one on which the node calls the machine.
     #[must_use]
     #[doc(alias = "wall clock", alias = "now")]
     pub fn date(&self) -> Option<SystemTime> {

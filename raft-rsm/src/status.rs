@@ -55,14 +55,15 @@ pub struct Status {
     /// Another member whose state differs from the state of this node. The value is cleared when
     /// that member is removed, or when this node restores a snapshot or restarts.
     ///
-    /// It is also cleared when a later comparison of checksums shows that the two states are equal
-    /// again. This works only up to the first multiple of 65,536 at or after [`Divergence::index`].
-    /// The checksums begin anew there, so equal checksums no longer show that the states are equal.
+    /// It is also cleared when a later comparison of checksums shows that the two states are equal again.
+    /// However, the checksums are reset at each log index that is a multiple of 65,536, and equal checksums
+    /// after a reset say nothing about an earlier difference. So a comparison can clear the value only up to
+    /// the first reset at or after [`Divergence::index`].
     pub diverged: Option<Divergence>,
     /// How many packets, snapshots and requests the node has refused or dropped since it started.
     pub refused: Refused,
-    /// How many messages and inputs the node's protocol has refused since it started. In a healthy
-    /// cluster, all of these counts stay zero.
+    /// How many messages and inputs the Raft core has refused since the node started. In a healthy cluster,
+    /// all of these counts stay zero.
     pub counters: Counters,
     /// The active version of the state machine (the version *in force*) at [`Status::applied`]: see
     /// [`crate::StateMachine::version`]. It is 0 while any member runs a program that does not support
@@ -70,8 +71,8 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "active version")]
     pub version: u32,
-    /// The version of the state machine that this node has. If it is greater than
-    /// [`Status::version`], the cluster puts it in force as soon as all members have it.
+    /// The state machine version that this node's program supports. If this version is greater than
+    /// [`Status::version`], it comes into force as soon as all members support it.
     #[serde(with = "crate::Since::<2>")]
     pub version_known: u32,
     /// If this node leads: the members that keep [`Status::version_known`] from being put in force.
@@ -79,12 +80,13 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     pub version_waits_for: Vec<NodeId>,
     /// If the node has lost entries: the last entry that its log had before the loss. The node cannot lead
-    /// until a leader has replaced the lost entries, which resets this field.
+    /// until a leader has replaced the lost entries. The field then becomes `None`.
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
     /// The members that have started from an old copy of their disk, as far as this node has noticed since
-    /// its own start. A leader notices its followers, and a follower only itself. Such a member neither votes
-    /// nor counts for a majority while its own status shows [`Status::lost`].
+    /// its own start. A leader can detect this for any of its followers. A follower can detect it only for
+    /// itself. Such a member neither votes nor counts for a majority while its own status shows
+    /// [`Status::lost`].
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "rolled back", alias = "amnesia")]
     pub forgetful: Vec<NodeId>,
@@ -100,9 +102,10 @@ pub struct Status {
     /// also `None` in a status that has come over the network.
     #[serde(skip)]
     pub waits_for: Option<String>,
-    /// The nodes that receive a snapshot, or that lag by more than two election timeouts and at least
-    /// a second. A leader lists its followers, except those that do not answer. A follower lists only
-    /// itself. The list is renewed about four times a second. Releases up to 0.1.1 send an empty list.
+    /// The nodes that are receiving a snapshot, or that lag behind. A node is listed as lagging if it is
+    /// behind by more than two election timeouts, and by at least a second. A leader lists its followers,
+    /// except those that do not answer. A follower lists only itself. The list is renewed about four times a
+    /// second. Releases up to 0.1.1 send an empty list.
     #[serde(default, with = "crate::Since::<3>")]
     #[doc(alias = "progress", alias = "lag")]
     pub catching_up: Vec<CatchUp>,
@@ -143,7 +146,7 @@ pub struct FollowerStatus {
     /// acknowledged entries of this leader.
     pub matched: LogIndex,
     /// The time since the member has last answered a heartbeat, or since the last beat of its host. `None` if
-    /// it has not answered this leader yet.
+    /// the member has not answered this leader yet.
     pub since_answer: Option<Duration>,
     /// Whether the member is in [`Status::silent`].
     pub is_silent: bool,
@@ -163,8 +166,9 @@ pub struct CatchUp {
     /// The size of that snapshot in bytes. `None` if no transfer is in progress, or if the size is not
     /// known.
     pub snapshot_bytes: Option<u64>,
-    /// Why the follower does not catch up although it answers, with a remedy, as a text for people.
-    /// `None` while it gains on the leader. Only a leader sets this field, and it also logs the text.
+    /// A human-readable text that says why the follower is not catching up although it answers, and what to
+    /// do about it. `None` while the follower is gaining on the leader. Only a leader sets this field, and it
+    /// also logs the text.
     pub stalled: Option<String>,
 }
 
@@ -172,9 +176,9 @@ pub struct CatchUp {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TlsStatus {
-    /// Whether the node also accepts connections without TLS, which have all rights.
+    /// Whether the node also accepts connections without TLS. Such connections have all rights.
     pub accepts_plain: bool,
-    /// The number of open connections without TLS that the node has accepted.
+    /// The number of incoming connections without TLS that are currently open.
     pub plain_connections: u64,
     /// When the node's certificate expires, in seconds since 1970.
     pub expires_at_seconds: u64,
@@ -190,11 +194,11 @@ pub struct TlsStatus {
 }
 
 impl Status {
-    /// Returns whether the cluster has removed this node, as far as the node's log shows. This is so if the
-    /// latest configuration has voters but lacks this incarnation of the node, and the node either hears no
-    /// leader or knows that its removal is committed.
+    /// Returns whether the cluster has removed this node, as far as the node's log shows. Two conditions must
+    /// hold. First, the latest configuration has voters, but lacks this incarnation of the node. Second, the
+    /// node either hears no leader, or knows that its removal is committed.
     ///
-    /// This is also true for a new node that has lost the leader before it has received the entry
+    /// The result is also `true` for a new node that has lost the leader before it has received the entry
     /// that adds it.
     #[must_use]
     pub fn is_removed(&self) -> bool {

@@ -251,7 +251,7 @@ impl StorageError {
     }
 }
 
-/// Returns the CRC32 of `salt`, in little-endian order, followed by `bytes`.
+/// Returns one CRC32 over the little-endian bytes of `salt` followed by `bytes`.
 pub(crate) fn salted_checksum(bytes: &[u8], salt: u64) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&salt.to_le_bytes());

@@ -21,9 +21,9 @@ use crate::{Cluster, ClusterId, Incarnation, JoinError, Runtime, StartError, Sta
 /// start. The wait is short, because most of the other nodes are not up yet and cannot answer.
 const RAN_BEFORE_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether a node has run before. Its directory does not show this: after the loss of a disk, it
-/// is as empty as at the first start. But the node may have voted before the loss, and a second vote
-/// in the same term could elect two leaders (Raft dissertation, §11.7.2).
+/// Whether a node has run before. The data directory does not show this: after the loss of a disk, the
+/// directory is as empty as at the first start. But the node may have voted before the loss, and a second
+/// vote in the same term could elect two leaders (Raft dissertation, §11.7.2).
 ///
 /// [`crate::ServeOptions::auto`] needs no `Begin`, because it asks the other nodes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -54,19 +54,19 @@ impl Begin {
     /// cluster. If `options.cluster` is `None`, the joining node asks the nodes in `cluster` for
     /// the id through `connector`, for up to ten seconds.
     ///
-    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node spends up to ten
-    /// seconds looking for a voter that has its entries, among the nodes that `connector` knows. If there is
-    /// one, the node removes the damaged data, and gets the entries from the leader after the start
-    /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start fails with
-    /// [`StorageError::Damaged`], and the directory is unchanged.
+    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node asks the nodes that
+    /// `connector` knows, for up to ten seconds, whether one of them is a voter that has the entries of the
+    /// damaged log. If there is such a voter, the node removes the damaged data, and gets the entries from
+    /// the leader after the start ([`crate::Status::lost`]). This usually causes an election. Without such a
+    /// voter, the start fails with [`StorageError::Damaged`], and the directory is unchanged.
     ///
     /// The start also fails if a majority of the nodes in `cluster` belong to a different cluster than the
     /// directory, or if the directory is a copy of a running node's directory ([`ServeError::Copied`]). The
     /// check for a copy dials the node's own address, so call this method before the node starts to listen.
     ///
-    /// If the files of a [`crate::Database`] are missing, the node rebuilds the database in the same way. This
-    /// method cannot detect a damaged database, because that needs the state machine. A start through
-    /// [`crate::ServeOptions`] does detect one.
+    /// If the files of a [`crate::Database`] are missing, the node rebuilds the database from the leader's
+    /// data, just as it repairs a damaged log. This method cannot detect a damaged database, because only the
+    /// state machine can verify one. A start through [`crate::ServeOptions`] does detect such damage.
     ///
     /// # Errors
     /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
@@ -112,7 +112,8 @@ impl Begin {
         Ok(storage)
     }
 
-    /// Returns the cluster of a node without data, and the configuration with which its log begins.
+    /// For a node that has no data yet, returns the id of its cluster and the configuration with which its
+    /// log begins.
     pub(super) async fn first_start(
         self,
         cluster: &Cluster,

@@ -59,8 +59,8 @@ impl ConnectOptions {
         }
     }
 
-    /// Restricts the client to the nodes of this cluster. Default: `None`, which means the cluster that most of
-    /// the listed addresses belong to.
+    /// Restricts the client to the nodes of this cluster. With the default, `None`, the client uses the
+    /// cluster that most of the listed addresses belong to.
     #[must_use]
     pub fn cluster_id(mut self, id: impl Into<Option<ClusterId>>) -> ConnectOptions {
         self.cluster = id.into();
@@ -97,7 +97,8 @@ impl ConnectOptions {
         self
     }
 
-    /// Lets your application dial the nodes, instead of the library's TCP.
+    /// Makes the client use connections that your application dials, instead of the library's own TCP
+    /// connections.
     #[must_use]
     pub fn streams(mut self, streams: Streams) -> ConnectOptions {
         self.streams = Some(streams);

@@ -16,8 +16,8 @@ use crate::{Cluster, Identity, ServeError, Storage};
 /// fails at once.
 pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// Fails if this incarnation already answers at the node's address, as recorded in the configuration in
-/// `storage`. Call this before the node starts to listen, or it would take itself for the original.
+/// Looks up the node's address in the stored configuration, and fails if the identity `own` already answers
+/// there. Call this before the node starts to listen, or it would take itself for the original.
 pub(super) async fn refuse_copy(
     own: Identity,
     storage: &dyn Storage,

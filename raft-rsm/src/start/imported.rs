@@ -19,9 +19,9 @@ use crate::storage::{FileStorage, FileStorageOptions, Inspection, StorageError};
 use crate::{ClusterId, Runtime, SnapshotView, Storage, block_on, versions};
 
 impl Inspection {
-    /// Writes a backup to `to` that contains only a snapshot of `view`, at state machine version `version`. The
-    /// data is first written to the directory `scratch`, which must not exist yet, and is left there as a
-    /// second copy.
+    /// Writes a backup into the directory `to`. The backup contains only a snapshot of `view`, with `version`
+    /// as the state machine version. The data is first written to the directory `scratch`, which must not
+    /// exist yet, and is left there as a second copy.
     ///
     /// # Errors
     /// One of the two directories is not empty, or cannot be written.
@@ -45,9 +45,9 @@ async fn create(view: &dyn SnapshotView, version: u32, dir: &Path) -> Result<(),
     let storage =
         FileStorage::create(options, members.clone(), Arc::new(StdFileSystem), runtime).await?;
 
-    // The log begins after the snapshot, as on a follower that has received one. So the leader must send the
-    // snapshot to each node that joins later. If the log began at index 1, such a node would build its state
-    // from the entries alone, and would lack the imported data.
+    // Each node that joins later must receive the snapshot. To force the leader to send it, the log begins
+    // after the snapshot. If the log began at index 1, a joining node would build its state from the entries
+    // alone, and would lack the imported data.
     let last = EntryId::new(Term(1), LogIndex(2));
     let meta = SnapshotMeta::new(last, members);
     let mut writer = storage.create_snapshot(meta.clone())?;

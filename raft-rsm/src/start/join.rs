@@ -112,8 +112,8 @@ pub(super) async fn wait_for_cluster(
     }
 }
 
-/// Returns the cluster that a majority of the nodes in `cluster` belong to. The node `own` is not asked, so it
-/// counts towards the total but never towards the majority.
+/// Returns the cluster id that more than half of the nodes in the list `cluster` report. The node `own` is
+/// not asked, but still counts as one of the listed nodes.
 pub(crate) async fn cluster_of_majority(
     connector: &dyn Connector,
     cluster: &Cluster,

@@ -56,7 +56,8 @@ impl Opened {
 }
 
 impl Start {
-    /// Returns as soon as the replica is running, or the start has to wait for other nodes or for disk space.
+    /// Returns as soon as the replica is running. Returns earlier if the start has to wait for other nodes or
+    /// for disk space.
     pub(super) async fn run<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
         let runtime = Arc::clone(&self.connections.runtime);
         let mut starting = Starting::new(self.options.clone(), &machine, &runtime)?;
@@ -85,8 +86,8 @@ impl Start {
         Ok(raft)
     }
 
-    /// Detects errors early that an automatic start would otherwise report only after waiting for its cluster.
-    /// `has_state` says whether the state machine has opened a database that already contains a state.
+    /// Checks for errors before an automatic start waits for its cluster, so that the wait does not delay
+    /// them. `has_state` says whether the state machine has opened a database that already contains a state.
     fn check_automatic<M: StateMachine>(
         &self,
         starting: &Starting<M>,

@@ -91,7 +91,8 @@ impl OwnStart<'_> {
         }
     }
 
-    /// Checks the data of a node that ran before. If its database is lost, begins to rebuild it.
+    /// Checks the data of a node that ran before. If the node's database is lost, begins to rebuild the
+    /// database.
     async fn restart<M: StateMachine>(
         &self,
         mut storage: OwnStorage,

@@ -1,10 +1,10 @@
-//! Opens the data directory of a node that restarts. If it is damaged, decides whether
-//! `storage/repair.rs` may repair it.
+//! Opens the data directory of a restarting node. If the directory is damaged, decides whether
+//! `storage/repair.rs` is allowed to repair it.
 //!
-//! A repair deletes the log after the damage. So it begins only when another voter has shown that it has
-//! these entries. Until then, the directory stays as it is. Suppose that the repair began at once, and that
-//! the other copies of a committed entry were lost too. The repair would then delete the last copy, which an
-//! operator could still have recovered.
+//! A repair deletes all log entries from the first damaged one on. So the repair begins only when another
+//! voter has shown that it has these entries. Until then, the directory stays as it is. Suppose that the
+//! repair began at once, and that the other copies of a committed entry were lost too. The repair would then
+//! delete the last copy, which an operator could still have recovered.
 
 use std::time::Duration;
 
@@ -39,9 +39,9 @@ pub(super) async fn open(
         Opened::Intact(storage) => return Ok(storage),
         Opened::Damaged(damage) => damage,
     };
-    // Treat at least entry 1 as lost, even if the log had no entries. Such a log still has a configuration,
-    // which the repair may remove. A node without a configuration votes only if it knows that it has lost an
-    // entry. So if no entry were marked as lost, this node would stop voting.
+    // The node must still be able to vote after the repair, which may remove its configuration. A node
+    // without a configuration votes only if it knows that it has lost an entry. So at least entry 1 is marked
+    // as lost, even if the log had only a configuration and no entries.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
     let own = damage.identity();
     let last = damage.last;
@@ -74,8 +74,8 @@ pub(crate) fn other_nodes(
     )
 }
 
-/// Waits for a voter that has the entries of the damaged log, whose last entry was `last`. The error is advice
-/// for the operator.
+/// Waits for a voter that has the entries of the damaged log, whose last entry was `last`. If no such voter
+/// answers in time, returns advice for the operator as the error.
 pub(crate) async fn await_source(
     others: &[NodeId],
     (own, last, damage): (Identity, EntryId, &StorageError),
@@ -123,9 +123,9 @@ async fn find_source(
 /// Returns whether the node with this status is a voter that can replace the log of `own`.
 ///
 /// The voter's durable log must be at least as up to date as `last`. A shorter log that ends in a later term
-/// suffices, because it has all committed entries of earlier terms (§5.4.3). The voter's configuration must
-/// also name the incarnation of `own`. Incarnations are random, so this shows that both nodes belong to the
-/// same cluster.
+/// suffices, because it has all committed entries of earlier terms (§5.4.3). Both nodes must also belong to
+/// the same cluster. That is proven if the voter's configuration contains the incarnation of `own`, because
+/// incarnations are random.
 fn is_source(status: &Status, own: Identity, last: EntryId) -> bool {
     let Status { id, incarnation, configuration, .. } = status;
     configuration.member(own.node).is_some_and(|member| member.incarnation == Some(own.incarnation))

@@ -203,9 +203,10 @@ impl ServeOptions {
         self
     }
 
-    /// Starts the replica. The replica is ready to serve clients when this method returns, unless the start
-    /// has to wait: for the other nodes of an [automatic](ServeOptions::auto) start, or for room on a full
-    /// disk. [`crate::Status::waits_for`] then says why, and [`Raft::stopped`] reports a later failure.
+    /// Starts the replica. Normally, the replica is ready to serve clients when this method returns. The
+    /// method returns earlier if an [automatic](ServeOptions::auto) start has to wait for the other nodes, or
+    /// if the disk is full. [`crate::Status::waits_for`] then says what the start is waiting for, and
+    /// [`Raft::stopped`] reports a later failure.
     ///
     /// If another process holds the directory or the port, the start waits for up to a second,
     /// because a killed process needs some time to release them.
@@ -248,9 +249,9 @@ impl std::fmt::Debug for ServeOptions {
 /// replica that [joins](Begin::Join) asks the other nodes in `cluster` for the id of their cluster.
 ///
 /// # Errors
-/// After an error, no part of the replica is running. For [`Begin::Anew`] and [`Begin::Join`], the
-/// failed call may have created the data directory. If this directory is complete, the next start
-/// needs [`Begin::Again`], and the error of a start with another variant says so.
+/// After an error, no part of the replica is running. For [`Begin::Anew`] and [`Begin::Join`], the failed
+/// call may have created the data directory. If this directory is complete, the next start needs
+/// [`Begin::Again`]. A start with another variant then fails with an error that explains this.
 pub async fn serve<M: StateMachine>(
     cluster: &Cluster,
     id: NodeId,

@@ -24,9 +24,9 @@
 //! succeeds even if they do not fit on the disk. Long records get no preallocation, because writing each byte
 //! twice would take longer than the journal commit.
 //!
-//! The two logs write zeroes under different conditions. A single node requires that four more records as
-//! long as the current one fit into the zeroes, and that its records are short on average. A host requires
-//! room for eight such records, and writes no zeroes when its disk is nearly full.
+//! The two logs write zeroes under different conditions. A single node writes them only if they could hold
+//! four more records of the current record's length, and if its records are short on average. A host writes
+//! them only if they could hold eight such records, and if its disk is not nearly full.
 //!
 //! # A start makes the last record durable, or removes it
 //!
@@ -158,9 +158,9 @@ pub(crate) fn create_dir(
     }
 }
 
-/// Replaces the whole contents of a temporary file, and syncs it. An append needs this during a repair, when
-/// it restores the last of the entries that the log had lost. `DataDir::finish_repair` must then update the
-/// `identity` file, which still says that entries are missing.
+/// Replaces the whole contents of a temporary file, and syncs it. `DataDir::finish_repair` uses this to
+/// update the `identity` file, which says during a repair that entries are missing. That update is a step of
+/// the append that brings back the last missing entry.
 ///
 /// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
 /// all bytes again, so it does not rely on any page of a failed attempt.

@@ -46,13 +46,13 @@ use crate::sync::OnDrop;
 pub(crate) type OpenSource = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
 
 impl Inspection {
-    /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns the contents of
+    /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns an `Inspection` of
     /// the copy. The node may be running. The copy is durable, and has all entries that were durable on the
     /// node when this call began. To see whether it is current, compare [`Inspection::last`] with the
     /// leader's commit index from before the call.
     ///
-    /// The copy lists its files with their lengths and checksums. On Unix, only its owner can read
-    /// it, unless all users can read `dir`.
+    /// The copy lists its files with their lengths and checksums. On Unix, all users can read the copy if all
+    /// users can read `dir`. Otherwise only the copy's owner can read it.
     ///
     /// The files of a [`crate::Database`] can be copied only while their node is stopped, and only
     /// [`Inspection::back_up_with`] detects damage in them. To back up such a node while it runs, make it

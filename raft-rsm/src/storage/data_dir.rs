@@ -68,8 +68,8 @@ const FORMAT_VERSION_REPAIR: u32 = 3;
 /// The newest format version. It is used for a backup with a file list, and for a directory whose node id was
 /// changed by a recovery.
 const FORMAT_VERSION: u32 = 4;
-/// The maximum number of former identities. Each disaster recovery adds one as a line to the `identity` file,
-/// which must fit into `IDENTITY_BYTES_MAX`.
+/// The maximum number of former identities (`Owner::former`). The limit keeps the `identity` file within
+/// `IDENTITY_BYTES_MAX`, because each disaster recovery adds a line with one former identity to that file.
 pub(super) const FORMER_MAX: usize = 32;
 /// The maximum length of the file `identity`, in bytes.
 const IDENTITY_BYTES_MAX: usize = 4096;
@@ -105,8 +105,8 @@ pub(crate) struct Owner {
     /// The identities that the directory had before its recoveries. Segments that were created before a
     /// recovery still have one of these identities in their headers.
     pub(crate) former: Vec<Identity>,
-    /// Whether a recovery has started and is not complete, or the directory is a backup. A node
-    /// cannot start from such a directory.
+    /// Whether a node is forbidden to start from the directory. This is set in a backup, and also while a
+    /// recovery has started but is not complete.
     pub(crate) is_unfinished: bool,
     /// Whether the directory is a backup that must have the file [`FILE_LIST`].
     pub(crate) has_file_list: bool,
@@ -253,7 +253,8 @@ impl DataDir {
         try_rename_durably(fs, &self.path, IDENTITY_TEMPORARY, IDENTITY)
     }
 
-    /// Changes the owner atomically. A crash leaves the old owner or the new one.
+    /// Atomically changes the `Owner` that is stored in the `identity` file. A crash leaves either the old
+    /// value or the new one.
     pub(super) fn change_owner(
         &mut self,
         fs: &dyn FileSystem,

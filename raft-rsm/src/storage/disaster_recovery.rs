@@ -69,10 +69,10 @@ impl Recovery {
         recovery.scan.damage.take().map_or(Ok(recovery), Err)
     }
 
-    /// Like [`Recovery::open`], but also accepts a damaged directory. The new cluster starts with
-    /// the newest intact snapshot, and with the log up to its first damage. All entries after
-    /// [`Recovery::last`] are lost, and [`Recovery::begin_cluster`] deletes them. A
-    /// [`crate::Database`] that holds the only copy of the state keeps the effects of those entries.
+    /// Like [`Recovery::open`], but also accepts a damaged directory. The new cluster starts with the newest
+    /// intact snapshot, and with the log up to its first damage. All entries after [`Recovery::last`] are
+    /// lost, and [`Recovery::begin_cluster`] deletes them. However, if the state is stored only in a
+    /// [`crate::Database`], any changes that those entries have made to the database remain.
     ///
     /// # Errors
     /// Those of [`Recovery::open`]. [`StorageError::Damaged`] means that no usable data is left.
@@ -95,12 +95,11 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        // A directory left by an interrupted recovery looks like a backup from an older release: it is marked
-        // as unfinished, and has no file list. It may also lack the sync marker, which `file_list::damage`
-        // reports as damage, so that result must be ignored for such a directory. `Owner::former`, the
-        // directory's former identities, tells the two cases apart, because a recovery always adds an
-        // identity to it. Without a file list, a directory therefore counts as a backup only if it has no
-        // former identity.
+        // The result of `file_list::damage` must be ignored after an interrupted recovery. Such a directory
+        // looks like a backup from an older release: it is marked as unfinished, and has no file list. But it
+        // may lack the sync marker, which would be reported as damage. A recovery always adds a former
+        // identity to `Owner::former`, and that tells the two cases apart: a directory without a file list
+        // counts as a backup only if it has no former identity.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
         let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {
@@ -191,10 +190,10 @@ impl Recovery {
     /// incarnation (a random number that identifies its data directory). All entries of the node
     /// count as committed.
     ///
-    /// [`crate::Context::index`] continues at the number of microseconds since 1970 ([`Runtime::wall_time`]).
-    /// This keeps the state machine from seeing an index that was already used by the lost nodes, or by a
-    /// cluster that was restored earlier. If the clock is not set, or that number is not above the current
-    /// index, the index jumps ahead by at least 2^32 instead.
+    /// The state machine must not see an index that was already used by the lost nodes, or by a cluster that
+    /// was restored earlier. So [`crate::Context::index`] jumps ahead to the number of microseconds since
+    /// 1970 ([`Runtime::wall_time`]). If the clock is not set, or that number is not above the current index,
+    /// the index jumps ahead by at least 2^32 instead.
     ///
     /// The other `members` become learners. Start them with empty data directories, and make them
     /// voters later. Usually, `members` contains only this node.
@@ -295,8 +294,8 @@ impl Recovery {
             reset: self.received().cloned(),
             // If the snapshot is a stub, the log is compacted up to the stub, so that new nodes receive the
             // state of the database instead of the old entries. The database may contain the effects of
-            // entries that this recovery, or an interrupted one, has cut off. A new node that applied the log
-            // from its start would lack these effects, and so get a different state.
+            // entries that were deleted from the log by this recovery, or by an interrupted one. A new node
+            // that applied the log from its start would lack these effects, and so get a different state.
             compact: self
                 .stub()
                 .filter(|_| self.received().is_none())

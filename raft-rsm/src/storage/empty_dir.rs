@@ -1,9 +1,10 @@
 //! The directory of a node that starts automatically and has no data yet.
 //!
-//! A cluster's first configuration records the incarnation that each node has announced. A node with another
-//! incarnation does not count as that voter. Suppose that a node generated a new incarnation after each
-//! crash. If two of three nodes crashed during the founding, the cluster would be left without a majority. So
-//! the node stores its incarnation in a hidden file before announcing it.
+//! The node stores its incarnation in a hidden file before it announces the incarnation to the other nodes,
+//! so that the incarnation survives a crash. A cluster's first configuration records the incarnation that
+//! each node has announced. A node with another incarnation does not count as that voter. Suppose that a node
+//! generated a new incarnation after each crash. If two of three nodes crashed during the founding, the
+//! cluster would be left without a majority.
 
 use std::io;
 use std::path::Path;

@@ -37,8 +37,8 @@ pub struct FileStorageOptions {
     pub node: NodeId,
     /// The size in bytes at which the log starts a new file. The default is 16 MiB. A compaction removes only
     /// whole files, and a node with enough room prepares the next file in advance. So the log may occupy up
-    /// to three more files than its entries need. A node also keeps a sixteenth of `segment_bytes`, at most 4
-    /// MiB, as a reserve for a full disk.
+    /// to three more files than its entries need. A node also keeps a reserve for a full disk, whose size is
+    /// a sixteenth of `segment_bytes`, but at most 4 MiB.
     pub segment_bytes: u64,
     /// The number of zero bytes by which the log extends its file ahead of time. The default is 256 KiB. This
     /// saves time, because a write that extends the file takes longer to sync. With 0, each write extends the
@@ -197,9 +197,9 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
     /// `incarnation` that it has announced.
     ///
-    /// Such a node also writes its first configuration as entry 1. Otherwise the configuration would never
-    /// appear in the log: it already records every incarnation, so a leader has no reason to append a new
-    /// one. A leader could then not resend the configuration to a node that has lost it in a repair.
+    /// Such a node also writes its first configuration as entry 1, so that a leader can resend it to a node
+    /// that loses it in a repair. Without this write, the configuration would never appear in the log: it
+    /// already records every incarnation, so a leader has no reason to append a new one.
     pub(crate) async fn create_as(
         env: &Env,
         incarnation: Option<Incarnation>,

@@ -247,8 +247,8 @@ impl FileSystem for StdFileSystem {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in wait_for_descriptor(dir, || fs::read_dir(dir))? {
-            // Storage creates only names that are valid UTF-8, so a lossy conversion of other names
-            // is enough.
+            // A lossy conversion is harmless, because all files that the storage creates have valid UTF-8
+            // names.
             names.push(entry?.file_name().to_string_lossy().into_owned());
         }
         names.sort_unstable();

@@ -19,7 +19,8 @@ pub(crate) trait SharedStorage: Sync {
     /// Returns whether the group has files of its own, which an operator could remove.
     fn has_files(&self) -> bool;
 
-    /// Returns a new, empty claim on the free disk space that all groups share (see `room.rs`).
+    /// Returns a new, empty `Claim`, through which the group reserves a part of the free disk space that all
+    /// groups share (see `room.rs`).
     fn claim(&self) -> Claim;
 
     /// Returns the folder in which the group's state machine keeps its database.

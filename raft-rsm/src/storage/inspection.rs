@@ -1,8 +1,8 @@
 //! Checks a data directory without taking its lock, so the node can keep running.
 //!
 //! This is possible because a running node only appends records, and removes whole files. A record that was
-//! read once therefore does not change. The log is read before the snapshot. In the other order, the node
-//! could take a new snapshot and compact its log between the two reads, and there would seem to be a gap
+//! read once therefore does not change. The log must be read before the snapshot. In the other order, the
+//! node could take a new snapshot and compact its log between the two reads, and there would seem to be a gap
 //! between the snapshot and the log.
 
 use std::path::{Path, PathBuf};
@@ -34,13 +34,13 @@ pub struct Inspection {
     pub segments: Vec<DataFile>,
     /// The newest intact snapshot.
     pub snapshot: Option<DataFile>,
-    /// The files of the state machine's [database](crate::Database), each with its length in bytes. Their
-    /// contents are verified only in a backup, which has checksums for them. Otherwise only the state machine
-    /// can verify them.
+    /// The files of the state machine's [database](crate::Database), each with its length in bytes. An
+    /// inspection verifies their contents only in a backup, because a backup has checksums for them. In a
+    /// node's data directory, only the state machine can verify them.
     pub database: Vec<(PathBuf, u64)>,
     /// The first damage. A torn record at the end of the log is not damage, except in a backup.
     pub damage: Option<StorageError>,
-    /// The last entry that the log had before it was damaged, if its repair is not complete.
+    /// The last entry that the log had before it was damaged. `None` unless a repair is in progress.
     pub lost: Option<EntryId>,
     /// Whether the directory is a backup that lists its files with their lengths and checksums. Without such
     /// a list, a truncated copy can look intact.

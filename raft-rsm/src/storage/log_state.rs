@@ -1,5 +1,5 @@
-//! The state of a log without its entries. All storages use [`LogState::apply`], so a [`Write`] has
-//! the same effect on each of them.
+//! A log's metadata: its whole state except the contents of the entries. All storages use
+//! [`LogState::apply`], so a [`Write`] has the same effect on each of them.
 
 use raft_core::{
     Configuration, EntryId, HardState, Incarnation, LogIndex, Payload, Restored, SnapshotMeta,

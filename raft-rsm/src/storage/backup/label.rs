@@ -1,5 +1,5 @@
-//! The backup label: a file that records which group a backup was taken from. It needs no checksum of its
-//! own, because the backup's file list contains one.
+//! The backup label: a file that records which group a backup was taken from. The label needs no checksum of
+//! its own, because the backup's file list has a checksum for every file.
 //!
 //! ```text
 //! cluster 6f1c02d49be37a55

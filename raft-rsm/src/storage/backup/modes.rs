@@ -95,9 +95,10 @@ impl FileSystem for PrivateFileSystem {
         builder.recursive(false).create(dir)
     }
 
-    /// Also restricts the mode of the backup's directory, which may have existed before. That happens here
-    /// because the lock file is the first file that a backup creates. By now the caller has checked that the
-    /// directory is unused, so this never changes the mode of a directory with unrelated data.
+    /// Takes the lock, and also restricts the mode of the backup's directory, in case the directory already
+    /// existed. The mode is set here because the lock file is the first file that a backup creates. By now
+    /// the caller has checked that the directory is unused, so this never changes the mode of a directory
+    /// with unrelated data.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         #[cfg(unix)]
         if let Ok(found) = fs::metadata(&self.to) {

@@ -26,8 +26,8 @@ const PLAUSIBLE_MICROS: Range<u64> = 1 << 50..1 << 53;
 
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// Returns the payload that makes the new cluster skip indexes. `at` is the log index of its entry. `skipped`
-/// is the result of [`so_far`].
+/// Returns the payload that makes the new cluster skip indexes. `at` is the log index of the entry that will
+/// hold the payload. `skipped` is how many indexes earlier recoveries have skipped, if known ([`so_far`]).
 pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime) -> Draft {
     let since_1970 = runtime.wall_time().duration_since(UNIX_EPOCH).ok();
     let micros = since_1970.and_then(|time| u64::try_from(time.as_micros()).ok());
@@ -44,8 +44,8 @@ pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime)
     }
     match skipped {
         // The entry stores either how many indexes to skip (`Skip::By`), or the index at which to continue
-        // (`Skip::To`). `Skip::By` is preferred, because release 0.1.1 cannot read `Skip::To`, but it can be
-        // computed only if `skipped` is known.
+        // (`Skip::To`). `Skip::By` is preferred, because release 0.1.1 cannot read `Skip::To`. But the count
+        // for `Skip::By` can be computed only if `skipped` is known.
         Some(_) => Draft::recovered(Skip::To(to).count(index)),
         None => Draft::recovered_to(to),
     }
