@@ -64,9 +64,8 @@ impl Configurations {
         member.is(id, incarnation) && (member.incarnation.is_some() || self.is_known())
     }
 
-    /// Whether the configuration at the start of the log names this node's current incarnation. If
-    /// so, this node also counts as the member with its id in later configurations that name no
-    /// incarnation.
+    /// Whether the configuration at the start of the log names this node's current incarnation. If so, a
+    /// later configuration that lists this node's id without an incarnation also refers to this node.
     pub(crate) fn is_known(&self) -> bool {
         self.known
     }
@@ -114,8 +113,8 @@ impl Configurations {
         after.checked_sub(1).map_or(&self.start, |last| &self.entries[last].1)
     }
 
-    /// Replaces all configurations by the one in a received snapshot, after
-    /// [`Configurations::complete`] has filled in what the snapshot's configuration lacks.
+    /// Replaces all configurations by the one in a received snapshot. First fills in that configuration's
+    /// missing parts: see [`Configurations::complete`].
     pub(crate) fn replace(&mut self, snapshot: &mut SnapshotMeta) {
         self.complete(snapshot);
         self.start = snapshot.configuration.clone();

@@ -150,8 +150,8 @@ impl Disk {
         }
     }
 
-    /// Replaces the id and the time of the outstanding write by fixed values, since the model
-    /// checker ignores them.
+    /// Replaces the id and the time of the outstanding write by fixed values, since they make no difference
+    /// in the model checker.
     #[cfg(feature = "model")]
     pub(crate) fn canonicalize(&mut self, now: Duration) {
         self.next_id = WriteId(1);

@@ -23,9 +23,9 @@ use crate::{
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Votes {
     answers: Vec<Answer>,
-    /// Voters that this node has immediately asked a second time, because they were asking for
-    /// pre-votes too. The node does so only once for each voter. Otherwise two nodes that refuse
-    /// each other's requests would send them without a pause.
+    /// Voters that asked for pre-votes during this node's own pre-vote. The node repeats its request to such
+    /// a voter immediately, but only once. Otherwise two nodes that refuse each other's requests would send
+    /// them without a pause.
     rivals: Vec<NodeId>,
     /// The voters that abstain because they run on an old copy of their disk: see `loss.rs`.
     abstaining: Vec<NodeId>,
@@ -103,9 +103,9 @@ impl Votes {
         self.abstaining.sort();
     }
 
-    /// Asks node `id` again, since that node may now grant the request that it refused before. On
-    /// the first call for a node, the next [`Node::drain`] sends the request. After later calls,
-    /// the request is sent together with the repeated requests to the other voters.
+    /// Asks node `id` again, since that node may now grant the request that it refused before. Only the first
+    /// call for `id` makes the next [`Node::drain`] send the request. After a later call, the request waits
+    /// until this node next repeats its requests to all voters that have not answered.
     fn ask_again(&mut self, id: NodeId) {
         self.answers.retain(|answer| answer.from.id != id || answer.granted);
         if !self.rivals.contains(&id) {
@@ -124,8 +124,7 @@ impl Node {
     /// leader, it does not count itself towards a majority of the new voters.
     pub(crate) fn is_electable(&self) -> bool {
         let votes = |configuration: &Configuration| self.configurations.has_vote_in(configuration);
-        // `since` includes the latest configuration too. `has_vote` comes first because it usually
-        // decides.
+        // `has_vote` is only a fast path for the usual case: `since` includes the latest configuration too.
         (self.configurations.has_vote() || self.configurations.since(self.commit).any(votes))
             && self.can_campaign()
     }
@@ -162,8 +161,8 @@ impl Node {
     /// an election with a probability of 1 / `LEARNER_ONE_IN`.
     pub(crate) const LEARNER_ONE_IN: u64 = 8;
 
-    /// Whether to start an election now that the election timer has expired. A learner starts one
-    /// only after some of its timeouts, chosen at random, so that a voter usually starts one first.
+    /// Whether to start an election now that the election timer has expired. A learner skips most of its
+    /// timeouts at random, so that a voter usually starts an election first.
     fn campaigns(&mut self) -> bool {
         self.is_electable()
             || (self.is_needed() && self.random.next().is_multiple_of(Node::LEARNER_ONE_IN))
@@ -458,10 +457,10 @@ impl Node {
         } else {
             let is_rival = self.vote == Some(self.own_vote()) && self.leader.is_none();
             if is_rival && last > self.log.last() && !self.configuration().is_voter(from.id) {
-                // The candidate has a more up-to-date log, and is no voter in this node's configuration. So
-                // it gets no vote requests from this node, and might always reach a new term too late, when
-                // this node has already voted for itself. To let the candidate start the next election first,
-                // this node waits longer than any election timeout.
+                // Wait longer than any election timeout, so that the candidate, whose log is more up-to-date,
+                // starts the next election first. The candidate is not a voter in this node's configuration,
+                // so no vote request tells it of this node's new terms. Without the wait, it might always
+                // reach a term after this node has already voted for itself in that term.
                 let wait = self.election_timeout.saturating_add(self.options.election_timeout);
                 self.election_deadline = self.now().saturating_add(wait);
             }
@@ -485,7 +484,7 @@ impl Node {
     fn has_joined(&self) -> bool {
         if self.lost().is_some() || self.vote_limits.replace_log(self.log.last()) {
             // This node lacks entries, perhaps including the configuration that admitted it. It may vote
-            // anyway, because the candidate counts the vote only if its own configuration accepts this
+            // anyway, because the vote counts only if the candidate's configuration accepts this node's
             // incarnation.
             return true;
         }

@@ -65,8 +65,8 @@ impl Entries {
         self.plain_bytes.map_or_else(|| self.iter().map(Entry::cost_bytes).sum(), NonZeroUsize::get)
     }
 
-    /// Whether the run is known to consist of commands of one term, without a gap. Most runs do, and
-    /// the node then needs to look only at their first entry.
+    /// Whether the run is known to contain only commands, all of one term and with consecutive indexes. Most
+    /// runs do, and the node then needs to look only at the run's first entry.
     pub(crate) fn is_plain(&self) -> bool {
         self.plain_bytes.is_some()
     }

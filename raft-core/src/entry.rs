@@ -98,8 +98,8 @@ impl EntryId {
 }
 
 impl Entry {
-    /// The fixed cost of an entry, in bytes. Limits in bytes count it in addition to the length of
-    /// the payload.
+    /// The fixed cost of an entry, in bytes. It is added to the payload's length when the entry is counted
+    /// against a byte limit.
     pub const OVERHEAD_BYTES: usize = 64;
 
     /// Creates an entry that carries a command.
@@ -108,8 +108,8 @@ impl Entry {
         Entry { id, payload: Payload::Command(command.into()) }
     }
 
-    /// Returns the size of the entry as all limits in bytes count it: the length of its payload
-    /// plus [`Entry::OVERHEAD_BYTES`].
+    /// Returns the entry's size for the purpose of all byte limits: the length of its payload plus
+    /// [`Entry::OVERHEAD_BYTES`].
     #[must_use]
     #[inline(always)]
     pub fn cost_bytes(&self) -> usize {

@@ -142,9 +142,9 @@ pub enum ChangeError {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeFailed {
-    /// A node did not catch up in time. The node is either a new voter, or a lagging voter without which
-    /// there would be no majority ([`crate::Node::change_membership_checked`]). The caller may ask for the
-    /// change again.
+    /// A node did not catch up in time. The node is a new voter, or a lagging voter that
+    /// [`crate::Node::change_membership_checked`] needs for a majority. The caller may ask for the change
+    /// again.
     ///
     /// A new voter stays a learner in `configuration`. The exception is a new incarnation that was to replace
     /// a voter with the same id: the leader removes the new incarnation, and the old one stays the voter.

@@ -56,9 +56,9 @@ impl Leader {
         self.peers.iter().find(|peer| peer.id == id)
     }
 
-    /// Returns the peer that has sent a response, if the response counts. A response does not count
-    /// if the sender is not a member, or if its incarnation differs from the member's. If the member's
-    /// incarnation is not known, the response must also pass `Progress::is_recent`.
+    /// Returns the peer that has sent a response, or `None` if the response must be ignored: its sender is
+    /// not a member, or is another incarnation of a member. If the member's incarnation is not known, the
+    /// response must also pass `Progress::is_recent`.
     fn responding_peer(
         &mut self,
         from: Sender,
@@ -169,9 +169,9 @@ impl Node {
         heard_at.unwrap_or(self.now())
     }
 
-    /// Returns the greatest value that a quorum has reached. This node counts with the value `own`,
-    /// and each other voter with the value that `of` returns for its progress. A voter counts with
-    /// `nothing` if the leader knows only another incarnation of it.
+    /// Returns the greatest value that a quorum has reached. This node counts with the value `own`, and each
+    /// other voter with the value that `of` returns for its progress. The value `nothing` is used for a voter
+    /// that is excluded (`loss.rs`), or whose `Progress` belongs to another incarnation.
     pub(crate) fn quorum_of<T: Ord + Copy>(
         &self,
         leader: &Leader,
@@ -225,8 +225,8 @@ impl Node {
                     ProgressState::Snapshot => false,
                 };
                 // A hint below `matched` can mean that the peer has forgotten entries, or only that the
-                // rejection was delayed. So the leader excludes the peer only if a heartbeat round has also
-                // shown that the peer has restarted.
+                // rejection was delayed. So the leader excludes the peer from quorums (`loss.rs`) only if a
+                // heartbeat response has also shown that the peer has restarted.
                 let lacks_acknowledged = hint.index < peer.matched;
                 if lacks_acknowledged && peer.trust == Trust::Restarted {
                     self.exclude(from.id, None);
@@ -373,7 +373,7 @@ impl Node {
         leader.peers.iter().find(|peer| peer.fetch.is_asked(id)).map(|peer| peer.next)
     }
 
-    /// Stores the entries that were read for a peer. `None` means that they are compacted.
+    /// Stores the entries that were read for a peer. `found` is `None` if the entries are compacted.
     pub(crate) fn fetched_for_peer(&mut self, id: FetchId, found: Option<Entries>) {
         let Some(leader) = self.leader_state() else { return };
         let Some(peer) = leader.peers.iter_mut().find(|peer| peer.fetch.is_asked(id)) else {
@@ -392,8 +392,8 @@ fn next_after_rejection(log: &Log, hint: EntryId) -> LogIndex {
     }
     let candidate = log.terms().last_at_most(hint.index, hint.term);
     if candidate == start && start.term > hint.term {
-        // The follower's log also differs at the last compacted entry, so the follower needs a
-        // snapshot. The leader sends one because the entry at the returned index is compacted.
+        // The follower's log also differs at the last compacted entry, so the follower needs a snapshot.
+        // Returning the index of a compacted entry makes the leader send one.
         return start.index;
     }
     candidate.index.next()
@@ -434,9 +434,9 @@ impl Replicator<'_> {
         self.heartbeat(peer, Some(notice::round_for(self.round, incarnation)));
     }
 
-    /// Sends a heartbeat ahead of bulk data, unless the current connection has already carried one. On a slow
-    /// link, later heartbeats wait behind the data. Meanwhile the peer's transport delivers the last
-    /// heartbeat to its node repeatedly, which prevents an election. So the transport must have received one.
+    /// Sends a heartbeat ahead of bulk data, unless the current connection has already carried one. This
+    /// prevents an election on a slow link, where later heartbeats wait behind the data: meanwhile the peer's
+    /// transport replays the last heartbeat to its node, which it can do only if it has received one.
     fn heartbeat_before_bulk_data(&mut self, peer: &mut Progress) {
         if !peer.has_heartbeat {
             self.heartbeat_of_round(peer);
@@ -456,8 +456,8 @@ impl Replicator<'_> {
         let mut sent = false;
         while peer.may_send(self.limits) {
             if peer.next <= start || peer.fetch.is_compacted() {
-                // An excluded peer (`loss.rs`) gets no snapshot. If the peer runs an earlier release, a
-                // snapshot would let it vote again before its readmission.
+                // A forgetful peer gets no snapshot before its readmission (`loss.rs`). If the peer runs an
+                // earlier release, a snapshot would let it vote again too early.
                 if !peer.is_excluded() {
                     self.heartbeat_before_bulk_data(peer);
                     peer.await_snapshot();

@@ -283,8 +283,8 @@ impl Log {
     }
 }
 
-/// The hash does not show how the tail is divided into runs, since the division has no effect on
-/// the protocol.
+/// The hash does not depend on how the tail is divided into runs, since the division has no effect on the
+/// protocol.
 #[cfg(feature = "model")]
 impl core::hash::Hash for Log {
     fn hash<H: core::hash::Hasher>(&self, state: &mut H) {

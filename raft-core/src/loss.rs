@@ -148,8 +148,8 @@ impl Node {
         self.abstains() && !self.follower.has_old_leader
     }
 
-    /// Checks whether this follower has forgotten entries. Its log matches the leader's at most up
-    /// to `matching`.
+    /// Checks whether this follower has forgotten entries, and abstains if so. `matching` is the highest
+    /// index at which this follower's log can still match the leader's.
     pub(crate) fn notice_own_loss(&mut self, matching: LogIndex) -> bool {
         self.follower.counted > matching && self.lacks_counted_entries()
     }
@@ -170,8 +170,8 @@ impl Node {
         has_forgotten
     }
 
-    /// Starts to abstain because of a message about `entry`. Returns `false` if the message is older
-    /// than this node's readmission.
+    /// Starts to abstain after a message has shown that this node has forgotten entries. Returns `false` if
+    /// the message is outdated: the `entry` that it names is not after the entry that readmitted this node.
     fn abstain_because_of(&mut self, entry: EntryId) -> bool {
         match self.memory {
             Memory::Readmitted(readmitted) if entry <= readmitted => return false,
@@ -270,8 +270,8 @@ impl Node {
     }
 
     /// Readmits each excluded peer whose empty entry is committed. If the remaining voters are too few for a
-    /// commit, it is enough that all of them have the entry. Repeats the loss notice to the peers that stay
-    /// excluded, because they may have restarted.
+    /// commit, it is enough that all of them have the entry. Repeats `Notice::Excluded` to the peers that
+    /// stay excluded, because a restart would make them forget their exclusion.
     pub(crate) fn readmit(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if !leader.peers.iter().any(Progress::is_excluded) {

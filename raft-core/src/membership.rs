@@ -48,15 +48,15 @@ pub(crate) struct Change {
     check: Check,
     /// The nodes that this change has added as learners, and that were no members before.
     added: Vec<NodeId>,
-    /// The learners whose incarnation or address this change has replaced, as they were before.
+    /// The previous `Member` values of the learners whose incarnation or address this change has replaced.
     replaced: Vec<Member>,
 }
 
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 enum Phase {
-    /// Waits until the configuration in force and an entry of the leader's own term are committed
-    /// (§6, diss. §4.1).
+    /// Waits for two commits: that of the configuration in force, and that of an entry of the leader's own
+    /// term (§6, diss. §4.1).
     Waiting,
     /// Waits for a response from each voter whose incarnation is named in the requested
     /// configuration, but not in the current one. The response shows whether the voter already has
@@ -116,10 +116,10 @@ impl Node {
     /// the outcome. New voters first catch up as learners, within [`crate::Options::catch_up_max`].
     /// A leader that is not a voter in `target` steps down when the change is committed.
     ///
-    /// If `target` names no incarnation or no address for a current member, the member keeps its current
-    /// incarnation or address. If `target` names the incarnation of a voter, and the current configuration
-    /// does not, the leader first waits for a response of this voter. The response shows whether the voter
-    /// has that incarnation already, or is to be replaced by it.
+    /// A current member keeps its incarnation if `target` names none for it. The same holds for its address.
+    /// If `target` names the incarnation of a voter, and the current configuration does not, the leader first
+    /// waits for a response of this voter. The response shows whether the voter has that incarnation already,
+    /// or is to be replaced by it.
     ///
     /// The leader does not check that the voters of `target` are up. If a majority of them is down, the
     /// cluster stops until they return. [`Node::change_membership_checked`] refuses such a change.
@@ -235,10 +235,10 @@ impl Node {
         }
     }
 
-    /// Returns a learner whose time to catch up has run out before the configuration that added it is
-    /// committed. The change must then end without waiting for this commit, which might never come. Suppose
-    /// that the learner is to replace a voter with the same id. While the learner is a member, the leader
-    /// ignores that voter's responses, and the other voters may be too few for a commit.
+    /// Returns a learner that has missed its catch-up deadline while the configuration that added the learner
+    /// is still uncommitted. The change must then end without waiting for the commit, which might never come.
+    /// Suppose that the learner is to replace a voter with the same id. While the learner is a member, the
+    /// leader ignores that voter's responses, and the other voters may be too few for a commit.
     fn catches_up_too_late(&self) -> Option<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         match &leader.change.as_ref()?.phase {
@@ -395,9 +395,9 @@ impl Node {
     /// Returns a voter that must respond before the change can go on. `target` names the
     /// incarnation of this voter, but the configuration in force does not.
     ///
-    /// Without a response, the leader cannot tell whether the voter already has that incarnation,
-    /// or is to be replaced. If the leader wrongly assumed the first, a node that has lost its disk
-    /// could vote. If it wrongly assumed the second, the votes of an intact voter would not count.
+    /// Without a response, the leader cannot tell whether the voter already has that incarnation, or is to be
+    /// replaced. If the leader wrongly kept the voter, a node that has lost its disk could vote. If it
+    /// wrongly replaced the voter, the votes of an intact node would not count.
     fn not_heard(&self, target: &Configuration) -> Option<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let is_clear = |voter: &Member| {
@@ -437,9 +437,9 @@ impl Node {
         is_news.then(|| configuration.with_incarnations(|id| self.heard_incarnation(id)))
     }
 
-    /// Whether the leader may accept the sender of a message as the member with its id. This
-    /// matters only if the configuration names no incarnation for that member. For a voter, the
-    /// message must then have `is_meant` set. For a learner, the leader accepts any incarnation.
+    /// Whether the leader may treat `sender` as the member that has the same id. This matters only if the
+    /// configuration names no incarnation for that member. For a voter, the sender must then declare itself a
+    /// recognized member (`Envelope::is_meant`). For a learner, the leader accepts any incarnation.
     pub(crate) fn may_be_member(&self, sender: Sender) -> bool {
         sender.is_meant || !self.configuration().has_unnamed_voter(sender.id)
     }
@@ -453,8 +453,8 @@ impl Node {
         leader.progress(id).is_some_and(|peer| peer.incarnation.is_none())
     }
 
-    /// Returns the only incarnation of node `id` whose responses this leader accepts, if there is
-    /// one yet.
+    /// Returns the incarnation of node `id` whose responses this leader accepts. `None` if the leader has not
+    /// learned that incarnation yet.
     fn heard_incarnation(&self, id: NodeId) -> Option<Incarnation> {
         let RoleState::Leader(leader) = &self.role else { return None };
         match id == self.options.id {

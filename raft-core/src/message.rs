@@ -68,7 +68,7 @@ pub enum Message {
     AppendEntries {
         /// The entry before the first of `entries`.
         previous: EntryId,
-        /// The entries, without a gap. An empty message only asks for a response.
+        /// The entries, without a gap. A message without entries only asks for a response.
         entries: Entries,
         /// The leader's commit index.
         commit: LogIndex,

@@ -20,7 +20,8 @@
 //! - *The measured round trips*, which decide when rounds for reads overlap. Here a waiting read
 //!   gets an overlapping round when the checker lets the leader's time pass.
 //!
-//! Other state of reads, leases and requested transfers has no canonical form. It is hashed as it is.
+//! The remaining state of reads, leases and requested leadership transfers has no canonical form. It is
+//! hashed as it is.
 
 use core::hash::{Hash, Hasher};
 use core::time::Duration;
@@ -38,9 +39,9 @@ const NOW: Duration = Duration::from_secs(3600);
 const CAMPAIGNS: u64 = 6;
 
 impl Node {
-    /// Replaces state that has no effect by fixed values (see the documentation of this module), so
-    /// that nodes can be compared by their hashes. If `disks_forget` is false, the state that
-    /// detects an old copy of a disk is replaced too.
+    /// Replaces state that has no effect by fixed values (see the documentation of this module), so that
+    /// nodes can be compared by their hashes. `disks_forget` tells whether the checker may restart a node
+    /// from an old copy of its disk. If not, the state that detects such a copy is replaced too.
     #[doc(hidden)]
     pub fn canonicalize(&mut self, disks_forget: bool) {
         let silence = self.options.election_timeout;

@@ -135,8 +135,9 @@ pub(crate) struct Follower {
     pub(crate) verified: LogIndex,
     /// The greatest index that this node has acknowledged to the current leader.
     pub(crate) claimed: LogIndex,
-    /// The greatest commit index in a heartbeat round of the current leader. The leader caps that index at
-    /// this node's match index, so this node has acknowledged the entries up to it, perhaps before a restart.
+    /// An index up to which this node has acknowledged entries, perhaps before a restart. It is the greatest
+    /// commit index in the current leader's heartbeat rounds, which the leader caps at this node's match
+    /// index.
     pub(crate) counted: LogIndex,
     /// The follower must send an acknowledgement once all entries up to this index are durable,
     /// even if it acknowledged them before.
@@ -224,20 +225,20 @@ impl Node {
             self.applying.restore = Some(meta);
             return;
         }
-        // The node crashed when a received snapshot was durable, but the write that resets the log
-        // was not (§7).
+        // The node crashed after storing a received snapshot, but before the reset of its log was durable
+        // (§7).
         self.replace_log(meta);
     }
 
-    /// Sets whether the driver's clock, which [`Input::Tick`] shows to the node, also runs while
-    /// the machine is suspended. Default: `false`.
+    /// Sets whether the clock that the driver uses for [`Input::Tick`] also runs while the machine is
+    /// suspended. Default: `false`.
     ///
     /// Only leases depend on this ([`Options::lease`]). If the clock may stand still during a
     /// suspension, a lease could outlast the election of another leader. So the node then gives up
     /// its lease at each tick, and [`Node::read_by_lease`] rarely returns an index.
     ///
-    /// On Linux, `CLOCK_BOOTTIME` also runs during a suspension, and `CLOCK_MONOTONIC`, which
-    /// `std::time::Instant` shows, does not.
+    /// On Linux, `CLOCK_BOOTTIME` runs during a suspension. `std::time::Instant` uses `CLOCK_MONOTONIC`,
+    /// which does not.
     pub fn set_clock_counts_suspension(&mut self, counts: bool) {
         self.clock_counts_suspension = counts;
     }

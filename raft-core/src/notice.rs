@@ -2,7 +2,7 @@
 //!
 //! [`Message`] cannot get new variants, because earlier releases could not decode them. So a loss notice is
 //! encoded as a `ReadIndex` or `ReadIndexResponse` with a reserved context. The ids of real reads start below
-//! 2^63. A node of an earlier release ignores such a response, and treats such a request as a read.
+//! 2^63. A node of an earlier release ignores such a response. It treats such a request as an ordinary read.
 
 use crate::random::Random;
 use crate::{Incarnation, LogIndex, Message, ReadOutcome};
@@ -17,9 +17,9 @@ const EXCLUDED: u64 = 0b111 << 61;
 /// releases, round numbers start below 2^63.
 const ROUND_WITH_NOTICES: u64 = 1 << 63;
 
-/// If the leader understands loss notices, these bits of a heartbeat's round are a hash of the receiver's
-/// incarnation. The heartbeat may reach another incarnation of the node, which must not conclude that it has
-/// forgotten entries.
+/// If the leader understands loss notices, these bits of a heartbeat's round number are a hash of the
+/// receiver's incarnation. Without the hash, another incarnation of the node could take the heartbeat's
+/// commit index as proof that it has forgotten entries.
 const RECEIVER: u64 = 0xffff << 47;
 
 /// Returns the number of a new leader's first heartbeat round.

@@ -9,8 +9,8 @@ use crate::{NodeId, RestoreError};
 pub struct Options {
     /// This node's id.
     pub id: NodeId,
-    /// The shortest time without a leader after which a follower starts an election. Default: 500
-    /// ms.
+    /// The minimum time that a follower waits without hearing from a leader before it starts an election.
+    /// Default: 500 ms.
     ///
     /// Each node draws its timeout at random from one to two times this value (§5.2). With
     /// [`Options::check_quorum`], a leader that has not heard a quorum for this time steps down.
@@ -22,8 +22,8 @@ pub struct Options {
     /// and starts an election (diss. §9.6). Default: on. Without these pre-votes, a node that was
     /// cut off deposes the leader when it comes back.
     pub pre_vote: bool,
-    /// CheckQuorum: whether a leader that hears no quorum steps down, and whether a node that hears
-    /// a leader ignores vote requests (diss. §6.2, §4.2.3). Default: on.
+    /// Enables the two rules of CheckQuorum. A leader that hears no quorum steps down (diss. §6.2). A node
+    /// that hears a leader ignores vote requests (diss. §4.2.3). Default: on.
     pub check_quorum: bool,
     /// How long a leader waits for one write to become durable before it steps down. Default: 5 s.
     /// It must not be shorter than `election_timeout`.
@@ -52,10 +52,10 @@ pub struct Options {
     /// The node draws its election timeouts from the seed alone. So use a different seed for each
     /// node.
     ///
-    /// The first ids of its reads and heartbeat rounds depend on the seed and on the times of all
-    /// ticks so far. By these ids, a restarted node recognizes late responses to its previous run.
-    /// If a node can get exactly the same ticks after a restart, for example from a clock with a
-    /// low resolution that starts at zero, use a different seed for each start too.
+    /// The first ids of its reads and heartbeat rounds depend on the seed and on the times of all ticks so
+    /// far. A restarted node needs different ids, so that it can recognize late responses to messages from
+    /// before the restart. If a node can get exactly the same ticks after a restart, for example from a clock
+    /// with a low resolution that starts at zero, use a different seed for each start too.
     pub seed: u64,
     /// The limits of all queues and buffers.
     pub limits: Limits,

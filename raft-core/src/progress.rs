@@ -40,7 +40,7 @@ pub(crate) struct Progress {
     inflight_bytes: usize,
     /// Limits `inflight_bytes` and the size of messages to the speed of the link.
     pub(crate) window: SendWindow,
-    /// The last entry of the AppendEntries whose acknowledgement is being timed for `window`.
+    /// The AppendEntries whose round trip is being measured for `window`, identified by its last entry.
     timed: Option<(LogIndex, Departure)>,
     /// Whether the current connection has carried a heartbeat round of this leader.
     pub(crate) has_heartbeat: bool,
@@ -52,8 +52,8 @@ pub(crate) struct Progress {
     pub(crate) answered: Option<u64>,
     /// The greatest commit index that the leader has sent to the peer.
     pub(crate) commit_sent: LogIndex,
-    /// One unanswered heartbeat. To detect lost messages, the leader compares the values recorded here with
-    /// the peer's answer to this heartbeat or a later one.
+    /// The state recorded when a still unanswered heartbeat was sent. To detect lost messages, the leader
+    /// compares this state with the peer's answer to that heartbeat or a later one.
     ///
     /// A later heartbeat does not replace this value until the comparison is made. Otherwise there
     /// would never be a comparison if responses always take longer than the heartbeat interval.
@@ -204,10 +204,9 @@ impl Progress {
         }
     }
 
-    /// Whether the peer has provably sent this response after it became a member. An older response
-    /// may come from a disk that the node has since lost: the node was a member, was removed, and
-    /// was added again. The leader must not accept the incarnation of that disk, because it would
-    /// then ignore the new one.
+    /// Whether the peer has provably sent this response after it became a member. Suppose that a node was
+    /// removed, lost its disk, and was added again. An older response then carries the lost disk's
+    /// incarnation. If the leader accepted that incarnation, it would ignore the node's new one.
     pub(crate) fn is_recent(&self, answered: Answered) -> bool {
         let (index, round) = self.first;
         match answered {
@@ -292,9 +291,9 @@ impl Progress {
         }
     }
 
-    /// Starts to measure the time until the latest AppendEntries is acknowledged. Does so only if the result
-    /// could raise the send window, or if the message is a probe, which shows the round trip of a new
-    /// connection.
+    /// Starts to measure the time until the latest AppendEntries is acknowledged. A probe is timed to learn
+    /// the round trip of a new connection. Any other message is timed only if the result could raise the send
+    /// window.
     pub(crate) fn time_latest(&mut self, now: Duration) {
         let (last, inflight_bytes) = match self.state {
             ProgressState::Probe { sent: Some((_, last, bytes)) } => (last, bytes),
@@ -490,8 +489,8 @@ impl Progress {
             self.trust = Trust::Restarted;
         }
         if forgot && self.state != ProgressState::Snapshot {
-            // The peer has restarted, and no longer knows that its entries match the leader's, so it cannot
-            // commit them. The leader sends an empty AppendEntries, whose consistency check shows the match.
+            // The peer has restarted, and cannot commit its entries until it knows again that they match the
+            // leader's. So the leader sends an empty AppendEntries, whose consistency check proves the match.
             // A rejection of that message means that the peer has lost the end of its log.
             if self.state == ProgressState::Replicate && self.inflight.is_empty() {
                 self.probe(self.next);

@@ -28,7 +28,7 @@ use crate::{
 /// next one. The election timeout only has to be longer than one round trip.
 const TIMEOUTS_OF_A_READ: u32 = 3;
 
-/// With this many unanswered rounds, further reads wait for the answers or for a periodic round.
+/// With this many rounds unanswered, new reads wait for the answers or for the next periodic heartbeat.
 const OVERLAPPING_ROUNDS_MAX: usize = 2 * ROUNDS_PER_TRIP as usize;
 
 /// The reads that a leader has not confirmed yet.
@@ -81,8 +81,8 @@ impl LeaderReads {
         self.len == 0
     }
 
-    /// Replaces the times by fixed values. Each round can then be overlapped at the next tick, so the
-    /// model checker decides whether this happens.
+    /// Replaces the times by fixed values. An overlapping round may then start at the next tick, so the model
+    /// checker, which controls the ticks, decides whether rounds overlap.
     #[cfg(feature = "model")]
     pub(crate) fn canonicalize(&mut self, now: Duration) {
         self.confirming.iter_mut().for_each(|confirming| confirming.started_at = now);
@@ -97,7 +97,7 @@ impl LeaderReads {
             && (self.confirming.is_empty() || self.overlap_at.is_some_and(|at| at <= now))
     }
 
-    /// Returns when the waiting reads get an overlapping round, unless an answer comes first.
+    /// Returns when a round for the waiting reads will start if the earlier rounds are still unanswered.
     pub(crate) fn next_round_at(&self) -> Option<Duration> {
         if self.waiting.is_empty() { None } else { self.overlap_at }
     }
@@ -147,8 +147,7 @@ pub(crate) struct LeaseHeld {
     /// first. Empty if leases are off.
     rounds: VecDeque<(u64, Duration)>,
     until: Duration,
-    /// Whether there is no lease for the rest of the term, because this leader told another node to
-    /// campaign.
+    /// Set once this leader has told another node to campaign. It then has no lease for the rest of its term.
     pub(crate) is_over: bool,
 }
 

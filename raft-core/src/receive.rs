@@ -17,7 +17,7 @@ impl Node {
             return;
         }
         if term == Term(u64::MAX) || incarnation == Incarnation::NOBODY {
-            // With the greatest term, no further election would be possible. The incarnation is
+            // After the term `u64::MAX`, no further election would be possible. `Incarnation::NOBODY` is
             // reserved, and no node may use it.
             self.counters.malformed += 1;
             return;
@@ -28,10 +28,10 @@ impl Node {
             self.receive_pre_vote(from, campaign, last);
             return;
         }
-        // A node that hears a leader ignores vote requests of later terms, since they could depose
-        // the leader. With leases, it also ignores those of its current term: it has promised its
-        // leader to vote for no other node for an election timeout, and this promise still holds
-        // after the node has entered a later term.
+        // A node that hears a leader ignores vote requests of later terms, since they could depose the
+        // leader. With leases, it also ignores those of its current term. The node may have entered this term
+        // just after promising the previous leader not to vote for an election timeout, and that promise
+        // still holds.
         let may_disrupt = term > self.term || self.options.lease.is_some();
         if matches!(message, Message::RequestVote { transfer: false, .. })
             && may_disrupt

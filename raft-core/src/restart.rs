@@ -25,8 +25,8 @@ impl VoteLimits {
         last >= self.last && last.index >= self.index
     }
 
-    /// Whether a log that ends with `last` is below a trusted limit (`Node::trust_vote_limit`). A node with
-    /// such a log judges candidates by the limit, which stands in for its missing entries.
+    /// Whether this node's log, which ends with `last`, is below a trusted limit (`Node::trust_vote_limit`).
+    /// The node then compares the candidates' logs with the limit, because its own log lacks entries.
     pub(crate) fn replace_log(&self, last: EntryId) -> bool {
         self.is_trusted && !self.allow_log(last)
     }
@@ -37,9 +37,9 @@ impl VoteLimits {
 }
 
 impl Node {
-    /// Lets the node vote only for logs that are at least as up-to-date as `last`, and that reach
-    /// `index`. The node starts no election while its own log is below these limits. Each call
-    /// replaces the limits of the previous one.
+    /// Lets the node vote only for candidates whose logs are at least as up-to-date as `last`, and reach
+    /// `index`. The node starts no election while its own log is below these limits. Each call replaces the
+    /// limits of the previous one.
     ///
     /// A committed entry is always a valid limit, because each future leader has it (§5.4.3). A
     /// limit at an uncommitted entry can prevent all elections until the driver lowers the limit.

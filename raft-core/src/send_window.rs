@@ -7,8 +7,8 @@ const KIB: usize = 1024;
 /// The window of a new connection, in bytes. TCP starts with about as much.
 const INITIAL_BYTES: usize = 16 * KIB;
 
-/// The smallest size at which messages are split, in bytes. Shorter messages would spend too much
-/// of a slow link on their headers.
+/// The lower bound on the size limit for one message, in bytes. Shorter messages would spend too much of a
+/// slow link on their headers.
 const MESSAGE_BYTES_MIN: usize = 4 * KIB;
 
 /// The smallest window, in bytes. It holds two messages, so that the second can be in transit while the first
@@ -25,10 +25,10 @@ const GROWTH_MAX: usize = 4;
 
 /// The send window for one link: the bytes that the link delivers within a target latency.
 ///
-/// Entries, snapshots and heartbeats share one connection to a peer. A heartbeat waits until all
-/// earlier data has passed, so a fixed window is either too large for a slow link, or too small for a fast
-/// link with a long round trip. This window adapts to the link. If an answer to `n` bytes takes the time `t`,
-/// the link delivers `n * target / t` bytes within the target.
+/// Entries, snapshots and heartbeats share one connection to a peer. A heartbeat waits until all earlier data
+/// has passed, so a fixed window is either too large for a slow link, or too small for a fast link with a
+/// long round trip. This window adapts to the link. If `n` bytes are acknowledged after the time `t`, the
+/// link delivers `n * target / t` bytes within the target.
 ///
 /// The target is the round trip plus half an election timeout. Before the round trip has been measured, the
 /// target is a whole election timeout.
@@ -75,7 +75,7 @@ impl SendWindow {
         (self.bytes / MESSAGES).max(MESSAGE_BYTES_MIN)
     }
 
-    /// Returns whether a quick answer to `inflight_bytes` would raise the window.
+    /// Returns whether `inflight_bytes` is large enough that a quick answer would raise the window.
     pub(crate) fn can_grow(&self, inflight_bytes: usize) -> bool {
         inflight_bytes > self.bytes / GROWTH_MAX
     }

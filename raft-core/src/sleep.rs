@@ -39,9 +39,9 @@ use crate::progress::{Progress, ProgressState};
 use crate::quorum::Tally;
 use crate::{LogIndex, Member, Node, NodeId, Term};
 
-/// A leader that is awake accepts the beats of a follower's host in place of the follower's responses, but
-/// only for this many election timeouts. So an overloaded host causes no elections, but the leader still
-/// notices a replica that never responds.
+/// For how many election timeouts an awake leader accepts a host's beats in place of responses from the
+/// follower on that host. The beats keep an overloaded host from causing elections. The limit lets the leader
+/// still notice a follower that never responds.
 const GRACE_TIMEOUTS: u32 = 8;
 
 /// A leader delays a heartbeat or a commit notice by at most this many election timeouts.
@@ -130,8 +130,8 @@ struct Peer {
     /// Whether the peer, since its latest promise, has answered a heartbeat whose commit index was current at
     /// the time.
     was_up_to_date: bool,
-    /// When the peer last responded to this leader, or when the leader last slept or was throttled, and so
-    /// expected no response. [`GRACE_TIMEOUTS`] counts from this time.
+    /// The time from which [`GRACE_TIMEOUTS`] counts: the peer's last response to this leader. It is also
+    /// reset after the leader has slept or was throttled, because no response was expected meanwhile.
     answered_at: Duration,
 }
 
@@ -183,8 +183,8 @@ impl Sleeper {
     }
 
     /// Stops the timers of a node that is awake. They stay stopped until the next driver round. Returns
-    /// whether the timers were stopped: a leader keeps its timers during a read or a transfer, and if it may
-    /// have to step down because it lacks a quorum of promises. Call this after [`Sleeper::end_round`].
+    /// `false` if a leader must keep its timers: it has a read or a transfer in progress, or it lacks a
+    /// quorum of promises and so may have to step down. Call this after [`Sleeper::end_round`].
     pub fn throttle(&mut self, node: &Node) -> bool {
         let needs_timers = |leader: &Leader| {
             leader.transfer.is_some()
@@ -403,8 +403,8 @@ impl Sleeper {
     }
 
     /// Delays a leader's next heartbeat until one of the followers in contact has not responded for the time
-    /// `wait`. It does so only while all these followers have promised and are in the state of steady
-    /// replication, and no read, transfer or change of members is in progress. Call this after
+    /// `wait`. All these followers must have promised, and be in `ProgressState::Replicate`. There is no
+    /// delay during a read, a leadership transfer or a membership change. Call this after
     /// [`Sleeper::end_round`].
     pub fn delay_heartbeat(&self, node: &mut Node, wait: Duration) {
         let wait = wait.min(Sleeper::delay_max(node));
@@ -431,10 +431,9 @@ impl Sleeper {
         }
     }
 
-    /// Lets a leader with a quorum of promises wait for the responses to its last heartbeat before it sends
-    /// the next one, for at most half an election timeout. Otherwise the leader would keep adding heartbeats
-    /// to the queues of a slow host, and delay the responses even more. Call this after
-    /// [`Sleeper::delay_heartbeat`].
+    /// Delays a leader's next heartbeat until the previous one is answered or half an election timeout old.
+    /// Without this delay, heartbeats would pile up in a slow host's queues, and hold up the responses even
+    /// more. Only a leader with a quorum of promises waits. Call this after [`Sleeper::delay_heartbeat`].
     pub fn await_responses(&mut self, node: &mut Node) {
         let RoleState::Leader(leader) = &node.role else { return };
         self.latest_round.take_if(|(round, _)| *round != leader.round);
@@ -538,10 +537,10 @@ impl Sleeper {
             || leader.transfer.is_some()
             || !leader.reads.is_empty();
         let is_in_contact = |it: &&Progress| self.is_in_contact(it);
-        // A peer may stay `Trust::Restarted` until the next entry, which an idle group may never get. So that
-        // state must not keep the leader awake. This is safe: the loop below requires a heartbeat response
-        // that follows the peer's promise, and such a response counts only if the peer still has the whole
-        // log.
+        // `Trust::Restarted` must not keep the leader awake, because a peer may stay in that state until the
+        // next entry, which an idle group may never get. This is safe: the loop below requires a heartbeat
+        // response that follows the peer's promise, and such a response counts only if the peer still has the
+        // whole log.
         let has_all = |it: &Progress| {
             let is_trusted = matches!(it.trust, Trust::Intact | Trust::Restarted);
             self.has_promise_of(it.id) && it.matched == last && is_trusted

@@ -35,9 +35,9 @@ impl Node {
     /// Starts to transfer leadership to `to`, or to the voter with the longest log if `to` is
     /// `None`. Returns the id of the target.
     ///
-    /// During the transfer ([`Node::transferring`]) this node refuses proposals. If no other node
-    /// has become leader after an election timeout, or if the target ceases to be a voter, this node stays
-    /// the leader and accepts proposals again.
+    /// During the transfer ([`Node::transferring`]) this node refuses proposals. It gives up the transfer
+    /// after an election timeout, or if the target ceases to be a voter. This node then stays the leader and
+    /// accepts proposals again.
     ///
     /// # Errors
     /// Returns an error if no transfer was started.

@@ -28,8 +28,9 @@ use crate::labels::{catch_up_of, refused, role};
 const READINGS_MAX: usize = 10;
 
 impl Page {
-    /// Creates the page of the cluster of `raft`, and starts a task that samples the replica until it
-    /// stops. `client` asks the other members for their status while the page is open in a browser.
+    /// Creates the page for the cluster that `raft` belongs to, and starts a task that samples `raft` until
+    /// that node stops. While the page is open in a browser, `client` asks the other members for their
+    /// status.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.

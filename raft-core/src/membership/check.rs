@@ -98,7 +98,7 @@ impl Node {
         }
     }
 
-    /// Ends the current change of membership, and restores the learners as they were before it.
+    /// Ends the current change of membership, and undoes its changes to the learners.
     /// [`crate::Effects::change`] gets no outcome of this change.
     ///
     /// Returns `false`, and does nothing, if there is no change, if the new voters are in the log
@@ -128,8 +128,7 @@ impl Node {
         let next = change.replaced.iter().cloned().fold(next, |next, old| next.with_learner(old));
         if next != *current {
             // If a restored learner had no incarnation, its `Progress` must not keep the incarnation from the
-            // refused change. So that `Progress` is removed here, and `append_configuration` creates a new
-            // one.
+            // refused change. Remove the `Progress`, so that `append_configuration` creates a new one.
             let was_unnamed =
                 |id| change.replaced.iter().any(|old| old.id == id && old.incarnation.is_none());
             if let Some(leader) = self.leader_state() {

@@ -12,11 +12,12 @@ use core::time::Duration;
 pub(super) const ROUNDS_PER_TRIP: u32 = 16;
 
 /// The shortest gap between overlapping rounds. If the round trip is shorter than twice this gap, rounds do
-/// not overlap: on such a fast link, confirming more reads per round gains more than starting rounds earlier.
+/// not overlap: on such a fast link, it is better to batch more reads into each round than to start rounds
+/// earlier.
 pub(super) const GAP_MIN: Duration = Duration::from_millis(1);
 
-/// How long the shortest round trip is remembered. The quorum's round trip can become longer, for
-/// example when a near follower fails.
+/// How long the shortest round trip is remembered. The value must expire because the round trip to a quorum
+/// can become longer, for example when a nearby follower fails.
 const SHORTEST_KEPT: Duration = Duration::from_secs(10);
 
 /// With each round, the estimate of the queueing delay falls by at most 1 / `QUEUEING_DECAY` of its value. A

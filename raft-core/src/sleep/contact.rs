@@ -1,4 +1,4 @@
-//! The contact between two hosts: it shows that the other host runs, and that no withdrawal notice was lost.
+//! The contact between two hosts. It tells each that the other is up, and that no withdrawal notice was lost.
 //!
 //! Invariant: if a withdrawal notice is lost, the *host session* in which it was sent ends on both hosts,
 //! and with it all promises between them. Suppose that a leader steps down, that its withdrawal notice is
@@ -56,8 +56,8 @@ pub struct Contact {
     /// Both counts of withdrawal notices return to 0 whenever one of the host epochs changes.
     notices_sent: u64,
     notices_received: u64,
-    /// When the latest beat arrived, even one with outdated host epochs. `None` once no beat has arrived for
-    /// the timeout given to `tick`.
+    /// When the latest beat arrived, even one with outdated host epochs. `tick` sets this to `None` once that
+    /// beat is older than its `timeout` argument.
     beat_at: Option<Duration>,
     session: Session,
 }

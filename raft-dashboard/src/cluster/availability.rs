@@ -34,7 +34,7 @@ pub(super) fn has_majority(own: &Status, reports: &BTreeMap<NodeId, Report>) -> 
     spare_voters(own, reports, is_missing).is_some()
 }
 
-/// Returns a warning about the availability that is less severe than an [`outage`].
+/// Returns a warning about an availability problem that is less severe than an [`outage`].
 pub(super) fn warning(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Option<&'static str> {
     let voters = own.configuration.voters();
     let mut all_voters = voters.iter().chain(own.configuration.outgoing());

@@ -21,7 +21,7 @@ pub(super) struct Report {
     pub(super) status: Option<Status>,
     /// Why the member counts as unreachable.
     pub(super) problem: Option<String>,
-    /// Whether `problem` is a refusal by TLS, which shows that the member is running.
+    /// Whether `problem` is a TLS refusal. Such a refusal shows that the member is running.
     pub(super) is_tls_refusal: bool,
     /// Whether `problem` says that the member has reached its connection or request limit, which shows that
     /// the member is up.
