@@ -30,9 +30,9 @@ pub struct Limits {
     pub table_bytes_max: usize,
     /// The number of bytes that are read at once from an input or a run.
     pub read_bytes: u64,
-    /// The maximum number of runs in one merge, at least 2. Each run has a buffer of `read_bytes`. A merge is
-    /// allowed more runs if the runs are so short that their buffers together need at most
-    /// `fan_in_max * read_bytes` bytes.
+    /// The maximum number of runs in one merge, at least 2. Each run has a buffer of `read_bytes`. A run that
+    /// is shorter than `read_bytes` needs a smaller buffer. So a merge of short runs is allowed to exceed
+    /// this number, as long as all buffers together need at most `fan_in_max * read_bytes` bytes.
     pub fan_in_max: usize,
 }
 

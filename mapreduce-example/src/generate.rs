@@ -140,8 +140,9 @@ impl Vocabulary {
     }
 }
 
-/// Builds the table of the alias method with Vose's algorithm: the surplus of a frequent word fills
-/// the entry of a rare word.
+/// Builds the table of the alias method with Vose's algorithm. Each entry is chosen with the same
+/// probability, which is more than a rare word should get. So a rare word's entry passes the excess on to a
+/// frequent word.
 fn draws() -> Vec<(u32, u32)> {
     let weights: Vec<f64> = (0..WORDS).map(|rank| 1.0 / (rank as f64 + RANK_SHIFT)).collect();
     let mean = weights.iter().sum::<f64>() / WORDS as f64;

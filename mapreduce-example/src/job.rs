@@ -91,9 +91,9 @@ pub trait Job: Sized + Send + Sync + 'static {
     /// Returns the errors of `out`. A job reports its own errors with [`io::Error::other`].
     fn line(&self, key: &Self::Key, output: &Self::Output, out: &mut dyn Write) -> io::Result<()>;
 
-    /// Compares two lines of the results, each without its line end. The results of each partition
-    /// must be written in this order, because the merge of all partitions into one file relies on
-    /// it. The default is the order of the bytes.
+    /// Compares two lines of the results, each without its line end. The job must write each partition's
+    /// lines in the order that this function defines, because merging all partitions into one file relies on
+    /// that order. The default is the order of the bytes.
     fn compare_lines(&self, one: &[u8], other: &[u8]) -> Ordering {
         one.cmp(other)
     }

@@ -77,8 +77,9 @@ pub(crate) async fn node(settings: NodeSettings) -> Result<(), Failure> {
     serve(process, std::future::pending()).await
 }
 
-/// Runs the command `coordinator`. For compatibility, the command handles signals, prints its output and
-/// serves plain HTTP as earlier releases do.
+/// Runs the command `coordinator`. For compatibility, it behaves as in earlier releases in three respects: it
+/// handles signals the same way, prints the same output, and serves plain HTTP unless `--http-tokens` is
+/// given.
 pub(crate) async fn coordinator(
     mut settings: NodeSettings,
     with_parent: bool,
@@ -168,7 +169,7 @@ pub async fn work(options: WorkOptions) -> Result<Ended, Failure> {
 }
 
 /// Like [`work`], but takes the coordinator's addresses as a `list` in which node ids are optional. If `json`
-/// is set, the line that announces that the worker is ready is printed as JSON.
+/// is set, the worker prints its "ready" line as JSON.
 pub(crate) async fn work_for(
     list: Addresses,
     slots: u32,
@@ -373,8 +374,8 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failur
     })
 }
 
-/// Whether the process was started with SIGHUP ignored. Only Linux provides this information, so
-/// the result is `true` on other systems.
+/// Whether the process might have been started with SIGHUP ignored, as `nohup` does. Only Linux provides this
+/// information. On other systems, the function assumes so and returns `true`.
 #[cfg(unix)]
 fn may_ignore_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

@@ -41,12 +41,12 @@ const TIME_LIMIT: Duration = Duration::from_secs(60);
 /// The interval at which the job and the children are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a child may take to exit before it is killed. For workers, this time starts at the end
-/// of the job. For the coordinator's nodes, it starts at the request to stop.
+/// How long this process waits for a child to exit before it kills the child. For workers, this time starts
+/// at the end of the job. For the coordinator's nodes, it starts at the request to stop.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a merge may take to stop after a signal. After this time, the program exits without
-/// waiting for the merge.
+/// How long to wait for the merge of the results to stop after a signal such as SIGTERM. After this time, the
+/// program exits without waiting for the merge.
 const MERGE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`run`].

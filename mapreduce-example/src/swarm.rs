@@ -39,8 +39,8 @@ const MS: Duration = Duration::from_millis(1);
 
 /// The time limit for one operation of a client.
 const ANSWERED_WITHIN: Duration = MS.saturating_mul(5_000);
-/// The maximum time that one request waits for the end of a job. It is less than
-/// [`ANSWERED_WITHIN`], so that the answer arrives in time.
+/// The maximum time that one request waits for the end of a job. It is less than [`ANSWERED_WITHIN`], so that
+/// the answer arrives before the client's operation times out.
 const WAIT: Duration = MS.saturating_mul(4_000);
 
 /// The time limit for a job after all faults have ended. It is long for three reasons. Task leases must
@@ -65,8 +65,8 @@ const STOPPED: f64 = 0.2;
 /// How long the executor takes for one attempt.
 const TAKES: std::ops::Range<Duration> = MS.saturating_mul(10)..MS.saturating_mul(1_200);
 
-/// How long the process of a worker is paused ([`Fate::Hangs`]). Some pauses are shorter than a
-/// lease, and some are longer.
+/// How long the process of a worker is paused ([`Fate::Hangs`]). Some pauses are shorter than a task lease,
+/// and some are longer.
 const HANGS: std::ops::Range<Duration> = MS.saturating_mul(500)..MS.saturating_mul(10_000);
 
 /// A worker reports an attempt as hung after this time without progress.

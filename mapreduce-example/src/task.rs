@@ -87,9 +87,9 @@ impl JobSpec {
 /// parser to get the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
-    /// The URL of the file, or the URLs of whole files with a `#` after each. In a job that the
-    /// command line has submitted, a path may begin with a checksum and `/..`. A URL parser removes
-    /// both, as does [`Stores::locate`](crate::data::Stores::locate).
+    /// The URL of the file, or the URLs of whole files with a `#` after each. In a job that the command line
+    /// has submitted, the path of a URL may begin with a checksum segment followed by `/..`. A URL parser
+    /// removes both, as does [`Stores::locate`](crate::data::Stores::locate).
     pub input: String,
     /// The start of the split in the file, in bytes. 0 for whole files.
     pub offset: u64,
@@ -176,9 +176,9 @@ pub struct Work {
     pub id: AttemptId,
     /// The specification of the job.
     pub spec: Arc<JobSpec>,
-    /// The attempts whose outputs this task reads, one for each task of the previous phase and in
-    /// the order of these tasks. A reduce task reads the output of all map tasks, and the publish
-    /// task reads the output of all reduce tasks. For a map task, the list is empty.
+    /// The attempts whose outputs this task reads. Element `n` is the attempt that finished task `n` of the
+    /// previous phase. A reduce task reads the output of all map tasks, and the publish task reads the output
+    /// of all reduce tasks. For a map task, the list is empty.
     pub inputs: Arc<[Attempt]>,
 }
 

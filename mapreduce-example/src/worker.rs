@@ -11,12 +11,13 @@
 //! session, the worker sends commands without one. A command may then be applied twice, which
 //! wastes work but causes no errors.
 //!
-//! The worker sends a command when an attempt has ended, when the coordinator has new work, and often enough
-//! to renew its task leases. While the worker cannot reach the coordinator, it keeps trying and continues its
-//! attempts. The coordinator can still accept the results of these attempts later, for two reasons. While the
-//! coordinator has no leader, its log time stands still, so no lease expires. And even after the lease has
-//! expired, an attempt that succeeds finishes the task, unless another attempt was faster. When the
-//! coordinator answers again, it tells the worker to stop the attempts that other workers have taken over.
+//! The worker sends a command whenever an attempt has ended or the coordinator has new work. It also sends
+//! one regularly, to renew its task leases. While the worker cannot reach the coordinator, it keeps trying
+//! and continues its attempts. The coordinator can still accept the results of these attempts later, for two
+//! reasons. While the coordinator has no leader, its log time stands still, so no lease expires. And even
+//! after the lease has expired, an attempt that succeeds finishes the task, unless another attempt was
+//! faster. When the coordinator answers again, it tells the worker to stop the attempts that other workers
+//! have taken over.
 //!
 //! A running attempt frequently asks whether it must stop. The worker treats each of these calls as
 //! a sign of life. If the calls cease for a long time, the worker reports the attempt as hung. Only
@@ -53,7 +54,8 @@ const RENEWED_TIMES: u32 = 3;
 /// answer may have been lost.
 const IDLE_WAIT: Duration = Duration::from_secs(5);
 
-/// The pause after the client has retried a request and still got no answer.
+/// How long the worker waits before it asks the coordinator again, after a request has failed despite the
+/// client's own retries.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The time limit for each step of a worker's shutdown: telling the coordinator, waiting for the attempts to
@@ -116,8 +118,9 @@ pub struct Worker {
     running: BTreeMap<AttemptId, Arc<Flag>>,
     /// Results that the coordinator has not received yet.
     reports: Vec<Report>,
-    /// The time at which the worker sent the latest command that was answered, and the duration of the task
-    /// leases in that answer. The time of sending is read from this process's clock.
+    /// The data for scheduling the next renewal of the task leases. The first value is the time at which the
+    /// worker sent its latest answered command, by this process's clock. The second value is the lease
+    /// duration that the answer granted.
     lease: Option<(Duration, Duration)>,
     /// Whether the coordinator might have assigned attempts that this worker has not started, for example in
     /// an answer that was lost.

@@ -91,8 +91,8 @@ impl Node {
     pub(crate) fn drain_acknowledgement(&mut self, effects: &mut Effects) {
         let (RoleState::Follower, Some(leader)) = (&self.role, self.leader) else { return };
         if !self.disk.holds_term(self.term) {
-            // This node acknowledges entries only after its term is durable. Otherwise, after a
-            // crash, this node could follow the leader of an earlier term again, which could
+            // Acknowledge entries only after the current term is durable. Otherwise this node could restart
+            // with an earlier term after a crash, and follow that term's leader again. That leader could then
             // overwrite the acknowledged entries.
             return;
         }
@@ -200,9 +200,9 @@ impl Node {
         }
     }
 
-    /// Returns how many of `entries` fit into the tail (the part of the log that is in memory), and
-    /// the total cost in bytes of those that fit. First removes durable entries from the tail as
-    /// far as needed. If the tail is then empty, at least one entry fits, whatever its cost.
+    /// Returns how many of `entries` fit into the tail (the part of the log that is in memory), and the total
+    /// cost in bytes of those that fit. To make room, the function first evicts durable entries from the
+    /// tail. If the tail is then empty, at least one entry fits, whatever its cost.
     #[inline(always)]
     fn fitting(&mut self, entries: &Entries) -> (usize, usize) {
         let bytes_max = self.options.limits.tail_bytes_max;

@@ -10,10 +10,10 @@ use crate::{
     Applies, Effects, Entries, Entry, Fetch, FetchId, Fetched, LogIndex, Node, SnapshotMeta,
 };
 
-/// A leader applies early only while its entries that are not durable fill at most a quarter of
-/// [`crate::Limits::tail_bytes_max`]. Beyond that, responses wait for the leader's disk. Otherwise callers
-/// would propose faster than a slow disk writes, the log's in-memory tail would fill up, and the leader would
-/// refuse proposals.
+/// Limits early apply, so that a slow disk at the leader still slows the callers down. The leader applies
+/// early only while its non-durable entries fill at most a quarter of [`crate::Limits::tail_bytes_max`].
+/// Without this limit, callers would propose faster than the disk writes, the log's in-memory tail would fill
+/// up, and the leader would refuse proposals.
 const EARLY_TAIL_PART: usize = 4;
 
 /// The progress of the state machine: the committed entries that it was given, and those that it
@@ -94,11 +94,12 @@ impl Node {
     /// So **the driver must not store a state with entries after [`Node::durable`]**, neither as a
     /// snapshot nor in a database. The node ignores [`crate::Input::SnapshotTaken`] for such a state.
     ///
-    /// Under steady load, the disk might never catch up. To store the state, turn early apply off, wait until
-    /// [`Node::durable`] has reached [`Node::handed_out`], begin the snapshot, and turn early apply on again.
+    /// Under steady load, the disk might never catch up with the state machine. To store the state, turn
+    /// early apply off, wait until [`Node::durable`] has reached [`Node::handed_out`], begin the snapshot,
+    /// and turn early apply on again.
     ///
-    /// The leader still waits for its disk until the first entry of its term is durable, and while the
-    /// entries that are not durable exceed a quarter of [`crate::Limits::tail_bytes_max`].
+    /// Early apply begins only once the first entry of the leader's term is durable on the leader's disk. It
+    /// pauses while the non-durable entries exceed a quarter of [`crate::Limits::tail_bytes_max`].
     #[doc(alias = "max_apply_unpersisted_log_limit")]
     pub fn set_early_apply(&mut self, is_on: bool) {
         self.has_news |= is_on && !self.early_apply;
@@ -124,9 +125,9 @@ impl Node {
     fn may_apply_early(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let durable = self.disk.durable();
-        // `durable >= leader.first`: until the first entry of this term is durable, the write that replaces
-        // the log by a received snapshot may be outstanding. The state machine gets the snapshot only after
-        // that write, and must not get a later entry first.
+        // `durable >= leader.first` keeps entries from overtaking a snapshot that this node received as a
+        // follower. The state machine gets that snapshot only after the write that replaces the log is done.
+        // That write is certainly done once the first entry of this term is durable.
         self.early_apply
             && durable >= leader.first
             && self.log.bytes_from(durable.next())

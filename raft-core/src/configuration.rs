@@ -14,9 +14,9 @@ use crate::NodeId;
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// A reserved incarnation that no data directory has. It marks a voter that is being replaced,
-    /// or that was to be replaced by a change that failed. Since no node has this incarnation, no
-    /// vote and no acknowledgement counts for such a voter.
+    /// A reserved incarnation that no data directory has. It marks a voter that is being replaced by a new
+    /// incarnation. The mark can also remain after such a replacement has failed. Since no node has this
+    /// incarnation, no vote and no acknowledgement counts for such a voter.
     ///
     /// If a later membership change gives no incarnation for such a member, the member's incarnation becomes
     /// unknown (`None`) again. The leader then learns it from a response ([`Member::incarnation`]).
@@ -38,10 +38,10 @@ pub struct Member {
     /// The only incarnation that can vote and acknowledge entries for this member. `None` if it is
     /// not known yet.
     ///
-    /// Once a member without a known incarnation has responded, the leader appends a configuration
-    /// that names the member's incarnation. If the member is a voter, the leader accepts only a
-    /// response with [`crate::Envelope::is_meant`]. A node that has lost its disk sends `false`
-    /// there, so it cannot take the voter's place.
+    /// Once a member without a known incarnation has responded, the leader appends a configuration that names
+    /// the member's incarnation. If the member is a voter, the leader accepts the response only if
+    /// [`crate::Envelope::is_meant`] is `true`. A node that has lost its disk sets that flag to `false`, so
+    /// it cannot take the voter's place.
     pub incarnation: Option<Incarnation>,
     /// The address at which the node listens, in the form that the transport uses. May be empty.
     pub address: String,
@@ -319,9 +319,9 @@ impl Configuration {
         Configuration::of_members(voters.iter().cloned(), [], learners.iter().cloned())
     }
 
-    /// Returns the configuration without the learners that have the same id as a voter. `None` if
-    /// there are no such learners. Such a learner is a new incarnation that is to replace the
-    /// voter.
+    /// Returns a copy of this configuration that omits each learner with the same id as a voter. Such a
+    /// learner is a new incarnation that is meant to replace the voter. Returns `None` if there is no such
+    /// learner.
     pub(crate) fn without_learning_voters(&self) -> Option<Configuration> {
         let votes = |learner: &&Member| self.is_voter(learner.id);
         self.learners().iter().find(votes)?;
@@ -402,8 +402,9 @@ impl Configuration {
         self.sets.voters.iter().chain(&self.sets.outgoing)
     }
 
-    /// Returns all members. A node occurs twice if a new incarnation is replacing an old one: as a
-    /// learner and a voter, or as a new and an outgoing voter. The newest incarnation comes first.
+    /// Returns all members. A node occurs twice if a new incarnation is replacing an old one. While the new
+    /// incarnation catches up, the node is both a learner and a voter. In a joint configuration, it is both a
+    /// new and an outgoing voter. The newest incarnation comes first.
     pub(crate) fn every_incarnation(&self) -> impl Iterator<Item = &Member> {
         self.sets.learners.iter().chain(self.all_voters())
     }

@@ -9,8 +9,9 @@ use raft_service::http::{self, Options, StartError};
 use crate::failure::Failure;
 use crate::stdio::tell;
 
-/// The maximum number of open HTTP connections to the page of the command `run`, unless the limit on open
-/// files allows fewer. The server closes further connections at once.
+/// The maximum number of open HTTP connections to the live page that the command `run` serves. The actual
+/// maximum is lower if the process may not open that many files. The server closes further connections at
+/// once.
 const CONNECTIONS_MAX: usize = 128;
 
 /// The clients that can read the page.
@@ -29,8 +30,8 @@ pub(crate) fn configure(settings: &mut NodeSettings) -> Readers {
     let Some(http) = &mut settings.http else { return Readers::All };
     settings.is_http_plain = http.tokens.is_none();
     if settings.is_http_plain {
-        // Add a name to `hosts`, because a non-empty list makes the server check the header `Host` of all
-        // clients, and not only of browsers.
+        // Make the server check the `Host` header of every client, and not only of browsers. The server does
+        // so if `hosts` is not empty, so add a name.
         http.hosts.push("localhost".to_owned());
         return Readers::All;
     }

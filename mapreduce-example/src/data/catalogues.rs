@@ -12,12 +12,13 @@ use super::location::{DataError, Location};
 use super::merge::Source;
 use super::run::{Run, Segment, catalogue};
 
-/// The greatest size of the cache, in bytes. A full cache is emptied, which also removes the
-/// catalogues of jobs that have ended.
+/// The maximum size of the cache, in bytes. When the cache is full, all its entries are dropped. This is also
+/// how the catalogues of ended jobs leave the cache.
 const BYTES_MAX: usize = 32 << 20;
-/// The maximum size of one job's cached catalogues, in bytes. If the whole catalogues are larger, the cache
-/// holds only a range of consecutive partitions. The next reduce tasks probably need this range, because the
-/// coordinator hands them out in order.
+/// The maximum size of one job's cached catalogues, in bytes. If the job's complete catalogues would be
+/// larger, the cache keeps only the entries for a range of consecutive partitions, which includes the
+/// requested one. The next reduce tasks probably need the same range, because the coordinator hands out
+/// reduce tasks in partition order.
 const JOB_BYTES: usize = BYTES_MAX / 4;
 
 /// The output of one attempt at a map task.

@@ -26,8 +26,8 @@ const OTHERS: [(usize, &[u8], &str); 12] = [
     (0, b"\0\0\xFE\xFF", "text in UTF-32"),
 ];
 
-/// Returns the encoding of a text that begins with `head`, or `None` if the text can be read
-/// without a conversion.
+/// Detects UTF-16 from `head`, the first bytes of a text. Returns the UTF-16 variant (little-endian or
+/// big-endian), or `None` if the text is not in UTF-16.
 ///
 /// # Errors
 /// The content is not text in a supported encoding. The error names the content's probable format.
@@ -107,8 +107,8 @@ pub(super) fn legacy(head: &[u8]) -> Result<Option<&'static Encoding>, String> {
     if encoding == WINDOWS_1252 && letters_of_dos(lines) > letters.max(valid_chars).max(1) {
         return refused("an encoding of DOS (CP850) or of old Macs (MACINTOSH)", "CP850");
     }
-    // Assume UTF-8 with a few damaged characters if invalid bytes are rare. Also assume it if there
-    // are at most two different invalid bytes, which are too few to guess an encoding.
+    // Assume UTF-8 with a few damaged characters if invalid bytes are rare. Also assume UTF-8 if the invalid
+    // bytes have at most two distinct values, which is too little evidence for guessing an encoding.
     let different: BTreeSet<u8> = invalid.iter().copied().collect();
     if different.len() <= 2 || invalid.len() <= valid_chars {
         return Ok(None);

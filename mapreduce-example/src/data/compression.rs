@@ -133,9 +133,10 @@ impl Member {
         if let Some(next) = Compression::of(&head) {
             return Ok(Some(Member::new(next, source)));
         }
-        // Skip zero bytes after the last member, because tapes and some archivers pad a file to a whole
-        // number of blocks. Do not skip them for zstd, since the program `zstd` refuses such padding too.
-        // If other bytes follow the zero bytes, fail: a member may have been overwritten with zeroes.
+        // Tapes and some archivers pad a file with zero bytes to a whole number of blocks, so skip such
+        // padding after the last member. The exception is zstd, because the `zstd` program refuses padding
+        // too. If more data follows the zero bytes, fail: the zero bytes may then be a member that was
+        // overwritten.
         if compression != Compression::Zstd {
             skip_zeroes(&mut source)?;
         }

@@ -12,10 +12,10 @@ use crate::task::TaskError;
 /// sorted runs holds one key and one value of each run in memory.
 pub(crate) const ENCODED_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of a combined value, in bytes. A job's combiner merges the values of one key
-/// into a combined value. At this size, a new combined value begins, so the values of a key
-/// together may exceed [`ENCODED_BYTES_MAX`]. The size equals the block size of a run, so that
-/// readers need little memory.
+/// The maximum size of a combined value, in bytes. A job's combiner merges the values of one key into a
+/// combined value. When a combined value reaches this size, the task starts another one for the same key. So
+/// `ENCODED_BYTES_MAX` does not limit the total size of a key's values. This size equals the block size of a
+/// sorted run, so that reading a run needs little memory.
 pub(crate) const COMBINED_BYTES_MAX: usize = 64 << 10;
 
 /// Appends `key` and `value` to `out`.

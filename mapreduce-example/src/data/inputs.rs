@@ -57,12 +57,12 @@ pub enum InputError {
 
 /// Divides inputs into splits of at most `split_bytes_max` bytes.
 ///
-/// An input is a path or a URL. In its path, `*`, `?` and `[…]` are wildcards as in a shell, and
-/// `**` stands for any number of folders, unless a file or folder with exactly this name exists. In
-/// a URL, the wildcard `?` must be written as `%3F`. A folder stands for all files in it and in the
-/// folders below, except those whose names begin with `.` or `_`. The splits follow the order of
-/// `inputs`, and files that match the same pattern are sorted by name. An input that is named twice
-/// counts once.
+/// An input is a path or a URL. In its path, `*`, `?` and `[…]` are wildcards as in a shell, and `**` stands
+/// for any number of folders. But if a file or folder exists under the literal path, no character is treated
+/// as a wildcard. In a URL, the wildcard `?` must be written as `%3F`. A folder stands for all files in it
+/// and in the folders below, except those whose names begin with `.` or `_`. The splits follow the order of
+/// `inputs`, and files that match the same pattern are sorted by name. An input that is named twice counts
+/// once.
 ///
 /// A file that is compressed or in UTF-16 has only one split. If there are many small files,
 /// several of them share a split.
@@ -234,9 +234,9 @@ impl Plan {
     }
 }
 
-/// Reads sample lines at equal distances throughout the inputs, so that a sorted input is sampled
-/// evenly. A split of whole files is sampled only at the beginning of a file. The last line of a
-/// sample may be incomplete. Lines that are longer than a sample may be missing.
+/// Reads sample lines at equal distances throughout the inputs, so that a sorted input is sampled evenly. In
+/// a split that consists of whole files, the samples come from the beginnings of the files. The last line of
+/// a sample may be incomplete. Lines that are longer than a sample may be missing.
 pub(crate) fn sample_lines(stores: &Stores, splits: &[Split]) -> Result<Vec<Bytes>, DataError> {
     let total: u64 = splits.iter().map(|split| split.len).sum();
     let distance = total.div_ceil(SAMPLES).max(SAMPLE_BYTES);

@@ -81,7 +81,7 @@ impl Layout {
         }
         // Check for results again. Between the first check and this job's claim, another job may have claimed
         // the folder, published its results and released the folder. Look only for `_SUCCESS` this time,
-        // because result files alone may come from another attempt of this job.
+        // because another attempt of this job may already have created `part-` files.
         self.refuse_results(|name| name == SUCCESS).inspect_err(|_| {
             if let Err(error) = self.release() {
                 tracing::warn!(%error, "cannot give the output folder back");

@@ -9,8 +9,8 @@ use crate::task::Split;
 /// The greatest length of a line, in bytes. A line is held in memory as a whole.
 pub(crate) const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// Reads a split in pieces of whole lines. A piece is at most as large as one read or one line,
-/// whichever is larger.
+/// Reads a split in pieces of whole lines. A piece has at most `read_bytes` bytes, unless it is a single line
+/// that is longer.
 pub(crate) struct Pieces {
     input: Reader,
     /// The offset of the next read.
@@ -111,7 +111,7 @@ impl Pieces {
         Ok(piece.or_else(|| self.next.take()))
     }
 
-    /// Completes the last line with a chunk from after the end of the split.
+    /// Continues the split's last line with `chunk`, which was read beyond the end of the split.
     fn cut_tail(&mut self, chunk: &[u8]) -> Result<Option<(u64, Bytes)>, DataError> {
         let Some(end) = memchr(chunk) else {
             self.begin(chunk)?;

@@ -86,9 +86,9 @@ impl Stores {
         }
     }
 
-    /// Returns a copy of these stores that reports progress to `stop`, before and after each
-    /// request. So the worker does not mistake an attempt with many slow requests for a hung one.
-    /// `stop` also cancels a slow request to a bucket.
+    /// Returns a copy of these stores that calls `stop.is_stopped()` before and after each request. Each call
+    /// shows that the attempt makes progress, so the worker does not mistake an attempt with many slow
+    /// requests for a hung one. `stop` also cancels a slow request to a bucket.
     pub(crate) fn with_watchdog(&self, stop: Arc<dyn Stop>) -> Stores {
         Stores { watchdog: Some(stop), ..self.clone() }
     }
@@ -201,9 +201,10 @@ impl Location {
         // before and after the request, even though these two calls ignore the result.
         let is_stopped = || self.watchdog.as_ref().is_some_and(|stop| stop.is_stopped());
         is_stopped();
-        // A request to a bucket may take long on a slow link, but it has its own time limits. So keep
-        // calling `is_stopped` while such a request runs. Do not call it during a local request, which has
-        // no time limit, so that the worker notices if the request hangs.
+        // A request to a bucket may take long on a slow link, but it cannot hang, because it has its own time
+        // limits. So keep calling `is_stopped` while such a request runs. A local request has no time limit
+        // and can hang. So do not call `is_stopped` during a local request, or the worker would never notice
+        // the hang.
         let output = wait_while(call, || match !self.is_local && is_stopped() && may_cancel {
             true => Err(object_store::Error::Generic { store: "task", source: "stopped".into() }),
             false => Ok(()),
@@ -511,7 +512,7 @@ mod tests {
 
     use super::*;
 
-    /// Stops at its third sign of life.
+    /// Reports a stop from the third call of `is_stopped` on.
     struct Third(AtomicU32);
 
     impl Stop for Third {

@@ -18,7 +18,8 @@ use crate::task::TaskError;
 pub(crate) struct Source {
     /// The location of the run.
     pub(crate) location: Location,
-    /// The ETag that the run must have, if `segment` comes from a cache and may be out of date.
+    /// The ETag that the run's file must still have for `segment` to be valid. Set only if `segment` comes
+    /// from the cache of catalogues, which may be out of date.
     pub(crate) e_tag: Option<String>,
     /// The partition within the run.
     pub(crate) segment: Segment,

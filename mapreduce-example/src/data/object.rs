@@ -63,8 +63,8 @@ pub(crate) struct ObjectWriter {
 }
 
 impl ObjectWriter {
-    /// Creates a writer for an object of about `bytes_expected` bytes. The parts are large enough
-    /// for an object of twice this size.
+    /// Creates a writer for an object of about `bytes_expected` bytes. The writer chooses the part size so
+    /// that even an object of twice that size stays within the store's limit on the number of parts.
     pub(crate) fn new(location: Location, bytes_expected: u64) -> ObjectWriter {
         let ObjectLimits { part_bytes, parts_max, .. } = location.limits();
         let needed = bytes_expected.div_ceil((parts_max / 2).max(1));

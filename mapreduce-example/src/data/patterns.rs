@@ -77,8 +77,8 @@ fn files_like(place: &Location, pattern: &str) -> Result<Vec<(Location, u64)>, I
         segments.push("*".to_owned());
     }
     let Some((last, parents)) = segments.split_last() else { return Ok(Vec::new()) };
-    // A relative path was prefixed with the working directory. Treat only the segments that the
-    // user typed as patterns.
+    // Treat only the segments that the user typed as patterns. If the user typed a relative path, `place`
+    // begins with the working directory, and a `*` or `[` in that directory's name is not a wildcard.
     let typed = pattern
         .split(std::path::is_separator)
         .filter(|part| !matches!(*part, "" | "." | ".."))

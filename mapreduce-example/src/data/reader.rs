@@ -1,9 +1,10 @@
 //! Reads the bytes of an input, and detects that the input has changed since the job was submitted.
 //!
 //! A local file is identified by a checksum of the bytes that a task reads. The modification time and the
-//! inode number would not do, because they differ between machines. Also, `touch` or an append changes the
-//! time although the task's bytes stay the same, and `cp -p` can replace the bytes but keep the time. An
-//! object in a bucket is identified by its ETag, so it need not be downloaded when the job is submitted.
+//! inode number would not do, because they differ between machines. The time is also misleading in both
+//! directions. `touch` or an append changes the time, although the task's bytes stay the same. `cp -p` can
+//! replace the bytes but keep the time. An object in a bucket is identified by its ETag, so it need not be
+//! downloaded when the job is submitted.
 
 use std::cell::RefCell;
 use std::hash::Hasher;
@@ -150,8 +151,8 @@ impl Reader {
         Ok(Stamp { end, checksum: low_half(hasher.finish()) })
     }
 
-    /// Hashes the bytes from `offset` to the end of the line, and returns this end. Stops earlier
-    /// when the line is certainly too long for a task.
+    /// Hashes the bytes from `offset` to the end of the line, and returns this end. Gives up after
+    /// `LINE_BYTES_MAX` bytes, because a task refuses a longer line anyway.
     fn hash_rest_of_line(&self, offset: u64, hasher: &mut XxHash64) -> Result<u64, DataError> {
         let end_max = self.end.min(offset.saturating_add(LINE_BYTES_MAX as u64));
         for range in ranges(offset..end_max, TAIL_BYTES) {

@@ -209,9 +209,9 @@ impl Blocks {
         DataError::Damaged { place: self.location.name(), reason }
     }
 
-    /// Reads a range of the run. Each store reports a range beyond the end of the file with a
-    /// different error. So this function compares the range with the size of the file, and reports
-    /// a truncated run as damaged.
+    /// Reads a range of the run. Reports a truncated run as damaged. To recognize truncation after a failed
+    /// read, the function compares the range with the file's size. The read's error is no help, because it
+    /// differs from store to store.
     fn read(&self, range: Range<u64>) -> Result<Bytes, DataError> {
         let end = range.end;
         match self.location.read_range_if_match(range, self.e_tag.as_deref()) {

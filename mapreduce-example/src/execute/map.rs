@@ -57,9 +57,9 @@ fn open(task: &Task<'_>, file: &str, split: &Split) -> Result<Reader, DataError>
     if let (_, Some(stamp)) = Stamp::split_off(file) {
         return Reader::open_stamped(location, split.offset, stamp);
     }
-    // A file without a stamp may belong to a job that an earlier release has submitted. Release 0.1.0
-    // divided every input into splits, even a file that can only be read as a whole. Fail such a task,
-    // because it cannot read its part of the file.
+    // A file without a stamp may belong to a job that an earlier release has submitted. Release 0.1.0 divided
+    // every input into splits, even a file that can only be read as a whole. A task cannot read a part of
+    // such a file, so detect this case and fail the task.
     let input = Reader::open(location)?;
     let is_first_part = !split.has_whole_files() && split.offset == 0 && split.len > 0;
     if is_first_part && !Whole::open(input.clone(), task.limits.read_bytes)?.is_divisible() {

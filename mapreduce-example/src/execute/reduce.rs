@@ -115,8 +115,8 @@ fn narrow<J: Job>(
             merged.0.push(location.clone());
             next.push(merge_into(job, task, some, location)?);
         }
-        // Delete the merged runs of the previous pass. Keep a run that was alone in its chunk: it
-        // was not merged, and `next` still contains it.
+        // Delete the temporary runs that earlier passes wrote, except those that are still in `next`. A run
+        // is still in `next` if it was alone in its chunk, and so was not merged in this pass.
         let is_read = |at: &Location| next.iter().all(|source| source.location.url() != at.url());
         for location in merged.0[..before].iter().filter(|location| is_read(location)) {
             location.delete()?;
@@ -151,9 +151,9 @@ fn merge_into<J: Job>(
                 let more_bytes = encoded_bytes(&more)?;
                 if bytes + more_bytes > COMBINED_BYTES_MAX {
                     bytes = encoded_bytes(&value)?;
-                    // Also write out a value that exceeds half of the limit. If such a value were kept, a
-                    // few more values would bring the estimate `bytes` over the limit again. Each time, the
-                    // task would have to encode the value to measure its real size, which is slow.
+                    // To avoid measuring `value` again and again, also write it out if it exceeds half of the
+                    // limit. If it were kept, a few more values would push the estimate `bytes` over the
+                    // limit again, and each measurement is slow because it encodes the whole value.
                     if bytes > COMBINED_BYTES_MAX / 2 || bytes + more_bytes > COMBINED_BYTES_MAX {
                         writer.push(&key, &value)?;
                         value = more;

@@ -108,7 +108,7 @@ impl<'a, J: Job> Emitter<'a, J> {
         }
     }
 
-    /// Emits `value` for an owned `key`. This saves a copy if the job has no combiner.
+    /// Like `emit`, but takes ownership of `key`. If the job has no combiner, this avoids copying the key.
     pub fn emit_owned(&mut self, key: J::Key, value: J::Value) {
         match &self.held {
             Held::Combined { .. } => self.emit(&key, value),

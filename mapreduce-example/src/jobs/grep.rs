@@ -98,9 +98,9 @@ impl Job for Grep {
         out.write_all(b"\n")
     }
 
-    /// Orders result lines by name, then by offset. A name may itself contain a number between
-    /// colons, so it is unclear where the name ends. This function therefore cuts both lines after
-    /// each such number, and compares them piece by piece.
+    /// Orders result lines by name, then by offset. A name may itself contain a number between colons, so it
+    /// is unclear where the name ends. This function therefore splits both lines at each such number, and
+    /// compares the pieces in turn: texts by their bytes, and numbers by their value.
     fn compare_lines(&self, one: &[u8], other: &[u8]) -> Ordering {
         let mut one = one;
         let mut other = other;

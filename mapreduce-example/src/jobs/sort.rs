@@ -43,8 +43,9 @@ pub(super) fn kind() -> Kind {
     .with_preparation(|sample, arguments| Ok(prepare(sample, arguments)))
 }
 
-/// Parses boundaries, and caches the latest result. Each task builds the job anew, so without the
-/// cache, R reduce tasks would parse R × R boundaries.
+/// Parses boundaries, and caches the latest result. Each task builds the job anew, and a job with R reduce
+/// tasks has about R boundaries. So without the cache, the reduce tasks together would parse R × R
+/// boundaries.
 #[derive(Default)]
 struct Parser {
     latest: Mutex<Option<(String, Sort)>>,

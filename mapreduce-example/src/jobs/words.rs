@@ -10,7 +10,7 @@ use unicode_segmentation::UnicodeSegmentation;
 /// a word. Unicode can encode an accented letter as one character or as two. Such letters are normalized to
 /// the one-character form (NFC), so that both encodings give the same word.
 ///
-/// Bytes that are not valid UTF-8 separate words.
+/// Bytes that are not valid UTF-8 are treated as word separators.
 pub fn words(text: &[u8], mut found: impl FnMut(&str)) {
     match std::str::from_utf8(text) {
         Ok(text) => words_of(text, &mut found),
@@ -27,8 +27,9 @@ fn words_of(text: &str, found: &mut impl FnMut(&str)) {
             continue;
         }
         for word in part.unicode_words() {
-            // Trim the word, because `unicode_words` can include a space in it: a space before an accent
-            // that has no letter, or a narrow space after a word.
+            // Trim the word, because `unicode_words` can include a space in two cases. An accent that follows
+            // a space forms a word with that space. And a narrow no-break space is joined to the word before
+            // it.
             let word = word.trim();
             if word.is_ascii() || is_nfc_quick(word.chars()) == IsNormalized::Yes {
                 found(word);

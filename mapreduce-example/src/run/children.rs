@@ -22,9 +22,10 @@ use crate::process::{ALL_IS_DONE, Used, ready_split_off};
 /// How long a child may take to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pause before the restart of a child that has died twice. There is no pause after the first
-/// death. After each further death, the pause doubles, up to [`PAUSE_MAX`]. The count of deaths is
-/// reset when a task finishes, or when the child has lived for [`STABLE_AGE`].
+/// The initial backoff for restarting a child that keeps dying. After its first death, a child is restarted
+/// without a pause. After the second death, this pause applies. Each further death doubles the pause, up to
+/// [`PAUSE_MAX`]. The count of deaths is reset when a task finishes, or when the child has lived for
+/// [`STABLE_AGE`].
 const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -35,9 +36,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// worker may live for a whole lease before the task crashes it, and that life must still count as short.
 const STABLE_AGE: Duration = Duration::from_secs(10);
 
-/// The run fails if a child has more than this many short lives in a row. A worker gets a higher
-/// limit: this number plus the number of times that a task may be lost. So if a task crashes its
-/// workers, the coordinator fails the job first, with an error that names the task.
+/// The run fails if a child has more than this many short lives in a row. A worker gets a higher limit, so
+/// that a task that crashes its workers makes the coordinator fail the job first, with an error that names
+/// the task. A worker's limit is this number plus `Children::losses_max`.
 const SHORT_LIVES_MAX: u32 = 20;
 
 /// The output of a child is forwarded line by line. Lines that are longer than this number of bytes
@@ -99,9 +100,10 @@ pub(super) struct Children {
     missing: BTreeMap<Role, Instant>,
     /// For each child, how many times in a row it has died before the age [`STABLE_AGE`].
     short_lives: BTreeMap<Role, u32>,
-    /// How often a task may be lost with its worker before the job fails.
+    /// The coordinator fails the job when one task has been lost this many times, for example because the
+    /// task's worker died.
     losses_max: u32,
-    /// The CPU time and memory that ended children have reported: first those of the coordinator's
+    /// The CPU time and memory that the children reported when they exited: first those of the coordinator's
     /// nodes, then those of the workers.
     used: [Used; 2],
     died: u32,
@@ -171,7 +173,7 @@ impl Children {
         &self.cluster
     }
 
-    /// How often a child has died.
+    /// The total number of deaths among all children.
     pub(super) fn died(&self) -> u32 {
         self.died
     }

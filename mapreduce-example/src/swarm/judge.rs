@@ -31,7 +31,7 @@ pub struct Verdict {
 /// # Errors
 /// Returns a message for the first violation:
 /// - the coordinator gave an answer that differs from the oracle's;
-/// - a task was handed out although it was finished and its output not lost;
+/// - a finished task was handed out again, although its output was not lost;
 /// - a task was handed out to the worker that had recently failed at it, while other workers were
 ///   available;
 /// - an attempt was handed out twice or started twice;
@@ -55,9 +55,9 @@ pub fn judge(told: &[Told<Command>], store: &Store) -> Result<Verdict, String> {
                 Report::Finished(id, _) => {
                     reported.insert(*id);
                 }
-                // The coordinator remembers only the latest failure of a task, and a report of a lost
-                // output counts as a failure. So this report replaces an earlier failure, and the worker
-                // that had that earlier failure may get the task again.
+                // Forget the reduce task's earlier failure, because the worker that failed then is now
+                // allowed to get the task again. The coordinator remembers only the latest failure of a task,
+                // and it counts this report as a new failure.
                 Report::LostMap { attempt, .. } => {
                     failed.remove(&(attempt.job, attempt.task));
                     verdict.losses += 1;

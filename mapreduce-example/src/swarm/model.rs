@@ -36,8 +36,8 @@ pub struct Job {
     is_cancelled: bool,
 }
 
-/// The specification of jobs. All submissions with the same token must return the same job. The
-/// final state of a job never changes.
+/// The rules that the coordinator's answers about jobs must follow. All submissions with the same token must
+/// return the same job. The final state of a job never changes.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Jobs;
 

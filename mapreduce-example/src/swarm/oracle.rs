@@ -18,8 +18,8 @@ pub(crate) struct Oracle {
     time: Duration,
     is_closed: bool,
     jobs: BTreeMap<JobId, Job>,
-    /// Workers that have failed and have not finished a task since: the time of the last failure,
-    /// and the jobs in which they failed.
+    /// The suspects: workers that have failed at a task and have not finished one since. Each maps to the
+    /// time of its last failure, and to the jobs in which it failed.
     suspects: BTreeMap<WorkerId, (Duration, BTreeSet<JobId>)>,
 }
 
@@ -31,8 +31,9 @@ struct Job {
     /// The log index of the latest command that handed out a task of this job. Until the first task
     /// is handed out, this is the index of the command that submitted the job.
     served: u64,
-    /// The worker that could not read a map output, and the time of its report. Reset to `None`
-    /// when a reduce attempt that started after this report has read all map outputs.
+    /// A report that a map output is lost, which the coordinator does not trust yet, because the reporting
+    /// worker may be broken. Holds that worker and the time of its report. Reset to `None` when a reduce
+    /// attempt that started after the report succeeds, since that attempt has read all map outputs.
     unconfirmed_loss: Option<(WorkerId, Duration)>,
     tasks: BTreeMap<TaskId, Task>,
 }
@@ -67,8 +68,8 @@ enum Fate {
     /// The attempt provides the output of the task. The duration of the attempt is `None` if it is
     /// not known.
     Finished(Option<Duration>),
-    /// The task's output was lost after this attempt or a later one had finished the task. The
-    /// coordinator ignores any further success report of this attempt.
+    /// This attempt or a later one finished the task, but the output was then lost. The coordinator ignores
+    /// any further success report of this attempt.
     Void,
 }
 
@@ -379,10 +380,10 @@ impl Oracle {
 
     /// Returns whether a worker may take a pending task.
     ///
-    /// A suspect is a worker that has failed and has not finished a task since. Two rules apply while another
-    /// worker is busy and not a suspect. The worker that last failed at the task must wait for
-    /// `FAILED_REST_MAX`. And a suspect that has failed recently gets no task at which another worker has
-    /// just failed.
+    /// A suspect is a worker that has failed and has not finished a task since. Two rules steer a failed task
+    /// to a healthy worker. They apply while some other worker is busy and not a suspect. First, the worker
+    /// that last failed at the task cannot take it again for `FAILED_REST_MAX`. Second, a suspect whose own
+    /// failure is recent cannot take a task at which another worker has recently failed.
     ///
     /// If every other worker is idle or a suspect, the worker that failed waits only for
     /// `FAILED_REST`.
@@ -402,9 +403,9 @@ impl Oracle {
         has_failed && self.are_there_others(worker)
     }
 
-    /// Returns whether another busy worker might succeed at a job. That is true of a worker that is
-    /// not a suspect. It is also true of a suspect that works on this job, if all its failures were
-    /// in one other job.
+    /// Returns whether a busy worker other than `worker` might succeed at `job`. Any worker that is not in
+    /// `suspects` might. A worker in `suspects` counts only if it is running an attempt of `job`, and all its
+    /// failures were in a single other job.
     fn are_there_others_for(&self, job: JobId, worker: WorkerId) -> bool {
         self.running().into_iter().any(|(id, (of, _))| {
             let jobs = self.suspects.get(&of).map(|(_, jobs)| jobs);

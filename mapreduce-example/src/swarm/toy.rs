@@ -1,5 +1,5 @@
-//! A fake executor for the simulator, whose jobs process numbers in memory. It can crash, pause,
-//! hang, fail and lose data on demand.
+//! A fake executor for the simulator. Its jobs add up numbers, and keep all data in memory. The executor can
+//! crash, pause, hang, fail and lose data on demand.
 //!
 //! A split stands for several pairs of a key and a value. The result of a job is the sum of the
 //! values for each key. Each attempt at a task writes its own entries to a [`Store`], which
@@ -109,7 +109,7 @@ pub struct Done {
     pub worker: u64,
     /// The start of the call, in simulation time.
     pub begun: Duration,
-    /// The time at which the output was complete, or `None` if it is not.
+    /// The time at which the call finished writing its output, or `None` if it has not done so.
     pub written: Option<Duration>,
 }
 

@@ -18,8 +18,8 @@ use crate::coordinator::{Answer, Coordinator, Query, Report, limits};
 use crate::task::{Attempt, AttemptId, Counts, Executor, Stop, TaskError, TaskId, Work};
 
 /// An attempt counts as hung after this many consecutive checks that find no progress. The checks are
-/// `hang_max / HANG_CHECKS` apart. The worker counts checks instead of measuring time, so that a suspension
-/// of the whole process causes no false alarm.
+/// `hang_max / HANG_CHECKS` apart. The worker counts checks instead of measuring elapsed time, so that an
+/// attempt is not reported as hung merely because the whole process was suspended for a while.
 const HANG_CHECKS: u32 = 10;
 
 const NO_THREAD: &str = "the worker has no thread for this attempt";
@@ -37,7 +37,8 @@ pub(super) struct Attempts {
     events: mpsc::UnboundedSender<Event>,
 }
 
-/// Tells an attempt to stop, and records its signs of life.
+/// Tells an attempt to stop. Also records the attempt's signs of life: its calls of `is_stopped`, which show
+/// that it does not hang.
 #[derive(Debug, Default)]
 pub(super) struct Flag {
     must_stop: AtomicBool,
