@@ -119,23 +119,25 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Returns a connector through which this node reaches the [`Service`] of the other nodes of its
-    /// cluster. The node asks for it each time it [forwards](crate::Forwarding) a command, unless the
-    /// node was started [with a connector](crate::Raft::start_with_connector). Without either, the node
-    /// cannot forward commands.
+    /// Returns a connector through which this node reaches the [`Service`] of the other nodes of its cluster.
+    /// The node calls this method each time it [forwards](crate::Forwarding) a command, unless the node was
+    /// started [with a connector](crate::Raft::start_with_connector). If the node gets no connector in either
+    /// way, it cannot forward commands.
     ///
-    /// The leader takes such a command only through [`Service::call_from_node`]. If its transport uses
-    /// [`Service::call`] instead, the leader logs a warning, and the command ends with
+    /// The leader accepts a forwarded command only through [`Service::call_from_node`]. If the leader's
+    /// transport uses [`Service::call`] instead, the leader logs a warning, and the command ends with
     /// [`NotLeader`](crate::ProposeError::NotLeader).
     fn connector(&self) -> Option<Arc<dyn Connector>> {
         None
     }
 
-    /// Returns the cluster id and the node id of a foreign peer that has been refused since the last call. Such
-    /// a peer belongs to another cluster, but was trying to reach a node with this node's id.
+    /// Returns the cluster id and the node id of a foreign peer that the transport has refused since this
+    /// method was last called. Such a peer belongs to another cluster, but was trying to reach a node with
+    /// this node's id.
     ///
-    /// If this node has founded a cluster alone, it reports that it is not ready after such a peer has
-    /// dialled it. The node was then probably a member of the peer's cluster, and has lost its disk.
+    /// This detects a node that has lost its disk, and has then founded a new cluster alone instead of
+    /// rejoining its old one. If a foreign peer dials a sole founder, the founder was probably a member of
+    /// that peer's cluster, and so reports that it is not ready.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }
@@ -170,8 +172,9 @@ pub trait TransportFactory: Send + Sync + 'static {
     /// of its cluster.
     fn connector(&self, cluster: Option<ClusterId>) -> Arc<dyn Connector>;
 
-    /// Returns a transport for the node with this identity, which [`Connector::identify`] then finds at the
-    /// node's address. The transport must exchange packets only within the cluster of the identity.
+    /// Returns a transport for the node with this identity. From then on, [`Connector::identify`] returns
+    /// this identity for the node's address. The transport must exchange packets only within the identity's
+    /// cluster.
     ///
     /// An automatic start calls this method twice. In the first call, the identity has a placeholder as its
     /// cluster id. The node shuts the first transport down once it has found its cluster.
@@ -251,8 +254,8 @@ pub trait Service: Send + Sync + 'static {
     }
 }
 
-/// Returns an answer to the client of one request. If the reply is dropped unused, the client
-/// learns that there is no answer.
+/// The handle through which a service answers one request. If the handle is dropped unused, the client learns
+/// that there is no answer.
 pub struct Reply(Option<Box<dyn Recipient>>);
 
 /// The destination of a [`Reply`], usually a client's connection.
@@ -350,10 +353,10 @@ pub trait Connector: Send + Sync + 'static {
     /// asks a node for the current addresses of the members, and passes them here.
     /// [`Connector::nodes`] includes these nodes, and calls try these addresses first.
     ///
-    /// The nodes given at creation stay as a fallback. The TCP connectors try them first if none of
-    /// their addresses is among the new ones, because the whole cluster has then moved, or is a
-    /// copy. Entries without a valid address are skipped.
-    /// The default implementation does nothing, which suits connectors that find nodes by their id.
+    /// The nodes given at creation stay as a fallback. If the list disagrees with the given addresses about
+    /// every node that appears in both, the whole cluster has moved, or is a copy. The TCP connectors then
+    /// try the given addresses first. Entries without a valid address are skipped. The default implementation
+    /// does nothing, which suits connectors that find nodes by their id.
     #[doc(alias = "update_addresses")]
     fn learn(&self, _nodes: &[(NodeId, String)]) {}
 
@@ -379,9 +382,9 @@ pub trait Connector: Send + Sync + 'static {
     /// request, the client passes them to [`Connector::identify`], chooses a cluster from the
     /// answers, and calls [`Connector::stay_in`].
     ///
-    /// If the list is empty, as by default, the client compares nothing. It then calls
-    /// [`Connector::stay_with`] for the first node that carries out a request. A connector that was
-    /// created with a cluster id returns an empty list.
+    /// If the list is empty, as by default, the client skips this step. Instead it calls
+    /// [`Connector::stay_with`] for the first node that carries out a request. A connector that was created
+    /// with a cluster id returns an empty list.
     fn addresses_to_compare(&self) -> Vec<(NodeId, String)> {
         Vec::new()
     }
@@ -399,8 +402,8 @@ pub trait Connector: Send + Sync + 'static {
     #[doc(alias = "pin_cluster")]
     fn stay_in(&self, _cluster: ClusterId) {}
 
-    /// Returns the cluster that was given at creation or to [`Connector::stay_in`], while the
-    /// connector is restricted to it. The default implementation returns `None`.
+    /// Returns the cluster to which the connector is currently restricted: the one given at creation, or the
+    /// one passed to [`Connector::stay_in`]. The default implementation returns `None`.
     fn cluster_id(&self) -> Option<ClusterId> {
         None
     }

@@ -17,7 +17,7 @@ pub enum Trouble {
     Waits,
     /// See [`Status::lost`].
     Repairing,
-    /// The replica's disk is full, and lacks entries that are already committed.
+    /// The replica's disk is full, and the replica has not stored all entries that it knows to be committed.
     CannotStore,
     /// See [`Status::machine_hangs`].
     MachineHangs,
@@ -25,7 +25,7 @@ pub enum Trouble {
     NoLeader,
     /// See [`Status::diverged`].
     Diverged,
-    /// The replica's disk is full, but holds all entries that the replica knows to be committed.
+    /// The replica's disk is full, but the replica has stored all entries that it knows to be committed.
     DiskFull,
 }
 

@@ -95,10 +95,11 @@ impl ConnectionBudget {
         common.max(own)
     }
 
-    /// Returns whether the process is about to run out of descriptors, whatever it uses them for.
+    /// Returns whether the process is about to run out of descriptors. This counts all of its descriptors,
+    /// not only those of connections.
     ///
-    /// A server that closes connections in other tasks should then pause for a moment before it
-    /// accepts the next one. Otherwise it may accept connections faster than they are closed.
+    /// If so, and a server closes its connections in other tasks, the accepting task should pause for a
+    /// moment before each accept. Otherwise the server may accept connections faster than it closes them.
     #[must_use]
     pub fn are_files_scarce() -> bool {
         let limit = open_files_max();
@@ -141,10 +142,11 @@ impl Shares {
     }
 
     fn of(limit: usize, nodes: usize, ports: usize) -> Shares {
-        // `for_nodes` and `for_other_ports` are each capped at half of the descriptors that they are taken
-        // from, because most nodes and ports use only a part of their reservation. Without the caps, a
-        // process with many nodes would refuse clients while most descriptors are free. If the nodes do need
-        // more, `are_files_scarce` becomes true, and the ports refuse further clients.
+        // Most nodes and ports use only a part of their reservation. If all reservations counted in full, a
+        // process with many nodes would refuse clients while most descriptors are free. So `for_nodes` is
+        // capped at half of `limit` (but covers at least one node), and `for_other_ports` at half of
+        // `for_clients`. If the nodes do need more, `are_files_scarce` becomes true, and the ports refuse
+        // further clients.
         let for_nodes = (nodes * NODE_FILES).min(NODE_FILES.max(limit / 2));
         let for_clients = limit.saturating_sub(PROGRAM_FILES + for_nodes);
         let own = (for_clients / 4 / ports).max(CONNECTIONS_MIN);

@@ -49,8 +49,8 @@ pub fn listen(
 
 fn bind(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addresses)?;
-    // Raise the listen backlog. The standard library's backlog is 128, and each connection beyond it is delayed
-    // by a second. That is too small, because thousands of clients connect at once after a leader change.
+    // Raise the listen backlog, because thousands of clients connect at once after a leader change. The
+    // standard library's backlog holds only 128 connections, and each further one is delayed by a second.
     #[cfg(unix)]
     rustix::net::listen(&listener, 4096)?;
     Ok(listener)

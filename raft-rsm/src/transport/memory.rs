@@ -163,7 +163,7 @@ impl MemoryNetwork {
         state.cut.extend(pairs);
     }
 
-    /// Removes all cuts. Random faults remain.
+    /// Removes all partitions and cuts. Random faults remain.
     pub fn heal(&self) {
         lock(&self.shared.state).cut.clear();
     }

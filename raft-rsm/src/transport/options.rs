@@ -129,8 +129,9 @@ pub struct TcpLimits {
     pub forget_after: Duration,
     /// The grace period for a duplicate node id. Two processes can have the same node id but different
     /// incarnations, for example after a disk was replaced. Once one of them has connected, the other is
-    /// refused for this long. If the peer list specifies the valid incarnation, the list decides instead. The
-    /// period should be long enough for the node to hear from a leader, and so to learn the valid incarnation.
+    /// refused for this long. The period does not apply if the peer list specifies the valid incarnation:
+    /// only that one may then connect. The period should be long enough for the node to hear from a leader,
+    /// and so to learn the valid incarnation.
     #[doc(alias = "duplicate_node_grace_period")]
     pub place_held: Duration,
     /// How long a shutdown waits for running tasks.

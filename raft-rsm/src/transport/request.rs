@@ -11,8 +11,9 @@ use crate::codec::refusal::NO_DATA;
 use crate::status::Status;
 use crate::{ClusterId, Identity};
 
-/// Sends `request` through `call`. An older node that does not support state machine versions refuses a request
-/// with version fields as unreadable. This function then sends the request again without these fields.
+/// Sends `request` through `call`. An older node that does not support state machine versions cannot read a
+/// request that has version fields. If the node refuses the request as unreadable, this function sends the
+/// request again without these fields.
 pub(crate) async fn call_any_release<F: Future<Output = Result<Bytes, CallError>>>(
     request: &Bytes,
     call: impl Fn(Bytes) -> F,

@@ -51,9 +51,9 @@ use crate::{Principal, TlsStatus};
 /// that a half-written file is never used.
 const READ_EACH: Duration = Duration::from_millis(250);
 
-/// If a reload has refused the files, they are tried again even if they do not change, because a certificate
-/// may simply not be valid yet. The pause before the next attempt is the duration of the last attempt times
-/// this factor. This limits the share of CPU time that checking a long revocation list can use.
+/// Limits the CPU time spent on checking refused files again, which can be slow with a long revocation list.
+/// The pause before the next attempt is the duration of the last attempt times this factor. Refused files are
+/// tried again even if they do not change, because a certificate may simply not be valid yet.
 const RETRY_PAUSE_FACTOR: u32 = 50;
 
 /// Within this interval, each distinct refusal is logged only once, and at most [`WARNINGS_MAX`] refusals are
@@ -80,10 +80,10 @@ const WARNINGS_MAX: usize = 8;
 /// `read`, `write` or `operator`. A node's certificate must also be valid for the host in the node's address.
 ///
 /// Changed files take effect within a second, and open connections move to a new certificate without losing a
-/// request. A changed file is ignored if a test handshake with it fails: see [`Tls::reload`]. A connection ends
-/// within five seconds after the other side's certificate has expired or was revoked, or after its authority
-/// was removed. The exception is the authority that has issued this side's own certificate: it stays trusted
-/// until `tls.crt` is replaced.
+/// request. A changed file is ignored if a test handshake with it fails: see [`Tls::reload`]. A connection
+/// ends within five seconds after the other side's certificate has expired or was revoked, or after its
+/// authority was removed. The authority that has issued this side's own certificate is an exception: even if
+/// it is removed from `ca.crt`, it stays trusted until `tls.crt` is replaced.
 ///
 /// ```no_run
 /// # use raft_rsm::{Begin, Cluster, NodeId, ServeOptions, StateMachine, connect_with_tls};
@@ -178,8 +178,9 @@ impl Tls {
     /// Reads the files immediately, for example when the process receives a Unix signal.
     ///
     /// # Errors
-    /// As for [`Tls::open`], or a changed file fails a test handshake that this side performs with itself. The
-    /// earlier version of that file stays in use, and the other changed files take effect.
+    /// Fails in the same cases as [`Tls::open`]. Also fails if a changed file does not pass a test handshake
+    /// that this side performs with itself. The earlier version of the refused file stays in use, and the
+    /// other changed files take effect.
     pub fn reload(&self) -> Result<(), TlsError> {
         let mut used = lock(&self.shared.files);
         self.shared.adopt(&mut used, &Files::read(&self.shared.dir))
@@ -262,8 +263,8 @@ impl Shared {
         result
     }
 
-    /// Warns about files that have passed their trial, but will still cause connections to be refused or
-    /// revocations to be ignored.
+    /// Warns about files that have passed the test handshake, but will still cause connections to be refused
+    /// or revocations to be ignored.
     fn warn_of_effects(&self, new: &Credentials, old: &Credentials) {
         if let Some(Err(denial)) = self.owner.get().map(|owner| new.check_own(owner.node)) {
             tracing::error!(

@@ -34,8 +34,8 @@ pub(super) fn a_large_packet_arrives_unchanged(network: &dyn Network) {
 }
 
 pub(super) fn the_longest_packet_that_is_carried_arrives_unchanged(network: &dyn Network) {
-    /// The length of the longest packet that a check sends. A greater limit of the transport counts as no
-    /// limit.
+    /// The length of the longest packet that a check sends. If the transport's own limit is higher, the check
+    /// sends only this many bytes.
     const TRIED_BYTES_MAX: usize = 64 << 20;
     let harness = Harness::new(network);
     let others_bytes = encode_packet(&chunk(0)).len();

@@ -30,7 +30,8 @@ struct Node {
     notes: Arc<Notes>,
 }
 
-/// Calls a transport as a node does: in a task of the runtime, whose timers and sockets it may need.
+/// Calls a transport from a task on the runtime, as a node does, because the transport may need the runtime's
+/// timers and sockets.
 #[derive(Clone)]
 pub(super) struct OnRuntime {
     pub(super) inner: Arc<dyn Transport>,
@@ -241,7 +242,7 @@ impl Harness {
         self.wait_until(&format!("no packet of node {from} reaches node {to}"), || {
             let arrived = self.state(to).packets[seen..].to_vec();
             seen += arrived.len();
-            // A packet can be megabytes long, so the panic message does not print it.
+            // The panic message leaves out the packet, which can be megabytes long.
             let was_sent = |packet| lock(&self.sent).contains(packet);
             assert!(arrived.iter().all(was_sent), "a packet has changed on its way to node {to}");
             looks += 1;
@@ -259,7 +260,7 @@ impl Harness {
 
 impl Drop for Harness {
     fn drop(&mut self) {
-        // The transport of a failed check may hang in its shutdown.
+        // Skip the shutdown after a failed check, because the faulty transport may hang in `shutdown`.
         if !std::thread::panicking() {
             self.nodes.keys().for_each(|id| self.shut_down(*id));
         }

@@ -17,7 +17,7 @@ use crate::sync::lock;
 use crate::transport::net::frame::HEADER_BYTES;
 use crate::transport::{Connector, Inbox, Packet, Service, Transport};
 
-/// How long a shutdown waits for pending calls to its node to finish.
+/// The maximum time that a node's shutdown waits for the node to answer its pending calls.
 const FINISH_WITHIN: Duration = Duration::from_secs(1);
 const FINISH_POLL: Duration = Duration::from_millis(1);
 

@@ -28,8 +28,9 @@ use crate::{Incarnation, Principal};
 /// When the node must close a pending handshake, it considers only this many of the oldest ones.
 const HANDSHAKES_COMPARED: usize = 64;
 
-/// If the descriptor budget is exceeded, the node may close an idle client to make room for a new handshake,
-/// but only while handshakes take up less than 1/`HANDSHAKES_PART` of the budget.
+/// Limits how many idle clients can be evicted by handshakes. If the descriptor budget is exceeded, the node
+/// closes an idle client to make room for a new handshake, but only while handshakes take up less than
+/// 1/`HANDSHAKES_PART` of the budget.
 const HANDSHAKES_PART: usize = 8;
 
 /// How long a [`PacedListener`] waits before each accept while descriptors are scarce.
@@ -43,7 +44,8 @@ pub(crate) struct Accepted {
     pub(crate) budget: ConnectionBudget,
     pub(crate) handshakes: BTreeMap<u64, (Arc<Connection>, Counted)>,
     clients: BTreeMap<u64, (Arc<Requests>, Counted)>,
-    /// A closed connection counts towards the limits until its reader has ended.
+    /// The connection from each peer. A closed connection stays here, and counts towards the limits, until
+    /// the task that reads from it has ended.
     peers: BTreeMap<NodeId, PeerConnection>,
     last_serial: u64,
     /// The number of clients and peers without TLS.
@@ -136,9 +138,9 @@ impl Accepted {
         self.last_serial
     }
 
-    /// Groups the pending handshakes by IP address and by how far they have got, and closes the oldest one in
-    /// the largest group. So a machine that floods the node with stalled handshakes evicts only its own
-    /// handshakes.
+    /// Closes one pending handshake, chosen so that a machine that floods the node evicts only its own
+    /// handshakes. The function groups the handshakes by IP address and by how far they have got, and closes
+    /// the oldest one in the largest group.
     fn close_stalled_handshake(&mut self, spared: &Arc<Connection>, context: &Context) {
         let mut groups = BTreeMap::new();
         let others = self.handshakes.iter().filter(|(_, (other, _))| !Arc::ptr_eq(other, spared));
@@ -263,7 +265,8 @@ impl PeerConnection {
     }
 }
 
-/// Admits a connection with a valid hello, or refuses it because of the limits or its incarnation.
+/// Admits a connection whose `Hello` frame is valid. Refuses it if a connection limit is reached, or if the
+/// dialling peer's incarnation is not allowed to connect.
 pub(crate) fn admit(
     endpoint: &Arc<Endpoint>,
     connection: &Arc<Connection>,

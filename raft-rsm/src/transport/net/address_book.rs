@@ -129,8 +129,8 @@ impl AddressBook {
     }
 
     /// Returns the addresses to try for a node: first the learned one, then the given one. The order is
-    /// reversed if the whole cluster seems to have moved, that is, if the two addresses differ for every node
-    /// that has both: see `moved.rs`.
+    /// reversed if the whole cluster seems to have moved: see `moved.rs`. That is the case if the learned
+    /// address differs from the given one for every node that has both.
     pub(crate) fn addresses(&self, id: NodeId) -> Vec<&str> {
         let learned = self.learned.get(&id).map(String::as_str);
         let given = self.given.address(id).filter(|given| learned != Some(given));

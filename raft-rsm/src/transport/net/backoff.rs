@@ -16,9 +16,9 @@ impl Backoff {
         Backoff { min, max, next: min }
     }
 
-    /// Returns how long to wait before the next attempt: a random time between half of the current
-    /// wait and all of it. So nodes that lost their connection at the same time do not dial each
-    /// other at the same time. The current wait then doubles, up to the maximum.
+    /// Returns how long to wait before the next attempt, and doubles the base wait, up to the maximum. The
+    /// result is a random time between 50% and 100% of the base wait, so that nodes that were disconnected
+    /// together do not all dial again at the same moment.
     pub(crate) fn next(&mut self, random: u64) -> Duration {
         let step = self.next;
         self.next = step.saturating_mul(2).min(self.max);

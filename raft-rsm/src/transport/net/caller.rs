@@ -173,9 +173,9 @@ impl Caller {
         }
     }
 
-    /// Keeps a connection that [`Caller::identify`] has opened, if a later call to the same node would dial
-    /// the same address. A new client calls `identify` on its nodes to check that they belong to one cluster.
-    /// With the kept connection, its first request needs no second dial.
+    /// Saves a new client from dialling a node twice: once in [`Caller::identify`], to check which cluster
+    /// the node belongs to, and again for the first request. This method keeps the connection that `identify`
+    /// has opened, if a request to that node would dial the same address.
     fn keep(&self, identity: Identity, address: &str) -> Option<Arc<Calls>> {
         let Identity { cluster, node, .. } = identity;
         let mut state = lock(&self.state);

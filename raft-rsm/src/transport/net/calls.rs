@@ -254,8 +254,8 @@ impl Calls {
         let woken = self.waiting.add();
         drop(state);
         // A woken caller may give up without sending a request, and the callers behind it would then go on
-        // waiting. So each caller that stops waiting wakes the next caller, if the connection has room for a
-        // request from each of the two.
+        // waiting. So each caller that stops waiting wakes the next one, provided that the connection has
+        // room for both callers' requests.
         let wake_next = OnDrop(move || self.offer_room(1));
         Some(Box::pin(async move {
             let has_room = woken.await.is_ok();
@@ -360,8 +360,8 @@ impl State {
         Some(entry)
     }
 
-    /// Ends a pending call, and returns its caller's waker. The closure `outcome` is passed whether the request
-    /// was sent.
+    /// Ends a pending call, and returns its caller's waker. The argument of the closure `outcome` is true if
+    /// the request was sent.
     fn end(&mut self, id: u64, outcome: impl FnOnce(bool) -> Outcome) -> Option<Waker> {
         let entry = self.open_entry(id)?;
         entry.outcome = Some(outcome(entry.sent));
@@ -447,7 +447,8 @@ impl Drop for Call {
             let mut state = self.calls.state();
             match state.open_entry(self.id).filter(|entry| !entry.sent) {
                 // The request of a dropped call must still be sent, and the writer skips a request without an
-                // entry. So keep the entry. `Calls::send` removes it, because it is marked as abandoned.
+                // entry. So keep the entry, and mark it as abandoned. `Calls::send` removes such an entry
+                // when the writer takes the request.
                 Some(entry) => {
                     entry.is_abandoned = true;
                     entry.caller = None;

@@ -23,7 +23,7 @@ use crate::{Principal, Quoted};
 /// The first byte of a TLS handshake. No frame begins with it.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// A socket that encrypts its data if the dialling side has chosen TLS. Dropping it closes it.
+/// A socket that encrypts its data if the dialling side has chosen TLS. The socket is closed on drop.
 pub(crate) struct Connection {
     socket: Socket,
     pub(crate) peer_address: Option<SocketAddr>,
@@ -81,9 +81,9 @@ impl Connection {
         self.is_outdated.load(Ordering::Relaxed)
     }
 
-    /// Checks that the other side is `node`. Its certificate, if any, must identify `node`, and so must the
-    /// principal passed to `Streams::accept_as`, if any. Call this only after the first frame has arrived,
-    /// because only then is the TLS handshake complete.
+    /// Checks that the other side is `node`. With TLS, its certificate must identify `node`. If the
+    /// application has passed a principal to `Streams::accept_as`, that principal must identify `node` too.
+    /// Call this only after the first frame has arrived, because only then is the TLS handshake complete.
     pub(crate) fn authenticate_node(&self, node: NodeId) -> Result<(), Denial> {
         if let Some(named) = self.socket.stream.principal().filter(|it| it.node != Some(node)) {
             let name = Quoted(&named.name);

@@ -38,7 +38,7 @@ counters! {
     bytes_out,
     /// Dialled connections to peers, counted after a successful handshake.
     connects,
-    /// Like `connects`, but without the first connection to each peer.
+    /// Like `connects`, but does not count the first connection to each peer.
     reconnects,
     /// Attempts to dial a peer that failed, for example because it was unreachable.
     failed_dials,

@@ -29,7 +29,8 @@ pub(crate) struct Dialled {
     pub(crate) reader: FrameReader,
     /// The identity of the node that accepted the connection.
     pub(crate) identity: Identity,
-    /// The [`RunId`] of that node's process. `None` if this side is a client, or the node sends no run id.
+    /// The random [`RunId`] that identifies the accepting node's process. `None` if this side is a client, or
+    /// the node sends no run id.
     pub(crate) run: Option<RunId>,
 }
 
@@ -150,8 +151,8 @@ async fn dial_host(
         let error = match within(runtime, NEXT_ADDRESS_AFTER, attempts.next()).await {
             None => continue,
             Some(None) => break,
-            // Keep the earlier error instead of this failure to connect. The earlier error may be the refusal
-            // of a node that has answered, which tells the user more.
+            // Keep the error from an earlier address. That error may be a node's refusal, which tells the
+            // user more than this failure to connect does.
             Some(Some(Err(_))) if failed.is_some() => continue,
             Some(Some(Err(error))) => unreachable(error),
             Some(Some(Ok(socket))) => match greet(socket, tls, context, address, hello).await {

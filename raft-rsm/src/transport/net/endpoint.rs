@@ -40,8 +40,8 @@ pub(crate) struct Endpoint {
     /// The peers' addresses from `TcpOptions::peers`. The node falls back on such an address if the peer does
     /// not answer at any other.
     given: Cluster,
-    /// The cluster id and node id of the most recent peer that was refused for belonging to another cluster,
-    /// although it was trying to reach this node's id.
+    /// The cluster id and node id of the most recently refused foreign peer. Such a peer has asked for this
+    /// node's id, but belongs to another cluster.
     pub(crate) foreign_peer: Mutex<Option<(ClusterId, NodeId)>>,
     /// `None` after the shutdown has begun.
     pub(super) listener: Mutex<Option<Arc<PacedListener>>>,
@@ -241,9 +241,9 @@ impl Endpoint {
         }
     }
 
-    /// Handles an accepted connection from a peer. With `address`, the peer asks to be dialled back
-    /// at this address. This node does so even if its peer list does not contain the peer, because
-    /// a leader may know this node before this node knows the leader.
+    /// Handles an accepted connection from a peer. If `address` is `Some`, the peer asks to be dialled back
+    /// there. This node dials back even if its peer list does not contain the peer, because a leader may know
+    /// this node before this node knows the leader.
     pub(crate) fn peer_arrived(self: &Arc<Self>, peer: PeerId, serial: u64, address: Option<&str>) {
         let mut links = self.write_links();
         let accepted = |link: &Link| link.accepted(serial, peer.incarnation, address);
@@ -323,8 +323,8 @@ impl Links {
     /// dialled back.
     ///
     /// The function returns false only if all unlisted peers still ask to be dialled back. Each of them then
-    /// has an open connection to this node, and the limit for accepted connections already refuses further
-    /// ones.
+    /// has an open connection to this node. Accepted connections have the same limit as these links, so the
+    /// node already refuses any further unlisted peer.
     fn make_room(&mut self, unlisted_max: usize) -> bool {
         let mut unlisted = self.by_peer.values().filter(|link| !link.target(|it| it.is_listed));
         if unlisted.clone().count() < unlisted_max {

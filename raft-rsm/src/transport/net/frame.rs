@@ -17,7 +17,7 @@ pub(crate) const HEADER_BYTES: usize = 20;
 
 const MAGIC: [u8; 2] = *b"Rf";
 
-/// The offset of the group, which is the last field of the header.
+/// The offset of the group id, which is the last field of the header.
 const GROUP_AT: usize = 12;
 
 /// The minimum and maximum number of bytes to read at once. Between these limits, the number adapts
@@ -110,7 +110,8 @@ pub(crate) fn header(
     header
 }
 
-/// Returns the header that releases up to 0.1.2 send, and checks that it can still be read.
+/// Returns a frame header in the format of releases up to 0.1.2, and checks that the decoder still accepts
+/// it.
 #[cfg(test)]
 pub(crate) fn released_header(kind: FrameKind, group: u64, body: &[u8]) -> [u8; HEADER_BYTES] {
     let mut header = header(kind, group, body.len().try_into().unwrap(), &[body]);
@@ -131,9 +132,9 @@ fn length_check(body_bytes: u32) -> u8 {
 }
 
 fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
-    // Copy the 8 header bytes before the CRC field and the 8 after it into one array, instead of hashing two
-    // slices. The hasher processes 16 bytes at once without a lookup table, but needs the table for shorter
-    // slices.
+    // The hasher has a fast path for slices of at least 16 bytes, and uses a lookup table for shorter ones.
+    // So copy the 8 header bytes before the CRC field and the 8 after it into one array, instead of hashing
+    // two slices.
     let mut fields = [0; 16];
     fields[..8].copy_from_slice(&header[0..8]);
     fields[8..].copy_from_slice(&header[12..20]);

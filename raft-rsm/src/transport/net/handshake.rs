@@ -14,8 +14,8 @@ use crate::{ClusterId, Identity, Incarnation};
 /// The version of the protocol, which covers all frames and messages.
 pub(crate) const PROTOCOL_VERSION: u16 = 4;
 
-/// The protocol version between two hosts, where every packet carries a group id. A host's clients use
-/// [`PROTOCOL_VERSION`].
+/// The protocol version between two hosts. In this version, every packet carries a group id. A host's clients
+/// use [`PROTOCOL_VERSION`].
 pub(crate) const HOST_PROTOCOL_VERSION: u16 = 1001;
 
 /// The maximum length of a frame's body before the handshake is complete, in bytes.
@@ -138,7 +138,7 @@ impl Hello {
         out.put_slice(self.dialler.address().unwrap_or_default().as_bytes());
     }
 
-    /// Decodes a hello. If it has another protocol version, the other fields are placeholders.
+    /// Decodes a hello. If its protocol version is unknown, all fields except `version` are placeholders.
     pub(crate) fn decode(mut body: Bytes) -> Result<Hello, NoHandshake> {
         let version = body.try_get_u16_le().map_err(|_| NoHandshake)?;
         if ![PROTOCOL_VERSION, HOST_PROTOCOL_VERSION].contains(&version) {

@@ -203,8 +203,8 @@ fn authorize(
     Ok(client)
 }
 
-/// Reads the [`RunId`] that follows a peer's hello, and refuses the peer if it is a clone. Returns `None` for a
-/// connection without a run id.
+/// Reads the [`RunId`], a random id of the peer's process, which follows the peer's hello. Refuses the peer
+/// if it is a clone. Returns `None` for a connection without a run id.
 async fn admit_run(
     endpoint: &Endpoint,
     reader: &mut FrameReader,
@@ -213,9 +213,9 @@ async fn admit_run(
     let Dialler::Peer { node, incarnation, address } = dialler.clone() else { return Ok(None) };
     let Endpoint { runs, context, .. } = endpoint;
     // A peer sends its run id in the same write as its hello, but an older release sends none. Always waiting
-    // for the id would delay each connection from an older release. So this node waits only if a connected
-    // process with the same identity has sent a run id. Otherwise it uses the id only if that has already
-    // arrived.
+    // for the id would delay each connection from an older release. So this node waits only if a clone is
+    // possible: a process with the same identity is connected, and has sent a run id. Otherwise the node
+    // reads the id only if it is already in the buffer.
     let is_contested = runs.holder(node, incarnation).flatten().is_some();
     let wait = if is_contested { context.limits.connect_timeout } else { Duration::ZERO };
     let run = reader.next_within(wait).await.ok().and_then(|frame| RunId::of_frame(&frame));
@@ -225,9 +225,9 @@ async fn admit_run(
     let from = || Some(reader.connection.peer_address?.ip().to_string());
     let address = address.or_else(from).unwrap_or_default();
     match runs.connect(Process { node, incarnation, run, address }, &*context.runtime).await {
-        // Do not count a connection without a run id in `Runs`. The process may have sent an id that has only
-        // arrived late. If it were recorded without an id, its next connection, with the id, would look like
-        // another process, and would be refused as a clone.
+        // Do not count a connection without a run id in `Runs`. The process may have sent an id that has not
+        // arrived yet. If the process were recorded without an id, its next connection, with the id, would
+        // look like another process, and would be refused as a clone.
         Ok(connected) => Ok(run.map(|_| connected)),
         Err(reason) => Err(Refusal::DuplicateNode.because(reason)),
     }

@@ -82,8 +82,8 @@ impl Link {
         }
     }
 
-    /// Calls `work` with the locked target. For a change that may need a new dial, use `list`, `unlist`
-    /// or `accepted` instead.
+    /// Locks the [`Target`], which holds the peer's addresses, and passes it to `work`. For a change that may
+    /// need a new dial, use `list`, `unlist` or `accepted` instead.
     pub(crate) fn target<R>(&self, work: impl FnOnce(&mut Target) -> R) -> R {
         work(&mut lock(&self.state).target)
     }
@@ -282,7 +282,8 @@ impl Link {
             None => counters.failed_dials.add(1),
         }
         // The dial may be repeated every second, for days. So the link remembers its latest errors, and does
-        // not log them again. It keeps `ADDRESSES_MAX` of them, because each address can fail differently.
+        // not log them again. The link keeps `ADDRESSES_MAX` errors, because each of the peer's addresses can
+        // fail differently.
         let error = error.to_string();
         if !last.contains(&error) {
             let me = endpoint.identity.node;

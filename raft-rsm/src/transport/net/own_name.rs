@@ -30,9 +30,9 @@ pub(super) async fn follow_own_name(
         let look_up = context.resolver.resolve(&name, LOOK_UP_AGAIN, &*context.runtime);
         // A failed lookup does not mean that the address has changed, so keep the port as it is.
         let Some(Ok(mut found)) = context.unless_stopped(look_up).await else { continue };
-        // Follow the name only from a loopback address to another loopback address, or from a public address
-        // to another public one. After a move to a loopback address, other machines could no longer reach the
-        // node. A move away from a loopback address would expose the port to other machines.
+        // A port on a public address must not move to a loopback address, where other machines could no
+        // longer reach the node. A port on a loopback address must not move to a public one, which would
+        // expose the port to other machines. So keep only addresses of the same kind as `bound`.
         found.retain(|address| is_public(address) == is_public(&bound));
         if found.iter().any(|address| address.ip() == bound.ip()) {
             continue;

@@ -16,8 +16,9 @@ use crate::codec::packet_codec::decode_packet;
 use crate::identity::GroupId;
 use crate::transport::Packet;
 
-/// If this many bytes arrive without completing a frame, the frame contains entries or a chunk of a snapshot.
-/// Only a leader sends such frames, so the peer's last heartbeat can be delivered again.
+/// The threshold for delivering the peer's last heartbeat again. If this many bytes arrive without completing
+/// a frame, the frame contains entries or a snapshot chunk. Only a leader sends such frames, so they show
+/// that the peer is still acting as the leader.
 const LONG_FRAME_BYTES: usize = 1024;
 
 /// The shortest time between two deliveries of the same heartbeat. It equals the default heartbeat interval.
@@ -51,7 +52,7 @@ pub(super) async fn receive_packets(
     let mut answered_at = runtime.now();
     // The last heartbeat, and the time of its latest delivery.
     let mut heartbeat: Option<(Option<GroupId>, Packet, Duration)> = None;
-    // The same for the last beat, if the peer is a host.
+    // If the peer is a host: its last beat, and the time of that beat's latest delivery.
     let mut beat = None;
     // The number of bytes that were read after the last complete frame.
     let mut incomplete_bytes = 0;

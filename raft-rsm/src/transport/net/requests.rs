@@ -46,7 +46,8 @@ struct Caller {
     requests: Arc<Requests>,
     id: u64,
     request_bytes: usize,
-    /// The group whose share this request is charged to: see `groups/shares.rs`.
+    /// On a host, each group gets a share of the connection's request limit: see `groups/shares.rs`. This is
+    /// the group whose share the request counts towards.
     group: Option<GroupId>,
 }
 

@@ -54,9 +54,9 @@ impl Resolver {
         Resolver { look_up: Arc::new(look_up), names: Arc::default() }
     }
 
-    /// Returns the IP addresses for `address`, which has the form `HOST:PORT`. If the lookup fails or takes too
-    /// long, returns the last known ones. Waits for up to `timeout` if no addresses are known yet, and
-    /// otherwise for a quarter of that.
+    /// Returns the IP addresses for `address`, which has the form `HOST:PORT`. If the lookup fails or takes
+    /// too long, returns the last known ones. If no addresses are known yet, waits for up to `timeout`. If
+    /// some are known, waits for only a quarter of `timeout`.
     pub(crate) async fn resolve(
         &self,
         address: &str,

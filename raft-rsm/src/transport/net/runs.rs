@@ -6,8 +6,8 @@
 //!
 //! A refused clone falls behind. When the original restarts, the clone could connect first, and would then
 //! count as the peer although it lacks acknowledged entries. So a node remembers each refused run that has
-//! provably been alive at the same time as the connected run. It keeps refusing such a run even after the
-//! connected run has ended.
+//! provably been alive at the same time as the connected run. The node keeps refusing such a *known clone*
+//! even after the connected run has ended.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -30,9 +30,10 @@ const END_WAIT: Duration = Duration::from_millis(500);
 /// How often the node checks during [`END_WAIT`] whether the earlier process has disconnected.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
-/// A process counts as a known clone only after this many refusals, which must also span more than
-/// `overlap_max`. Elapsed time alone would prove nothing. If this node was paused between two refusals, it may
-/// not have noticed yet that the connected process is dead, and that the refused one is its successor.
+/// A process counts as a known clone only after this many refusals, and only if more than `overlap_max` has
+/// passed since the first one. The elapsed time alone would prove nothing, because this node may have been
+/// paused. It might then not have noticed yet that the connected process is dead, and would mistake the
+/// restarted peer for a clone.
 const REFUSALS_MIN: u32 = 6;
 
 /// The maximum number of run ids in `State::clones`, and in each `Holder::refused`.
@@ -91,8 +92,8 @@ type Key = (NodeId, Incarnation);
 #[derive(Clone, Debug)]
 pub struct Runs {
     state: Arc<Mutex<State>>,
-    /// The longest time for which the connection of a dead process can stay open. If two runs overlap
-    /// for longer, both are alive.
+    /// The longest time for which the connection of a dead process can stay open. If one run stays connected
+    /// for longer than this while another run keeps dialling, both are alive.
     overlap_max: Duration,
 }
 

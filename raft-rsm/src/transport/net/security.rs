@@ -39,7 +39,7 @@ pub(crate) trait Security: Send + Sync {
     /// Counts a denial without logging it.
     fn count(&self, cause: Cause);
 
-    /// Counts a denial, and logs it unless it was logged a moment ago.
+    /// Counts a denial. Also logs it, unless the same denial was logged recently.
     fn report(&self, denial: &Denial, from: Option<SocketAddr>);
 
     fn status(&self) -> TlsStatus;

@@ -85,8 +85,9 @@ pub(crate) struct Socket {
 #[derive(Default)]
 struct Waiter {
     closed: Closed,
-    /// A timer, and the time at which it fires. Creating a timer for each wait would be slow. So a wait with
-    /// a later deadline keeps this timer, and replaces it only when it fires too early for that deadline.
+    /// A timer, and the time at which it fires. Creating a timer for each wait would be slow, so a wait with
+    /// a later deadline reuses this timer. Only if the timer fires while that wait is still going on is a new
+    /// one created for the remaining time.
     timer: Mutex<Option<(Duration, BoxFuture<'static, ()>)>>,
 }
 

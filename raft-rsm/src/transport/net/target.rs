@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::Incarnation;
 
 /// The known addresses of one peer. There are up to three: one from `TcpOptions::peers`, one from the peer
-/// list, and one that the peer itself reports when it dials this node. The node tries them in turn until the
-/// peer answers, starting with the most recent one.
+/// list, and one that the peer itself reports when it dials this node. The node tries the most recent address
+/// first, and then the others in turn, until the peer answers.
 #[derive(Debug, Default)]
 pub(crate) struct Target {
     /// The address from `TcpOptions::peers`. It is dialled last, as a fallback. Suppose that all nodes have
@@ -99,9 +99,8 @@ impl Target {
         }))
     }
 
-    /// Handles a new connection that this node has accepted from the peer, with its serial number.
-    /// With `address`, the peer asks to be dialled back at this address. Returns whether to dial
-    /// the peer again.
+    /// Handles a new connection that this node has accepted from the peer, with its serial number. If
+    /// `address` is `Some`, the peer asks to be dialled back there. Returns whether to dial the peer again.
     pub(crate) fn accepted(
         &mut self,
         serial: u64,
@@ -143,8 +142,9 @@ impl Target {
         self.return_request.is_some()
     }
 
-    /// Returns whether this node needs a connection to the peer. It does while the peer is listed or
-    /// asks to be dialled back, and for `forget_after` after the peer has stopped asking.
+    /// Returns whether this node needs a connection to the peer. The node needs one while the peer is in the
+    /// peer list, or asks to be dialled back. After the peer has stopped asking, the node keeps the
+    /// connection for another `forget_after`.
     pub(crate) fn is_wanted(&self, now: Duration, forget_after: Duration) -> bool {
         let left_lately = || self.left_at.is_some_and(|at| now.saturating_sub(at) < forget_after);
         self.is_listed || self.wants_return() || left_lately()

@@ -102,8 +102,9 @@ impl<'a, T> FrameWriter<'a, T> {
         count
     }
 
-    /// Writes the batch, and adds a keep-alive frame if one is due. Before adding that frame, calls `is_wanted`
-    /// to check that the connection is still needed. Returns false if it is not, or if the write fails.
+    /// Writes the batch, and adds a keep-alive frame if one is due. Before adding that frame, calls
+    /// `is_wanted` to check that the connection is still needed. Returns false if the connection is no longer
+    /// needed, or if the write fails.
     pub(crate) async fn flush(&mut self, is_wanted: impl FnOnce() -> bool) -> bool {
         let Context { runtime, limits, counters, .. } = self.context;
         let now = runtime.now();

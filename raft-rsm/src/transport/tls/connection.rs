@@ -19,13 +19,13 @@ use crate::sync::lock;
 use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
 use crate::transport::net::security::{Cause, Cipher, Denial, Security};
 
-/// How long a connection may still carry data after the other side's certificate has become invalid. If that
-/// side has a new certificate, this gives it time to move its requests to a new connection.
+/// How long a connection may still carry data after the other side's certificate has become invalid. If the
+/// other side already has a new certificate, it can use this time to move its requests to a new connection.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// The maximum length of the first TLS record in each write, in bytes. The receiver can decrypt a record only
-/// when it is complete, and a full-size record takes half a second at 250 kbit/s. A write may begin with a new
-/// leader's first heartbeat, which must not wait that long.
+/// The maximum length of the first TLS record in each write, in bytes. The record is kept short because it
+/// may hold a new leader's first heartbeat, which must arrive quickly. The receiver can decrypt a record only
+/// when it is complete, and a full-size record takes half a second at 250 kbit/s.
 const FIRST_RECORD_BYTES: usize = 4096;
 
 pub(super) struct TlsConnection {

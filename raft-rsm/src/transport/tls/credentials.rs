@@ -65,7 +65,8 @@ impl Credentials {
             Issuers::check(&lists, &known).map_err(|problem| at(REVOCATIONS, problem))?;
 
         let bad_list = |error| TlsError::at(&dir.join(REVOCATIONS), error);
-        // An authority without a revocation list has revoked nothing.
+        // Allow an unknown revocation status, because an authority without a revocation list has revoked
+        // nothing.
         let of_servers =
             WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
                 .with_crls(lists.clone())

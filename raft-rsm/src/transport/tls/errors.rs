@@ -122,8 +122,8 @@ fn of_certificate(invalid: &Invalid) -> (Cause, String) {
         }
         Invalid::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => {
             // This error has two possible causes. Either a certificate is signed with an unsupported
-            // algorithm, which `unsupported::signature` describes. Or the certificate's own key is
-            // unsupported, and has signed the handshake.
+            // algorithm, which `unsupported::signature` describes. Or the handshake was signed with the
+            // certificate's own key, and that key is unsupported.
             let problem = unsupported::signature(signature_algorithm_id);
             let other = || format!("has a key that is not supported; {}", unsupported::KEYS);
             return (Cause::Unsupported, problem.unwrap_or_else(other));

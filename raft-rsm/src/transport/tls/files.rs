@@ -77,7 +77,7 @@ pub(super) fn parse<T: PemObject>(
     let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "");
     let text = text.replace("-----BEGIN ", "\n-----BEGIN ");
     let text = text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
-    // The parser's error is left out, because it can quote a part of a key.
+    // The message leaves out the parser's error, because that error could quote part of a private key.
     match T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(items) if !items.is_empty() => Ok(items),
         parsed => Err(TlsError::at(&dir.join(name), no_items(name, bytes, &text, parsed.is_ok()))),

@@ -75,9 +75,9 @@ impl Reload<'_> {
             let before = &old.list_issuers;
             let mut checked = now.check_successor_of(before);
             // Both `ca.crl` and `ca.crt` have changed, but this attempt combines the new `ca.crl` with the
-            // old `ca.crt`. The new `ca.crl` may lack the list of an authority that only the old `ca.crt`
-            // trusts. Refuse that, because the certificates that this authority has revoked would be valid
-            // again.
+            // old `ca.crt`. Suppose that an authority was removed from both files. The old `ca.crt` would
+            // still trust it, but its revocation list would be missing, so its revoked certificates would be
+            // valid again. Therefore refuse this combination if it drops any list.
             if files.authorities != self.read.authorities {
                 checked = checked.and_then(|()| now.check_keeps_all_of(before));
             }

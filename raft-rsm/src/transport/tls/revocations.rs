@@ -1,6 +1,6 @@
 //! Checks revocation lists before their use. webpki verifies the signature of a list only during a handshake.
-//! If that signature is wrong, it refuses every certificate of the list's authority. So a bad list that took
-//! effect unchecked could disconnect the whole cluster.
+//! If that signature is wrong, webpki refuses every certificate of the list's authority. So a bad list that
+//! took effect unchecked could disconnect the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,12 @@ use super::x509::{Fields, Signed, quoted_name};
 /// The DER-encoded names of the authorities that have a revocation list in `ca.crl`.
 #[derive(Default)]
 pub(super) struct Issuers {
-    /// The authorities in `ca.crt` or `tls.crt`.
+    /// The authorities whose certificates are in `ca.crt` or `tls.crt`.
     pub(super) known: BTreeSet<Vec<u8>>,
     /// Other authorities. They may be the intermediate authorities of other nodes or of clients.
     pub(super) unknown: BTreeSet<Vec<u8>>,
-    /// Names that several known authorities share, where the revocation list issued under that name verifies
-    /// with only some of their keys.
+    /// Names that are shared by several known authorities with different keys. The revocation list under such
+    /// a name is valid for only some of these authorities.
     pub(super) ambiguous: BTreeSet<Vec<u8>>,
     /// The authorities whose revocation lists cannot be verified, each with the reason. Either the
     /// authority's key is unsupported, or the authority is unknown and its list has an unsupported signature
@@ -89,8 +89,8 @@ impl Issuers {
     }
 
     /// Checks that these lists can replace the `earlier` ones. This catches mistakes that affect only other
-    /// nodes' or clients' certificates. The trial handshake misses those, because it uses only this side's own
-    /// certificate.
+    /// nodes' or clients' certificates. The test handshake in `trial.rs` misses those mistakes, because it
+    /// uses only this side's own certificate.
     pub(super) fn check_successor_of(&self, earlier: &Issuers) -> Result<(), String> {
         if let Some(name) = self.ambiguous.difference(&earlier.ambiguous).next() {
             return Err(format!(

@@ -92,8 +92,8 @@ impl Credentials {
         certificate::check_node(&self.chain, clusters, *node)
     }
 
-    /// Fails if these credentials fail the trial on `side`, unless the failure is no worse than the result
-    /// for `old`, for example because `old` fails for the same cause.
+    /// Fails if these credentials do worse than `old` in the trial on `side`. A failed trial is tolerated if,
+    /// for example, `old` fails for the same cause.
     fn compare(&self, old: &Credentials, side: Side<'_>) -> Result<(), Denial> {
         let Err(Failure { denial, .. }) = self.trial(side) else { return Ok(()) };
         let is_renewed = self.chain != old.chain;
@@ -101,10 +101,10 @@ impl Credentials {
             // A revocation list must take effect even if it revokes this side's own certificate, because it may
             // revoke other certificates too.
             (_, Cause::Revoked) if !is_renewed => true,
-            // The old certificate has expired, and its replacement has an authority that is not in `ca.crt`.
-            // Accept the replacement, because a client's `ca.crt` need not contain the client's own
-            // authority. The old certificate's authority may have been missing from `ca.crt` too. The trial
-            // cannot show that, because rustls reports an expiry first.
+            // Accept the replacement for an expired certificate even if its authority is not in `ca.crt`,
+            // because a client's `ca.crt` need not contain the client's own authority. Comparing the two
+            // causes would not work here: even if the old certificate's authority is missing too, rustls
+            // reports only the expiry.
             (Some(Cause::Expired), Cause::Authority) => is_renewed,
             (before, now) => before == Some(now),
         };
@@ -176,8 +176,8 @@ fn deliver(from: &mut Connection, to: &mut Connection) -> Result<(), Error> {
 }
 
 /// A verifier that accepts any server certificate. A trial of the dialling side needs it, because the trial's
-/// server presents this side's own certificate, and a client certificate is not valid for a server. It must
-/// never be used on a real connection.
+/// server presents this side's own certificate, and a client certificate is not valid for a server. This
+/// verifier must never be used on a real connection.
 #[derive(Debug)]
 struct AnyServer(Arc<WebPkiServerVerifier>);
 

@@ -79,8 +79,8 @@ pub(super) fn kind_of_key(algorithm: &[u8]) -> String {
     }
 }
 
-/// Describes the key of a certificate if it is unsupported. `signs` says whether this side must
-/// sign with the key, and not only verify.
+/// If a certificate's key is unsupported, describes that key. `signs` says whether this side must sign with
+/// the key, and not only verify.
 pub(super) fn key(certificate: &Fields<'_>, signs: bool) -> Option<String> {
     let Fields { key_algorithm, key, .. } = *certificate;
     let kind = if !algorithms().any(|known| *known.public_key_alg_id() == *key_algorithm) {

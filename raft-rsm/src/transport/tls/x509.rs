@@ -62,7 +62,8 @@ impl<'a> Signed<'a> {
         Some(Signed { data, algorithm, signature: parts.next()?.content.get(1..)? })
     }
 
-    /// Returns whether a revocation list has version 1, which has no field for the version.
+    /// Returns whether a revocation list is in X.509 format version 1. Only that format lacks the version
+    /// field.
     pub(super) fn is_list_of_version_1(&self) -> bool {
         values(self.data.content).next().is_some_and(|field| field.tag != INTEGER)
     }
@@ -85,7 +86,8 @@ impl<'a> Fields<'a> {
     pub(super) fn parse(der: &'a [u8]) -> Option<Fields<'a>> {
         let signed = Signed::parse(der)?;
         let mut fields = values(signed.data.content).skip_while(|field| field.tag == VERSION);
-        // Skips the serial number and the algorithm before the issuer, and the dates after it.
+        // The fields come in this order: serial number, signature algorithm, issuer, validity dates, subject,
+        // key. The calls to `nth` skip the first two and the dates.
         let issuer = fields.nth(2)?;
         let subject = fields.nth(1)?;
         let key_info = fields.next()?;

@@ -2,7 +2,8 @@
 //! between two hosts.
 //!
 //! The packets of one group must stay in order. A heartbeat asks the follower to confirm the entries that
-//! were sent before it. If it overtook these entries, the leader would conclude that they are lost.
+//! were sent before it. If the heartbeat overtook these entries, the leader would conclude that they are
+//! lost.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -79,8 +79,8 @@ impl Streams {
     /// Passes an accepted connection to the node, and returns at once. If no node runs on these
     /// streams, the connection is closed.
     ///
-    /// **The other side may read and change all data**, unless the node has TLS. If your application
-    /// knows who it is, call [`Streams::accept_as`] instead.
+    /// **The other side may read and change all data**, unless the node has TLS. If your application has
+    /// authenticated the other side, call [`Streams::accept_as`] instead.
     pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Send + 'static) {
         self.queue(guarded(stream, None));
     }
