@@ -10,7 +10,7 @@ pub(crate) struct Bottleneck {
     bits_per_second: Option<NonZeroU64>,
     delay: Duration,
     queue_packets_max: usize,
-    /// For each packet in the queue: when its last bit is on the wire.
+    /// For each packet in the queue: the time at which its last bit will have been sent.
     queue: VecDeque<Instant>,
 }
 
@@ -43,8 +43,8 @@ impl Bottleneck {
 mod tests {
     use super::*;
 
-    /// Sends a packet of 1,000 bytes at each time, over a link with a delay of 50 ms and a queue of
-    /// three packets. All times are in milliseconds.
+    /// Sends a packet of 1,000 bytes at each of `times`, and returns the arrival times. The link has a delay
+    /// of 50 ms and a queue of three packets. All times are in milliseconds.
     fn arrivals<const N: usize>(bits_per_second: u64, times: [u64; N]) -> [Option<u128>; N] {
         let start = Instant::now();
         let rate = NonZeroU64::new(bits_per_second);

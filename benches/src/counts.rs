@@ -28,10 +28,11 @@ const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const CLUSTER: ClusterId = ClusterId(1);
 const COMMAND_BYTES: usize = 256;
 
-/// The most groups that are created at the same time.
+/// The maximum number of groups that are created concurrently.
 const CREATIONS_MAX: usize = 256;
 
-/// The time in which the leaders reach their preferred hosts, and the groups fall asleep.
+/// How long to wait before the first write, so that each group's leadership moves to its preferred host and
+/// the groups fall asleep.
 const SETTLING: Duration = Duration::from_secs(10);
 
 /// How often the sockets are polled before the clock may advance. Work that is not done by then is assumed to
@@ -46,8 +47,8 @@ struct Case {
     wave: usize,
     /// The time from one wave to the next, in milliseconds.
     period_millis: u64,
-    /// The number of waves that are counted. The same number of waves runs before them, so that the counts
-    /// leave out the start.
+    /// The number of waves that are counted. The same number of waves runs before them as an uncounted
+    /// warm-up.
     waves: usize,
 }
 
@@ -55,14 +56,15 @@ const CASES: [Case; 6] = [
     Case { name: "nodes-lone", groups: None, wave: 1, period_millis: 1, waves: 1000 },
     Case { name: "nodes-busy", groups: None, wave: 64, period_millis: 1, waves: 100 },
     Case { name: "one-group", groups: Some(1), wave: 1, period_millis: 1, waves: 1000 },
-    // Each group gets eight writes in a second, one in a second, or one in five seconds.
+    // Each group gets about eight writes per second in `loaded`, one per second in `spread`, and one every
+    // five seconds in `sparse`.
     Case { name: "loaded", groups: Some(1024), wave: 64, period_millis: 8, waves: 64 },
     Case { name: "spread", groups: Some(1024), wave: 16, period_millis: 16, waves: 128 },
     Case { name: "sparse", groups: Some(1024), wave: 16, period_millis: 80, waves: 128 },
 ];
 
-/// Runs the case that the command line names. Prints the number of the counted writes, and of the frames that
-/// the nodes or hosts have sent meanwhile.
+/// Runs the case given on the command line. Prints the number of counted writes, and the number of TCP frames
+/// that the nodes or hosts sent during these writes.
 ///
 /// # Errors
 /// There is no such case, or the cluster fails.
@@ -125,8 +127,9 @@ async fn write(case: &Case, clients: &[Client<Machine>]) -> Result<()> {
     Ok(())
 }
 
-/// Waits for `work`. A paused clock of tokio jumps to the next timer even if a socket has data. So this
-/// function keeps the runtime busy, and lets the clock move only by a millisecond at a time.
+/// Waits for `work`. Whenever the runtime is idle, tokio's paused clock jumps to the next timer, even if a
+/// socket has unread data. So this function keeps the runtime busy, and lets the clock move only by a
+/// millisecond at a time.
 async fn complete<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {

@@ -36,7 +36,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// A machine that `hangs` never returns from its first command.
+    /// If `hangs` is set, the machine blocks forever when it applies its first command.
     pub(crate) fn new(never_blocks: bool, hangs: bool) -> Machine {
         Machine { counter: Counter::default(), hangs, never_blocks }
     }

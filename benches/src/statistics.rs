@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// The 97.5th percentile of Student's t distribution, for 1 to 20 degrees of freedom. Longer series
-/// use the last value, which widens their interval by at most 7 %.
+/// The 97.5th percentile of Student's t distribution, for 1 to 20 degrees of freedom. A series with more
+/// degrees of freedom uses the last value, which widens its confidence interval by at most 7 %.
 const STUDENT_T: [f64; 20] = [
     12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160,
     2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086,
@@ -38,7 +38,8 @@ pub(crate) struct Ratio {
 }
 
 impl Ratio {
-    /// Computes the ratio pair by pair, so that a slow period of the machine cancels out.
+    /// Computes the ratio pair by pair, so that a temporary slowdown of the machine affects both values of a
+    /// pair and cancels out.
     pub(crate) fn paired(numerators: &[f64], denominators: &[f64]) -> Ratio {
         let logs: Vec<_> = numerators.iter().zip(denominators).map(|(a, b)| (a / b).ln()).collect();
         let pairs = logs.len() as f64;

@@ -37,8 +37,8 @@ pub struct Options {
     pub duration: Duration,
     /// The time limit of one request, including all retries.
     pub deadline: Duration,
-    /// Whether each client writes in a session. The nodes then recognize a write that is sent
-    /// again, so its outcome is unknown only if its deadline passes or the session expires.
+    /// Whether each client writes in a session. The nodes then recognize a resent write. A write's outcome is
+    /// therefore unknown only if the deadline passes or the session expires.
     pub sessions: bool,
     /// Whether the keys stay in the store after the run.
     pub keep: bool,
@@ -68,8 +68,8 @@ pub struct Report {
 #[derive(Debug)]
 pub struct Latencies(Histogram<u64>);
 
-/// The longest latency that can be recorded. The command line accepts no deadline that allows a
-/// longer one.
+/// The longest latency that can be recorded. No request takes longer, because the command line accepts no
+/// longer deadline.
 const LATENCY_MAX: Duration = Duration::from_secs(86_400);
 
 /// The time limit for closing a session. A session that is not closed expires by itself.

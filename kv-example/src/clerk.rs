@@ -8,10 +8,10 @@
 //! with a version error, an earlier copy may have succeeded, and the result is "maybe". A version
 //! error for the first copy means that the write definitely failed.
 //!
-//! Deleting a key resets its version. If a key is deleted and created again, a resent write can
-//! take effect twice: once before the deletion and once after it. The store cannot recognize the
-//! duplicate of a deletion that expects no version, so the clerk sends such a deletion only once.
-//! If the answer is lost, the result is "maybe".
+//! Deleting a key resets its version. If a key is deleted and created again, a resent write can take effect
+//! twice: once before the deletion and once after it. If a deletion specifies no expected version, the store
+//! cannot recognize a duplicate of it, so the clerk sends such a deletion only once. If the answer is lost,
+//! the result is "maybe".
 //!
 //! *In a session* ([`Clerk::in_session`]), the nodes recognize duplicates. Every write takes effect
 //! exactly once and always gets the same answer, however often it is sent. The result is "maybe"
@@ -246,7 +246,7 @@ impl Clerk {
         error::revoked(&self.client.propose_until_answered(&Command::Revoke { lease }).await?)
     }
 
-    /// Returns a lease, or `None` if it has ended.
+    /// Returns the state of a lease, or `None` if the lease has ended.
     ///
     /// # Errors
     /// Returns an error if no answer came in time.

@@ -55,8 +55,8 @@ pub(crate) async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
         .map_err(|_| Failure::environment(format!("the nodes of {list} know no members")))
 }
 
-/// Returns a cluster of nodes 1 to `nodes` for demonstrations, on free ports of the loopback
-/// interface. Another process can still take such a port before a node does.
+/// Returns the addresses for a demonstration cluster: nodes 1 to `nodes`, each on a free loopback port. The
+/// ports are not reserved, so another process can take one before the node binds it.
 ///
 /// # Errors
 /// Returns an error if no port of the loopback interface can be opened.

@@ -55,8 +55,9 @@ use self::leader::Leader;
 use crate::limits::Limits;
 use crate::store::{Repeats, Store};
 
-/// The store's record of reused key versions (a version restarts at 1 after a deletion). The record makes
-/// entity tags unique. With `None`, an entity tag is only the version of the key.
+/// The store's record of reused key versions (a version restarts at 1 after a deletion). The server needs the
+/// record to give each value of a key a unique entity tag (`ETag`). With `None`, an entity tag is only the
+/// version of the key.
 type SharedRepeats = Option<Arc<RwLock<Repeats>>>;
 
 const KEYS: &str = "/v1/kv/{*key}";
@@ -100,8 +101,8 @@ pub(crate) fn routes(
         })
 }
 
-/// Returns a short JSON response. Unlike a `Json` response, it does not count against the memory budget,
-/// and so is never refused.
+/// Returns a short JSON response. Unlike a `Json` response, it does not count against the server's memory
+/// budget, and so is never refused.
 fn json_response(status: StatusCode, json: &Value) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], format!("{json}\n")).into_response()
 }
@@ -147,8 +148,8 @@ impl From<&Options> for raft_service::http::Options {
     }
 }
 
-/// An HTTP port that is bound, but does not serve requests yet. The port is bound before the node
-/// starts, because the store needs the address to report it to other nodes.
+/// An HTTP port that is bound, but does not serve requests yet. The port is bound before the node starts,
+/// because the store must know its HTTP address in order to report the address to other nodes.
 #[derive(Debug)]
 pub struct Listening(Server);
 

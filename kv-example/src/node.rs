@@ -117,8 +117,8 @@ pub(crate) async fn serve(settings: NodeSettings, limits: Limits) -> Result<(), 
 /// have been created.
 pub async fn start<M: StateMachine>(options: &Options, machine: M) -> Result<Raft<M>, Failure> {
     let mut settings = options.settings::<M>();
-    // Use the library's lower limit on connections, because this function, unlike `run`, does not raise the
-    // limit on open files.
+    // Unlike `run`, this function does not raise the limit on open files. So allow only the library's default
+    // number of connections, which is smaller than the number that `run` allows.
     settings.connections_max = TcpLimits::default().connections_max;
     settings.start(machine).await
 }

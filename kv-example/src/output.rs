@@ -20,8 +20,8 @@ pub(crate) fn print(bytes: &[u8]) -> Result<(), Failure> {
     stdout.write_all(bytes).and_then(|()| stdout.flush()).or_else(stdout_outcome)
 }
 
-/// Converts an error of writing to stdout into the result of the command. If the reader has closed
-/// stdout, as `head` does, the command succeeds.
+/// Converts a failed write to stdout into the command's result. If the reader has closed stdout, as `head`
+/// does, the command succeeds.
 pub(crate) fn stdout_outcome(error: io::Error) -> Result<(), Failure> {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return Ok(());
@@ -118,7 +118,7 @@ fn printable(value: &[u8]) -> Option<&str> {
     text.chars().all(is_printable).then_some(text)
 }
 
-/// Returns a key in quotes for a message. A long key is cut.
+/// Puts a key in quotes, for use in an error message. A long key is truncated.
 #[must_use]
 pub fn quoted(key: &str) -> String {
     const CHARS_MAX: usize = 60;

@@ -5,8 +5,9 @@
 //! overwrites a value that it has not seen. A [`Transaction`] writes several keys atomically. A key that is
 //! tied to a lease is deleted when the lease ends. Clients can watch the changes to keys.
 //!
-//! Version 2 of the state machine adds conditions that tell apart values with the same version
-//! ([`Version::written_at`]), and keeps the keys of recent changes in snapshots.
+//! A key's version starts again at 1 after a deletion, so two values of a key can have the same version.
+//! Version 2 of the state machine adds conditions that tell such values apart ([`Version::written_at`]). Its
+//! snapshots also record which keys have changed recently.
 
 mod command;
 mod history;
@@ -81,7 +82,7 @@ struct State {
     /// The record of key versions that may have been used before. Empty until version 2 of the state
     /// machine is active.
     repeats: Repeats,
-    /// The recent changes that leave no trace in the map, such as deletions. `None` until version 2 of the
+    /// The recent changes that cannot be derived from `map`, such as deletions. `None` until version 2 of the
     /// state machine is active.
     hidden: Option<HiddenChanges>,
 }
@@ -327,11 +328,11 @@ impl Store {
         self.state.revision.max(self.history.begins_after())
     }
 
-    /// Discards the history up to a recovery at revision `at`, so that every watch from before the recovery
-    /// fails.
+    /// Handles a recovery at revision `at`: discards the history up to that revision, so that every watch
+    /// from before the recovery fails.
     ///
-    /// Older releases skip this step. Their nodes still do not diverge from this one, because no response
-    /// to a command depends on the history.
+    /// Older releases skip this step. This causes no divergence between old and new nodes, because no
+    /// response to a command depends on the history.
     fn forget_changes_until(&mut self, at: Revision) {
         self.history = History::since(at);
         if let Some(hidden) = &mut self.state.hidden {
@@ -437,9 +438,9 @@ impl StateMachine for Store {
 
     fn advance(&mut self, context: &Context) {
         let at = Revision(context.index.0);
-        // Detect a recovery by the jump in revisions. The restored snapshot is not enough for this, because
-        // a snapshot from an older release or from version 1 of the state machine does not record the
-        // recovery.
+        // Detect a recovery by a jump of at least `RECOVERY_SKIPS` revisions. The node cannot rely on its
+        // snapshot to show a recovery: snapshots from older releases, or from version 1 of the state machine,
+        // do not record one.
         if at.0.saturating_sub(self.history.span().1.0) >= RECOVERY_SKIPS {
             self.forget_changes_until(Revision(at.0 - 1));
         }

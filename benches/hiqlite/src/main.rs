@@ -27,7 +27,8 @@ async fn main() -> Result<()> {
     }
 }
 
-/// Parses the comma-separated addresses. Each node takes two in a row: one for Raft, and one for its API.
+/// Parses the comma-separated addresses. Each node has two consecutive addresses: one for Raft, and one for
+/// its API.
 fn nodes(addresses: &str) -> Vec<Node> {
     let addresses: Vec<&str> = addresses.split(',').collect();
     let node =
@@ -51,7 +52,7 @@ async fn node(nodes: Vec<Node>, node_id: u64, data: &str) -> Result<()> {
     std::future::pending().await
 }
 
-/// Waits until all three nodes vote, and creates the table.
+/// Connects `count` clients once all three nodes are voters, and creates the table.
 async fn connect(nodes: Vec<Node>, count: usize) -> Result<Vec<Client>> {
     let addresses: Vec<String> = nodes.into_iter().map(|node| node.addr_api).collect();
     let connect = async || {

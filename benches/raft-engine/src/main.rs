@@ -1,13 +1,14 @@
-//! One of three hosts with many groups of raft-rs on one raft-engine.
+//! One of three benchmark hosts. It runs many raft-rs groups, which store their logs in one raft-engine.
 //!
-//! One thread steps all groups and applies their commands. Another one writes their changes with one sync. A
-//! leader sends no extra message to announce a new commit index, and an idle group sends no heartbeats. Each
-//! group is always led by host `group % 3`. There is no failover, and there are no snapshots, client sessions
-//! or time limits.
+//! One thread steps all groups and applies their commands. A second thread writes the groups' changes in
+//! batches, with one sync per batch. A leader sends no extra message to announce a new commit index, and an
+//! idle group sends no heartbeats. Each group is always led by host `group % 3`. There is no failover, and
+//! there are no snapshots, client sessions or time limits.
 //!
 //! A frame has the length of its body (4 bytes), the group (4), an id (8) and the body. A Raft message has
 //! the id 0. Any other frame is a client's request. The answer consists of the request's id (8) and a number
-//! (8), which is the command's log index or the requested total.
+//! (8). For a command, the number is its log index. For a request for a counter (see `LEADERS`), it is the
+//! counter's value.
 
 #[path = "../../src/service/peers/raft_rs/log.rs"]
 mod log;
@@ -29,7 +30,8 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize};
 
 use self::log::Log;
 
-/// A request with one of these three numbers in place of a group id asks for a total of the whole host.
+/// A request with one of these three numbers in place of a group id reads one of the host's counters: the
+/// groups that it leads, the commands that it has applied, or its syncs.
 const LEADERS: usize = u32::MAX as usize;
 const COMMANDS: usize = LEADERS - 1;
 const SYNCS: usize = LEADERS - 2;
@@ -47,7 +49,7 @@ impl MessageExt for Entries {
     }
 }
 
-/// The group and the number of each `Ready` in a write, and the messages that wait for the write.
+/// For each `Ready` in a write: its group, its number, and the messages to send once the write is synced.
 type Readies = Vec<(usize, u64, Vec<Message>)>;
 
 /// An input of the main thread. The channel for these events needs no bound, because each client waits for an

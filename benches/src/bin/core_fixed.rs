@@ -1,5 +1,5 @@
-//! `core_fixed BATCH ENTRIES [NODES]`: commits this many entries of 256 bytes, `BATCH` at a time.
-//! The work is always the same, so that a tool can count its instructions.
+//! `core_fixed BATCH ENTRIES [NODES]`: commits `ENTRIES` entries of 256 bytes, `BATCH` at a time. The work is
+//! always the same, so that a tool can count its instructions.
 
 use std::process::ExitCode;
 

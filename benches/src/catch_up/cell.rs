@@ -57,7 +57,7 @@ impl fmt::Display for Cell {
     }
 }
 
-/// The results of a cell. The help of the program explains them.
+/// The results of a cell. `catch_up --help` explains them.
 pub(super) struct Figures {
     pub(super) payload_bytes: u64,
     pub(super) catch_up: CatchUp,
@@ -129,7 +129,8 @@ impl Cell {
         figures
     }
 
-    /// Starts the near nodes, and stores the data.
+    /// Starts the two nodes on the leader's side of the link, and writes the data that the follower will
+    /// lack.
     fn prepare(&self, nodes: &mut Nodes<'_>, dir: &Path) -> Result<Backlog> {
         for id in NEAR_NODES {
             nodes.start(id)?;
@@ -143,16 +144,17 @@ impl Cell {
         let leader = nodes.leader()?;
         let put = |bytes| nodes.request(leader, "PUT", "/v1/kv/filler", &vec![0; bytes]);
         if self.way == Way::Snapshot {
-            // A node keeps the last 4 MiB of its log beside a snapshot. These writes push the first
-            // entries out of that range, and add almost nothing to the state.
+            // The follower needs the snapshot only if the leader has discarded its first entries. But a node
+            // keeps the last 4 MiB of its log after a snapshot, so append 5 MB more. These writes all go to
+            // one key and end with an empty value, so they add almost nothing to the state.
             for bytes in [1_000_000; 5].into_iter().chain([0]) {
                 put(bytes)?;
             }
             nodes.command(leader, &["snapshot", "--id", &leader.to_string()])?;
         }
         let status = nodes.status(leader)?;
-        // One more write makes the leader store the backlog's commit index. When `restore` restarts this node
-        // alone, the node can then apply the backlog without a majority.
+        // `restore` later restarts this node alone. Without a majority, the node applies entries only up to
+        // its stored commit index. One more write makes it store a commit index that covers the backlog.
         put(0)?;
         let size = match self.way {
             Way::Snapshot => "/snapshot/bytes",
@@ -270,7 +272,7 @@ fn plain_tcp(link: &Link, bytes: u64) -> Result<Duration> {
     thread::scope(|scope| {
         scope.spawn(|| write_bytes(&sender, bytes));
         let time = receive();
-        // After an error, this ends the write of the other thread.
+        // If receiving has failed, the sending thread may be blocked in a write. The shutdown unblocks it.
         let _ = sender.shutdown(Shutdown::Write);
         time
     })

@@ -1,5 +1,5 @@
-//! A network namespace without a name. The kernel removes it with its last process, socket and
-//! device, so it cannot be left behind.
+//! An unnamed network namespace. The kernel removes it once no process, socket or device uses it any more, so
+//! it cannot be left behind.
 
 use std::fs::{self, File};
 use std::process::Command;

@@ -21,7 +21,7 @@ use crate::bottleneck::Bottleneck;
 pub(super) const NEAR: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 pub(super) const FAR: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 
-/// The most memory for the packets on their way in one direction. Further packets are dropped.
+/// The memory limit for the packets in transit in one direction. Further packets are dropped.
 const BUFFER_BYTES_MAX: usize = 512 << 20;
 
 /// An idle thread checks at this interval whether its link still exists.
@@ -32,13 +32,14 @@ const IDLE_WAIT: Duration = Duration::from_millis(100);
 pub(super) struct Rate(pub(super) Option<NonZeroU64>);
 
 impl Rate {
-    /// Large packets keep the processor time of an unlimited link low.
+    /// An unlimited link gets a large MTU, because fewer, larger packets take less CPU time to forward.
     pub(super) fn mtu(self) -> usize {
         if self.0.is_some() { 1500 } else { 65_000 }
     }
 
-    /// Returns the default length of the queue: the packets of 100 ms, but at least 40. An
-    /// acknowledgement takes as much room as a full packet, so a shorter queue would hold little data.
+    /// Returns the default queue length: the number of full packets that the link sends in 100 ms, but at
+    /// least 40. The minimum is needed because the queue counts packets, not bytes: small TCP
+    /// acknowledgements would fill a shorter queue, and leave few slots for data.
     pub(super) fn queue_packets(self) -> usize {
         let bytes = self.0.map_or(0, NonZeroU64::get) / 8 / 10;
         (usize::try_from(bytes).unwrap_or(usize::MAX) / self.mtu()).max(40)
@@ -63,7 +64,7 @@ pub(super) struct Shape {
     pub(super) queue_packets_max: usize,
 }
 
-/// The packets in one direction since [`Link::watch`].
+/// Statistics about the packets in one direction since the last call of [`Link::watch`].
 #[derive(Copy, Clone, Default)]
 pub(super) struct Traffic {
     port: u16,

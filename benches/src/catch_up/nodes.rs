@@ -16,7 +16,7 @@ use super::host::Host;
 use super::link::{FAR, Link, NEAR};
 use super::wait;
 
-/// The ids of the nodes on the near host.
+/// The ids of the nodes on the near host, which is the leader's side of the link.
 pub(super) const NEAR_NODES: [u16; 2] = [1, 2];
 /// The id of the node behind the link.
 pub(super) const FOLLOWER: u16 = 3;
@@ -76,7 +76,7 @@ impl<'a> Nodes<'a> {
         })
     }
 
-    /// Returns the error of a process that has ended.
+    /// Returns the last error message that an exited process has written to the file `log`.
     fn last_error(&self, log: &str) -> String {
         let log = fs::read_to_string(self.dir.join(log)).unwrap_or_default();
         let error = log.lines().rfind(|line| line.starts_with("error"));

@@ -1,5 +1,5 @@
-//! Waits that end at a time limit or a signal. After a signal, each wait returns an error. The
-//! callers then drop their processes and files, as after any other error.
+//! Polling loops that stop at a time limit or on a Unix signal. After a signal, each loop returns an error.
+//! The callers then drop their processes and files, as after any other error.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};

@@ -1,12 +1,13 @@
-//! The bare log: the least that a replicated log can do. It is the lower bound for a durable put.
+//! The bare log: a replicated log that does only the unavoidable work. It gives a lower bound on the cost of
+//! a durable put.
 //!
 //! The leader sends a batch to both followers, writes it into a prefilled file, and syncs. It
 //! answers the clients when one follower has synced the batch too. There are no elections,
 //! checksums, sessions, snapshots or reads, and no state machine. The file is filled before the
 //! measurement. It is a ring, so old entries are overwritten.
 //!
-//! A request and a batch are a length of four bytes and then the data. An acknowledgement is one
-//! byte.
+//! Requests and batches have the same format: a four-byte length, followed by the data. An acknowledgement is
+//! one byte.
 
 mod node;
 

@@ -118,7 +118,7 @@ fn measure_once(measurement: &Measurement) -> Result<()> {
     Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&figures)?)?)
 }
 
-/// Returns the program of a contestant's servers: `given`, or else the default.
+/// Returns the executable that runs a contestant's servers: `given`, or else the default.
 fn server(contestant: Contestant, given: Option<&Path>) -> Result<PathBuf> {
     match (contestant, given) {
         _ if contestant.runs_kv_example() => kv::program(given),

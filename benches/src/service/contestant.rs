@@ -20,8 +20,8 @@ pub(crate) struct Settings {
     pub(super) heartbeat_millis: u16,
     /// The shortest election timeout. The longest is twice as long.
     pub(super) election_millis: u16,
-    /// The number of entries at which another library compacts its log. All contestants keep a quarter as
-    /// many entries after a compaction.
+    /// The log length, in entries, at which the other libraries compact their logs. After a compaction, every
+    /// contestant, including this library, keeps a quarter of this number.
     pub(super) log_entries_max: u64,
     /// Whether this library runs the state machine on the runtime's workers, as all other libraries
     /// do.
@@ -75,8 +75,8 @@ impl Cores for CoreCluster {
 /// Three nodes on the current tokio runtime, with their logs in memory.
 pub(crate) trait Cluster: Sized + Send + Sync + 'static {
     async fn start(settings: Settings) -> Result<Self>;
-    /// Prepares a log of committed commands, and starts one node on it. Returns the time from that start
-    /// until the node has applied all the commands, and the node's counter.
+    /// Prepares a log of committed commands, and starts one node on it. Returns the time that the node takes
+    /// to start and apply all the commands. Also returns the node's counter.
     async fn restart(entries: u64) -> Result<(Duration, Counter)>;
     fn leads(&self, node: usize) -> bool;
     /// Returns when `node` has applied the command. Fails if `node` is not the leader.

@@ -1,4 +1,4 @@
-//! A long link between the nodes: TCP proxies that delay all bytes.
+//! A high-latency link between the nodes: TCP proxies that delay all bytes.
 //!
 //! The proxies use threads, because tokio's timers would add up to a millisecond in each direction.
 

@@ -1,4 +1,5 @@
-//! Three processes that run many groups of a counter, or one counter on single nodes.
+//! Three processes that replicate counters. They are either hosts with one counter per group, or single nodes
+//! with one counter.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -70,7 +71,7 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    /// Starts three processes of `program`, which has the command `host-node`. Hosts have no groups yet.
+    /// Starts three processes of `program`, which must have the subcommand `host-node`. Creates no groups.
     pub(super) async fn start(program: &Path, kind: Kind) -> Result<Hosts> {
         let cluster = free_ports(3)?;
         let mut servers = Servers::start(program, |command, node, data| {
@@ -108,7 +109,7 @@ impl Hosts {
         self.until_asleep(&IDS).await
     }
 
-    /// Waits until all replicas on these hosts sleep, and follow one of these hosts.
+    /// Waits until every replica on `hosts` is asleep and has a leader on one of `hosts`.
     pub(super) async fn until_asleep(&self, hosts: &[NodeId]) -> Result<()> {
         let count = self.groups.len();
         let sleeps = |it: &HostStatus| {
@@ -150,7 +151,8 @@ impl Hosts {
         load.run(task).await.without_failures()
     }
 
-    /// Checks that the replicas of each group are equal, and that the groups have `commands` commands.
+    /// Checks that the replicas of each group are equal, and that the groups have applied `commands` commands
+    /// in total.
     pub(super) async fn check(&self, commands: u64) -> Result<()> {
         let count = async |group: &Client<Machine>| {
             eventually(async || {
@@ -192,15 +194,16 @@ impl Hosts {
     }
 }
 
-/// Returns the group of a write. Consecutive writes are scattered over the groups, so that they do not go to
-/// neighbours in memory.
+/// Returns the group of a write. Consecutive writes are scattered, so that they do not go to groups that are
+/// adjacent in memory.
 pub(super) fn group_of(number: u64, groups: usize) -> usize {
     const PRIME: u64 = 1_000_003;
     usize::try_from(number * PRIME % groups as u64).unwrap_or_default()
 }
 
-/// Writes once to each group, and then measures. Returns the writes per second, and the microseconds
-/// of CPU time and the syncs of all servers for each write. Also returns the number of all writes.
+/// Writes once to each group, and then measures a write load. Returns three figures: writes per second,
+/// microseconds of CPU time per write, and syncs per write. The last two are summed over all servers. Also
+/// returns the total number of writes.
 pub(super) async fn measure(
     servers: &Servers,
     groups: usize,

@@ -1,7 +1,7 @@
 //! `kv-example` over HTTP/1.1. Each client keeps its own connection to the leader open.
 //!
-//! The client shares the cores with the servers, so it does the minimum: one write for a request,
-//! and usually one read for a response.
+//! The client shares the CPU cores with the servers, so it does as little work as possible: one write for a
+//! request, and usually one read for a response.
 
 use std::io::Write;
 use std::sync::Arc;

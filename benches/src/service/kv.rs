@@ -30,13 +30,13 @@ pub(super) struct Kv {
     observer: Clerk,
 }
 
-/// The differences from three nodes with the default options.
+/// How a cluster differs from the default setup.
 #[derive(Copy, Clone, Default)]
 pub(super) struct Setup<'a> {
     /// An empty folder for certificates. With it, the cluster uses TLS.
     pub(super) certs: Option<&'a Path>,
     pub(super) serves_http: bool,
-    /// Whether the nodes are `compare threads-node`.
+    /// Whether the nodes run as `compare threads-node`, on plain threads instead of tokio.
     pub(super) runs_on_threads: bool,
     /// The time that is added to a round trip between two nodes.
     pub(super) round_trip: Option<Duration>,
@@ -132,7 +132,7 @@ impl Kv {
         Ok(Kv { servers, members, http_addresses, tls, observer })
     }
 
-    /// Opens the usual number of connections, and writes all keys through them.
+    /// Opens `CONNECTIONS` connections, and writes all keys through them.
     pub(super) async fn connect_and_fill(&self) -> Result<Vec<Clerk>> {
         let connections = try_join_all((0..CONNECTIONS).map(|_| self.connect())).await?;
         Load::counted(512, KEYS).over(&connections, load::put).await.without_failures()?;

@@ -10,8 +10,8 @@ use super::load::{self, Load, PAYLOAD_BYTES};
 use super::process::runtime;
 use super::replicas::{Replicas, options, storages};
 
-/// Starts one to three nodes with storage in memory. The returned function takes a number of
-/// clients, and the number of commands that they commit together.
+/// Starts one to three nodes with in-memory storage. The returned function takes a number of clients, and the
+/// number of commands that they commit together.
 ///
 /// # Errors
 /// A node cannot start, or no node becomes the leader.

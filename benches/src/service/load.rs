@@ -14,8 +14,8 @@ use super::contestant::{Cluster, Connection};
 pub(super) const PAYLOAD_BYTES: usize = 256;
 /// The number of keys that puts and gets cycle through.
 pub(super) const KEYS: u64 = 10_000;
-/// In a load with a fixed number of operations, a client stops after this many failures. Otherwise
-/// a dead cluster would delay the end.
+/// In a load with a fixed number of operations, a client stops after this many failures. Otherwise, if the
+/// cluster were down, the client would wait for each remaining operation to fail.
 const FAILURES_MAX: u64 = 10;
 
 /// Allocates a new buffer, as a server does for each request. The contents depend on `number`.
@@ -191,8 +191,8 @@ impl Load {
 /// Starts `rate` operations per second, and returns their latencies in milliseconds. The load warms
 /// up for a quarter of `window`, and is then measured for `window`.
 ///
-/// A latency begins at the planned start of its operation. So a stall of the servers or of this
-/// process counts for every operation that it delays.
+/// Each latency is measured from the operation's planned start, not from its actual start. So a stall of the
+/// servers or of this process counts for every operation that it delays.
 pub(super) async fn open_loop<C, F>(
     rate: usize,
     window: Duration,
@@ -204,7 +204,8 @@ where
     F: Future<Output = Result<()>> + Send + 'static,
 {
     let connections = connections.to_vec();
-    // A thread keeps the pace, because tokio's timers are up to a millisecond late.
+    // A blocking thread starts the operations on schedule, because tokio's timers are up to a millisecond
+    // late.
     let pace = move || {
         let began = Instant::now();
         let mut tasks = JoinSet::new();

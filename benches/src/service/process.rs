@@ -75,7 +75,7 @@ pub(super) fn allow_open_files() -> Result<Option<u64>> {
     Ok(maximum)
 }
 
-/// Returns different addresses on the loopback interface that are not in use.
+/// Returns `count` distinct, unused loopback addresses.
 pub(super) fn free_addresses(count: u64) -> Result<Vec<String>> {
     Ok(free_ports(count)?.addresses().map(|(_, address)| address.to_owned()).collect())
 }

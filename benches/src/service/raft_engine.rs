@@ -1,4 +1,4 @@
-//! The client of the program in `benches/raft-engine`, which describes the protocol.
+//! The client of the program in `benches/raft-engine`. That program's documentation describes the protocol.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -17,7 +17,8 @@ use super::hosts::{group_of, measure};
 use super::load::{Load, payload};
 use super::process::{Servers, connect, free_addresses};
 
-/// A request with one of these three numbers in place of a group id asks for a total of the whole host.
+/// A request with one of these three numbers in place of a group id reads one of the host's counters: the
+/// groups that it leads, the commands that it has applied, or its syncs.
 const LEADERS: u32 = u32::MAX;
 const COMMANDS: u32 = u32::MAX - 1;
 const SYNCS: u32 = u32::MAX - 2;

@@ -1,4 +1,4 @@
-//! This library in one process: `raft-rsm` on tokio, with storage in memory.
+//! This library in one process: `raft-rsm` on tokio, with in-memory storage.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -16,7 +16,7 @@ use super::load::Load;
 use super::process::{Servers, free_addresses};
 use crate::statistics::percentile;
 
-/// A slow answer should count as latency, and not as a failure.
+/// The time limit of a request. It is long, so that a slow answer counts as latency and not as a failure.
 const WAIT: Duration = Duration::from_secs(60);
 
 /// A table of texts. `benches/hiqlite` has the same one.
@@ -112,13 +112,14 @@ impl Sql {
         tally.rate()
     }
 
-    /// Returns the 99th percentile and the maximum of the latency of inserts, in milliseconds: first alone,
-    /// and then beside a report, which is a query that scans the table for the duration `window`.
+    /// Measures the latency of inserts twice: first alone, and then while a report runs. A report is a query
+    /// that keeps scanning the table for `window`. For each measurement, returns the 99th percentile and the
+    /// maximum, in milliseconds.
     pub(super) async fn report(&self, clients: usize, window: Duration) -> Result<Vec<f64>> {
         let latencies = async || {
             let text = self.text.clone();
             let insert = move |client: RowsClient, _| client.put(String::new(), text.clone());
-            // The load warms up for a quarter of its window, so it outlasts the report.
+            // The load outlasts the report: both run for `window`, but the load adds a warm-up.
             let (tally, millis) =
                 Load::timed(clients, window).with_latencies(&self.clients, insert).await;
             tally.without_failures().map(|_| [99.0, 100.0].map(|it| percentile(&millis, it)))
@@ -130,8 +131,8 @@ impl Sql {
     }
 }
 
-/// Starts three nodes of the program in `benches/hiqlite`, which also runs the clients. Returns the inserts
-/// per second.
+/// Starts three nodes of the program in `benches/hiqlite`, and a fourth process of it for the clients.
+/// Returns the inserts per second.
 pub(super) async fn hiqlite(
     program: &Path,
     clients: usize,

@@ -54,8 +54,8 @@ impl ThreadsNode {
         })
     }
 
-    /// Starts the node from its parts, so that its storage can be wrapped. Unlike with `serve`, the driver
-    /// then gets a thread of its own.
+    /// Assembles the node without `serve`, so that its storage can be wrapped in `SlowDisk`. As a side
+    /// effect, the driver gets a thread of its own, which it does not have with `serve`.
     async fn start_with_slow_disk(&self, delay: Duration) -> Result<Raft<Store>> {
         let id = NodeId(self.id);
         let cluster = &self.cluster;

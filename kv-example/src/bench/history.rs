@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
-/// The writer of a history file. A call is written before the client sends it, and an answer after
-/// the client has received it. An operation that succeeded took effect between its two lines.
+/// The writer of a history file. A call's line is written before the client sends the request. The answer's
+/// line is written after the client has received the answer. So a successful operation took effect between
+/// these two lines.
 #[derive(Debug)]
 pub struct History {
     path: PathBuf,

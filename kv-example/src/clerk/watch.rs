@@ -22,8 +22,8 @@ use crate::store::{Answer, Changes, Cursor, Event, Query, RECOVERY_SKIPS, Revisi
 const WAIT_MIN: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The maximum number of times that a watch repeats its search for events that a node has
-/// discarded.
+/// The maximum number of times that a watch repeats a search. A watch searches when one node has discarded
+/// the events that the watch needs.
 ///
 /// The watch searches by asking every node. If the search fails while some nodes are unreachable or
 /// lag behind, these nodes may still have the events, so the watch repeats the search later. But
@@ -45,7 +45,7 @@ pub struct Watch {
     next: Cursor,
     /// How long the next request lets the node wait for an event.
     wait: Duration,
-    /// The number of failed searches in a row in which a node was unreachable or lagged behind. The
+    /// The number of consecutive searches that failed while a node was unreachable or lagged behind. The
     /// limit is `SEARCHES_MAX`.
     failed_searches: u32,
     /// The nodes that answered [`Changes::Compacted`] in the latest search: they have discarded the
@@ -57,9 +57,9 @@ pub struct Watch {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The nodes that answered have discarded the next events of the watch. A node that was
-    /// unreachable for several seconds may still have them. To continue, read the keys, and start a
-    /// new watch at the next revision after that read.
+    /// The nodes that answered have discarded the next events of the watch. A node that was unreachable for
+    /// several seconds may still have them. To continue, read the keys, and start a new watch one revision
+    /// after the revision that the read returned.
     ///
     /// A watch from before a restore or a recovery of the cluster always gets this error, because
     /// the changes that it has returned may have been undone.
@@ -101,8 +101,8 @@ impl Watch {
         }
     }
 
-    /// Waits for the next events, and returns all that have arrived. Returns an empty list if there
-    /// are none for some seconds.
+    /// Waits for the next events, and returns all that have arrived. Returns an empty list if no event
+    /// arrives within a few seconds.
     ///
     /// # Errors
     /// Returns the same errors as [`Watch::next`].
@@ -156,8 +156,8 @@ impl Watch {
     }
 
     /// Asks every node for the events. A node loses its events when it restores a snapshot, but other nodes
-    /// may still have them. Returns `None` if the search should be repeated later, because no node has
-    /// returned the events, but an unreachable or lagging node might have them.
+    /// may still have them. Returns `None` if no node has returned the events, but an unreachable or lagging
+    /// node might have them. The caller should then repeat the search later.
     async fn search_all_nodes(
         &mut self,
         query: &Query,

@@ -73,8 +73,8 @@ fn file_path() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// Parses the length of the values. The maximum that this function accepts is above the limit of
-/// any node.
+/// Parses the length of the values. The maximum that this function accepts is larger than any node's limit on
+/// the size of a value.
 fn value_bytes(text: &str) -> Result<usize, String> {
     const VALUE_BYTES_MAX: usize = 64 << 20;
     match memory_size(text) {

@@ -154,8 +154,7 @@ pub(super) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let DeleteArgs { cluster, key, version, json } = args;
     let clerk = match version {
         Some(_) => clerk(&cluster)?,
-        // The deletion expects no version, so it needs a session. Otherwise a resent deletion could
-        // take effect twice.
+        // Without an expected version, a resent deletion could take effect twice. A session prevents that.
         None => Clerk::in_session(cluster.connect()?),
     };
     let deleted = delete_with(&clerk, &key, version).await;

@@ -52,7 +52,8 @@ pub(super) async fn watch(args: WatchArgs) -> Result<(), Failure> {
     while left > 0 {
         let event = match watch.next().await {
             Ok(event) => event,
-            // No event is lost, and the next one may come much later, so the command keeps waiting.
+            // Keep trying while the cluster is unavailable. The watch loses no event, and the next event may
+            // come long after the outage.
             Err(WatchError::Client(error @ ClientError::Unavailable { .. })) => {
                 if says_that_it_waits {
                     tell(&format!("note: {error}; still trying"));

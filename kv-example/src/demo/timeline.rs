@@ -61,8 +61,8 @@ impl Timeline {
         state.done
     }
 
-    /// Returns the longest time between two consecutive answers, among the gaps that ended after
-    /// the interruption.
+    /// Returns the longest gap between two consecutive answers. Only gaps that ended after the call of
+    /// `interrupt` count.
     pub(super) fn outage(&self) -> Duration {
         self.state().outage
     }

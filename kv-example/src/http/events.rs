@@ -22,7 +22,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Without this header, nginx holds the events back until its buffer is full.
 const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
-/// Returns whether the request may come from an `EventSource`, which accepts only one media type.
+/// Returns whether the request looks like one from a browser's `EventSource`, whose `Accept` header is
+/// exactly `text/event-stream`.
 pub(super) fn is_event_source(headers: &HeaderMap) -> bool {
     headers.get(ACCEPT).is_some_and(|accept| accept == "text/event-stream")
 }

@@ -80,10 +80,11 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
     let value = read.bytes.clone();
     let lease = lease.map(LeaseId);
     let command = Command::Set { key: key.clone(), value, version, lease };
-    // The entity tag of the response comes from the key's value after the write. But a request with an
-    // idempotency key may be a duplicate, which writes nothing, and another client may have deleted and
-    // recreated the key since the original write. The tag would then describe the other client's value. So
-    // note the value's revision before the write. `is_own` accepts only a value with a later revision.
+    // The response must not carry the entity tag of another client's value. The tag is computed from the
+    // key's value after the write. But a request with an idempotency key may be a duplicate, which writes
+    // nothing. If another client has deleted and recreated the key since the original write, the key holds
+    // that client's value. To detect this, note the value's revision before the write. `is_own` accepts only
+    // a value with a later revision.
     let before = match may_be_duplicate {
         true => node.value_with_long_tag(&key).await?.map(|value| value.modified),
         false => None,

@@ -1,5 +1,5 @@
-//! Finds the HTTP address of the leader. A follower cannot forward writes to a leader that runs an earlier
-//! release, so it gives this address to its clients instead.
+//! Finds the HTTP address of the leader. If the leader runs an earlier release, a follower cannot forward
+//! writes to it. The follower then gives the leader's address to its clients instead.
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,8 @@ impl Leader {
         {
             return known.http.clone();
         }
-        // The live page uses this client too, so the client needs the addresses of all members.
+        // Give the client the addresses of all members, and not only the leader's, because the node's live
+        // status page uses the same client.
         let members = status.configuration.members().into_iter();
         let addresses: Vec<_> = members.map(|member| (member.id, member.address.clone())).collect();
         self.client.connector().learn(&addresses);

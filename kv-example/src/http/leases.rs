@@ -76,9 +76,9 @@ pub(super) async fn grant(
     }
 }
 
-/// Returns the `Location` of a new lease. A client behind a proxy gets a relative link, because the proxy
-/// may have removed a prefix from the path. Other clients get an absolute path, as in earlier releases,
-/// because they may append the link to the address of the node.
+/// Returns the `Location` of a new lease. If the request came through a proxy, the client gets a relative
+/// link, because the proxy may have removed a prefix from the path. Other clients get an absolute path, as in
+/// earlier releases, because they may append the link to the address of the node.
 fn location(lease: LeaseId, version: Version, headers: &HeaderMap) -> String {
     let is_of_proxy = |name: &HeaderName| {
         name == FORWARDED || name == VIA || name.as_str().starts_with("x-forwarded-")

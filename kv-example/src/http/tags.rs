@@ -22,9 +22,9 @@ impl Node {
 
     /// Returns the entity tag for the response to a write.
     ///
-    /// The store's response contains only `version`, so this function takes the revision from the
-    /// current value of the key. If that value has another version, or `is_expected` rejects it,
-    /// the tag is the version alone. Such a tag matches no other value.
+    /// The tag may need a revision, but the store's response contains only `version`. So this function takes
+    /// the revision from the key's current value. If that value has another version, or `is_expected` rejects
+    /// the value, the tag is the version alone. Such a tag matches no other value.
     pub(super) async fn tag_after_write(
         &self,
         key: String,
@@ -46,8 +46,9 @@ impl Node {
         key: &str,
     ) -> Result<Option<Versioned>, HttpError> {
         let get = || Query::Get { key: key.to_owned() };
-        // On a follower, make a linearizable query first, which waits until the node has applied all
-        // committed writes. Otherwise the node could lack even a write that it has just forwarded.
+        // The code below reads this node's local state. On a follower, that state could lack even a write
+        // that the follower has just forwarded. So make a linearizable query first, which waits until the
+        // node has applied all committed writes.
         if self.caller.raft().leadership().is_none() {
             self.caller.query(get()).await?;
         }
@@ -58,7 +59,7 @@ impl Node {
         Ok(if let Ok(Answer::Value(now)) = now { now } else { None })
     }
 
-    /// Calls `are_unique` with the store's record of reused versions. Returns its result, or true if the
+    /// Calls `are_unique` with the store's record of reused versions. Returns true without calling it if the
     /// server has no access to that record.
     fn versions(&self, are_unique: impl FnOnce(&Repeats) -> bool) -> bool {
         let repeats = self.repeats.as_ref();

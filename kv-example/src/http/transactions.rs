@@ -93,9 +93,8 @@ pub(super) async fn post(
 }
 
 impl Node {
-    /// Returns the maximum size of the request body. The values of a transaction together may be as
-    /// long as one value of the maximum length, and base64 makes them a third longer. In addition,
-    /// each key may have the maximum length.
+    /// Returns the maximum size of the request body. A transaction's values may total `value_bytes_max`, and
+    /// base64 makes them a third longer. In addition, each key may take `key_bytes_max`.
     fn transaction_bytes_max(&self) -> usize {
         2 * self.limits.value_bytes_max + TRANSACTION_PARTS_MAX * (self.limits.key_bytes_max + 128)
     }

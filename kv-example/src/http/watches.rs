@@ -4,8 +4,8 @@
 //! the events of watched keys in this revision, up to and including this event. A client that
 //! continues from the last id that it has seen, at any node, misses no event and gets none twice.
 //!
-//! If the requested history has been discarded, the node reports this with the event `compacted`. An error
-//! status would not do, because an `EventSource` gives up after any status other than 200.
+//! If the requested history has been discarded, the node reports this with the event `compacted`. It cannot
+//! use an HTTP error status for that, because an `EventSource` gives up after any status other than 200.
 
 use std::time::Duration;
 
@@ -141,7 +141,8 @@ struct Watch {
     /// The position after the last event that the client has received. As in the id of an event,
     /// its `skip` counts only the events of watched keys.
     sent: Cursor,
-    /// The memory that is reserved for the latest events until the client has read all of them.
+    /// The memory reservation for the latest events. It is held until the client has read all of these
+    /// events.
     reservation: Option<Reservation>,
     _permit: StreamPermit,
 }
@@ -189,9 +190,9 @@ impl Watch {
                 return Ok(changes);
             }
             drop(changes);
-            // Other responses use the memory, so wait up to `WRITE_TIMEOUT` for it. Within that time, the
-            // node disconnects the clients that do not read their responses, which releases the memory of
-            // these responses.
+            // Other responses have used up the memory budget, so wait for them to release memory.
+            // `WRITE_TIMEOUT` is the time limit because, within that time, the node disconnects any client
+            // that does not read its response, and frees that response's memory.
             self.reservation = Some(self.node.caller.reserve_within(bytes, WRITE_TIMEOUT).await?);
         }
     }

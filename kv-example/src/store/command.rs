@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub struct Version(pub u64);
 
 impl Version {
-    /// The version to expect if a key must not exist.
+    /// As an expected version, this value means that the key must not exist.
     pub const ABSENT: Version = Version(0);
 
     /// If this bit is set, the other bits hold a revision instead of a version. No real version is
@@ -330,8 +330,8 @@ pub enum Query {
         /// The maximum number of keys. The page may have fewer: see [`super::SCAN_BYTES_MAX`].
         limit: u32,
     },
-    /// Reads the changes to the keys that start with a prefix. If the client lets the node wait,
-    /// the node answers as soon as there is a change.
+    /// Reads the changes to the keys that start with a prefix. If the query is sent with `query_when_ready`,
+    /// the node waits for a change, and answers as soon as there is one.
     Changes {
         /// The prefix. An empty prefix matches all keys.
         prefix: String,

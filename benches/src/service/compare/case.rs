@@ -147,7 +147,8 @@ impl Scenario {
         matches!(self, Self::SlowDisk | Self::LongLink | Self::OpenLoop)
     }
 
-    /// Counts vary less than times, so they need fewer rounds.
+    /// Limits the rounds of the scenarios that count instructions or bytes, because such counts vary less
+    /// than timings.
     pub(super) fn rounds_max(self) -> Option<u16> {
         let of_counts = [(Self::Instructions, 1), (Self::DiskBytes, 3)];
         of_counts.into_iter().find(|(scenario, _)| *scenario == self).map(|(_, rounds)| rounds)

@@ -103,7 +103,7 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
     for _ in 0..if has_own_connections { concurrency.max(CONNECTIONS) } else { CONNECTIONS } {
         connections.push(database.connect().await?);
     }
-    // The scenarios that measure latency save time with fewer keys.
+    // The latency scenarios use fewer keys, so that filling the store takes less time.
     let keys = if scenario.has_fixed_rate() || scenario == Scenario::LonePut { 1000 } else { KEYS };
     let values = Values { keys, bytes };
     let mut run = Run { database, connections, values, concurrency, window: 2 * window };
@@ -176,8 +176,8 @@ impl<D: Database> Run<'_, D> {
         open_loop(self.concurrency, self.window, &self.connections, get).await
     }
 
-    /// Returns the operations per second, and the CPU time of all servers for an operation in
-    /// microseconds. The time is NaN if the system does not report it.
+    /// Returns the operations per second, and the servers' total CPU time per operation, in microseconds. The
+    /// CPU time is NaN if the operating system does not report it.
     async fn rate_and_cpu(&self, load: impl Future<Output = Result<Tally>>) -> Result<[f64; 2]> {
         let cpu_seconds = || self.database.servers().cpu_seconds().unwrap_or(f64::NAN);
         let before = cpu_seconds();
@@ -188,8 +188,8 @@ impl<D: Database> Run<'_, D> {
 
     async fn puts_and_gets(&self) -> Result<Vec<f64>> {
         // Check that the measured puts take effect. Give the first key of each client (up to 64 clients) a
-        // value that is one byte too long. Unless the client's first put replaces that value, its first get
-        // fails on the length.
+        // value that is one byte too long. The client's first put should replace that value. If it does not,
+        // the client's first get returns a value of the wrong length, and fails.
         let longer = Values { bytes: self.values.bytes + 1, ..self.values };
         let marked = (0..self.concurrency.min(64)).zip(0..).map(|(client, number)| {
             longer.put(self.connections[client % self.connections.len()].clone(), number)
@@ -213,9 +213,9 @@ impl<D: Database> Run<'_, D> {
         Ok(vec![median(&millis) * 1e3, cpu_micros])
     }
 
-    /// Writes new keys, and returns the bytes that a node has written for each byte of the values. This ratio
-    /// jumps at each snapshot, so the result is the mean ratio over the second half of the writes, during
-    /// which the state doubles in size.
+    /// Writes new keys, and returns the write amplification: the bytes that a node writes to disk per byte of
+    /// the values. This ratio jumps at each snapshot, so the result is the mean ratio over the second half of
+    /// the writes, during which the state doubles in size.
     async fn disk_bytes(&mut self) -> Result<f64> {
         const STEPS: u64 = 16;
         let bytes = self.values.bytes;

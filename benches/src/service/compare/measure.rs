@@ -1,4 +1,5 @@
-//! The scenarios as they run in a child process. The code is the same for all contestants.
+//! The part of each scenario that runs in the child process `compare measure`. The code is the same for all
+//! contestants.
 
 use std::path::PathBuf;
 use std::sync::Arc;

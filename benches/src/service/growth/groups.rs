@@ -92,8 +92,8 @@ async fn failover(hosts: &mut Hosts, killed: usize) -> Result<Figures> {
     let began = Instant::now();
     hosts.groups[0].propose_once(b"after the kill", &payload(0, PAYLOAD_BYTES)).await?;
     let write = began.elapsed();
-    // Read from five more groups that the killed host led. The hosts wake the groups in the order of their
-    // priorities, so most of the five have no leader yet.
+    // Read from five more groups that the killed host led. The surviving hosts do not wake all groups at
+    // once, but in order of priority, so most of the five have no leader yet.
     let mut later = vec![];
     for group in before.iter().filter(|it| it.leader == Some(IDS[killed])).skip(1).take(5) {
         if before.len() >= 10_000 {

@@ -1,5 +1,5 @@
-//! The CPU time of an entry on three nodes in one process. A small and a large cluster are measured
-//! in turn.
+//! Measures the CPU time per entry on three nodes in one process. The measurements alternate between two
+//! clusters: one with a short log or a single session, and one with a long log or many sessions.
 
 use std::sync::Arc;
 
@@ -15,20 +15,20 @@ use crate::service::process::cpu_seconds;
 use crate::service::replicas::{Replicas, storages};
 use crate::statistics::{Ratio, median};
 
-/// The length of the shortest log, and the number of entries in one measurement of a log.
+/// The length of the shortest log, and also the number of entries that each measurement in `log` appends.
 const SHORT_ENTRIES: u64 = 10_000;
-/// The number of entries in one measurement of sessions. It is large enough to use every session,
-/// and to include snapshots.
+/// The number of entries that each measurement in `sessions` appends. It is large enough to use every
+/// session, and to include snapshots.
 const SESSION_ENTRIES: u64 = 128_000;
-/// The number of commands in flight, with any number of sessions.
+/// The number of commands in flight. It does not depend on the number of sessions.
 const WAVE_ENTRIES: u64 = 64;
 
 pub(super) async fn log(exponent_max: u32, rounds: u16) -> Result<String> {
     let start = async || Subject::new(Replicas::without_compaction(&storages(3)).await?, 0).await;
     let mut long = start().await?;
     let mut rows = Vec::new();
-    // Keep the measured clusters alive, so that their memory is not reused. Otherwise only the long
-    // log would pay for page faults.
+    // Keep the clusters with short logs alive after their measurements. Otherwise each new short log would
+    // reuse the memory of the previous one, and only the long log would pay for page faults.
     let mut used = Vec::new();
     for entries in (5..=exponent_max).map(|exponent| 10_u64.pow(exponent)) {
         eprintln!("log: {entries} entries");

@@ -1,5 +1,5 @@
-//! Measures three processes of `kv-example` with and without extra work: TLS, handshakes or live
-//! pages.
+//! Measures three processes of `kv-example` with and without extra work: TLS, stalled handshakes, or open
+//! live pages (a node's status page in a browser).
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ use crate::service::network::node_of;
 use crate::service::process::allow_open_files;
 use crate::statistics::{Ratio, median, percentile};
 
-/// The length of one measurement. Both variants alternate in short windows, so that changes in the
-/// machine's speed affect them equally.
+/// The length of one measurement. It is short, and measurements with and without the extra work alternate, so
+/// that changes in the machine's speed affect them equally.
 const WINDOW: Duration = Duration::from_millis(500);
 const CLIENTS: usize = 64;
 

@@ -17,7 +17,8 @@ use crate::statistics::Ratio;
 /// The default `call_timeout` of a client. A write with a retry can take longer, and still succeed.
 const IN_TIME: Duration = Duration::from_secs(1);
 
-/// The default `deadline` of a client. Under overload, the number of waiting writes grows for this long.
+/// The default `deadline` of a client. Under overload, the backlog of waiting writes grows for this long,
+/// until the oldest writes begin to time out.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Sends writes to the groups in turn, and counts their results.
@@ -60,7 +61,7 @@ impl Period {
 }
 
 impl Writer {
-    /// Writes once to each group, so that its client knows the leader.
+    /// Writes once to each group, so that the group's client learns the leader before the measurement.
     async fn new(hosts: &Hosts) -> Result<Arc<Writer>> {
         let writer = Arc::new(Writer {
             groups: hosts.default_clients(),
@@ -97,7 +98,8 @@ impl Writer {
         count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Each task waits for one write before it sends the next. Dropping the returned set ends the tasks.
+    /// Spawns `CLIENTS` tasks, each of which sends one write after the other. Dropping the returned set ends
+    /// the tasks.
     fn saturate(self: &Arc<Self>) -> JoinSet<()> {
         let task = |writer: Arc<Writer>| async move {
             loop {

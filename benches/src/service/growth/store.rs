@@ -20,7 +20,8 @@ use crate::service::network::node_of;
 use crate::service::process::allow_open_files;
 use crate::statistics::{median, percentile};
 
-/// All clients connect and join the queue at the same time.
+/// Measures the time to pass one lock through many clients. All clients connect and queue for the lock at the
+/// same time.
 pub(super) async fn lock(program: &Path) -> Result<String> {
     allow_open_files()?;
     let kv = Kv::start(program).await?;

@@ -24,7 +24,8 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Returns when the cluster has a leader. `round_trip` is added between two nodes.
+    /// Returns when the cluster has a leader. `round_trip` is an artificial delay that is added to each round
+    /// trip between two nodes.
     pub(crate) async fn start(program: &Path, round_trip: Option<Duration>) -> Result<Etcd> {
         let urls = |all: &[String]| Vec::from_iter(all.iter().map(|at| format!("http://{at}")));
         let addresses = free_addresses(6)?;

@@ -96,7 +96,7 @@ impl Node for Omnipaxos {
     }
 
     fn receive(&mut self, message: Self::Message) {
-        // Apply the decided entries before a compaction that the leader orders. OmniPaxos would remove them
+        // If the leader orders a compaction, apply the decided entries first. The compaction removes entries
         // even if this follower has not applied them yet.
         if let Message::SequencePaxos(paxos) = &message
             && matches!(paxos.msg, PaxosMsg::Compaction(_))

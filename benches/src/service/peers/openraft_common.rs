@@ -1,5 +1,5 @@
-//! The code that the clusters of openraft 0.9 and 0.10 share. The module of each version includes
-//! this file, and provides the types and the implementations of the traits.
+//! The code that the clusters of openraft 0.9 and 0.10 share. The modules `openraft09` and `openraft010` both
+//! include this file. Each supplies the types and trait implementations for its version of openraft.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Bound, RangeBounds};

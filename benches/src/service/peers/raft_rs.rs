@@ -89,7 +89,8 @@ impl Node for RaftRs {
         let _ = self.core.step(message);
     }
 
-    /// One message for the whole batch is faster than `RawNode::propose` for each command.
+    /// Proposes the whole batch in one message, which is faster than calling `RawNode::propose` for each
+    /// command.
     fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<u64> {
         let first = self.core.raft.raft_log.last_index() + 1;
         self.core.step(Message {

@@ -1,4 +1,4 @@
-//! A log of raft-rs in memory. The program in `benches/raft-engine` includes this file too.
+//! An in-memory log for raft-rs. The program in `benches/raft-engine` includes this file too.
 
 use std::collections::VecDeque;
 
