@@ -65,8 +65,8 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns whether the clock of [`Runtime::now`] also runs while the machine is suspended.
     ///
-    /// The default is `false`, which is always safe. The leader then answers queries with
-    /// [`Consistency::Lease`](crate::Consistency::Lease) by a round of heartbeats. A runtime that
+    /// The default is `false`, which is always safe. The leader then does not use its lease, and confirms
+    /// even a [`Consistency::Lease`](crate::Consistency::Lease) query with a heartbeat round. A runtime that
     /// wraps another one, and uses its clock, should return the other one's result.
     fn counts_suspension(&self) -> bool {
         false

@@ -1,5 +1,5 @@
-//! Takes a proposal to the leader: to this node's driver if it leads, and otherwise through a
-//! connector, as a client of the leader.
+//! Takes a proposal to the leader. If this node leads, the proposal goes to its own driver. Otherwise the
+//! node sends the proposal through a connector, as a client of the leader.
 //!
 //! **Invariant: after an attempt that may have taken effect, the node sends a proposal again only if a second
 //! copy does no harm, and it never reports a definite failure.** Suppose that the leader commits a forwarded
@@ -70,7 +70,8 @@ impl Forwarder {
         }
     }
 
-    /// Returns whether the replicas would recognize every copy of a command that one proposal sends.
+    /// Returns whether this node may send a command again, because the replicas would recognize each copy as
+    /// a duplicate.
     ///
     /// This node sends the last copy at most one request timeout after the first one. That copy may then wait
     /// for another request timeout at the leader. So a named command may be repeated only if the replicas
@@ -203,8 +204,8 @@ impl<T> Forward<'_, T> {
         })
     }
 
-    /// Makes attempts until one has a result. Sets `uncertain` if it retries after an attempt whose outcome
-    /// is unknown.
+    /// Sends the proposal repeatedly, until it succeeds, fails for good or times out. Sets `uncertain` before
+    /// retrying an attempt whose outcome is unknown.
     async fn repeat(
         &self,
         runtime: &dyn Runtime,
@@ -353,7 +354,8 @@ impl<T> Forward<'_, T> {
     }
 
     /// Tells the connector the addresses of the members. If this node is a new member, its configuration may
-    /// not name the leader yet. The address that the leader has reported to the transport is then used.
+    /// not name the leader yet. In that case, the connector gets the address that the leader has reported to
+    /// the transport.
     fn update_addresses(&self, connector: &dyn Connector, leader: NodeId) {
         let mut addresses: Vec<(NodeId, String)> = self.handle.published.read(|status| {
             let members = status.configuration.members().into_iter();

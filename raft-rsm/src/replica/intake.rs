@@ -1,5 +1,5 @@
-//! The path by which requests, peers' packets and I/O results reach a replica's driver. The intake keeps them
-//! within the limits of the replica, and puts them into the mailbox of its worker.
+//! The path by which requests, peers' packets and I/O results reach a replica's driver. The intake enforces
+//! the replica's queue limits, and puts the inputs into the mailbox of the replica's worker.
 
 use std::mem;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::status::{FollowerStatus, Status};
 use crate::storage::StorageError;
 use crate::transport::{Inbox, Packet};
 
-/// The result of I/O that the driver has started, or an order to stop. The driver limits its I/O, so
-/// this queue needs no limit of its own.
+/// The result of I/O that the driver has started, or an order to stop. The driver limits its I/O, so the
+/// queue of completions needs no limit of its own.
 #[derive(Debug)]
 pub(crate) enum Completion {
     /// A snapshot from the leader is durable.
@@ -226,7 +226,8 @@ impl Intake {
         }
         let (batch, queued) = slot.batch();
         // `_emptied` holds the draft's former buffer, so that the buffer is freed only after the lock is
-        // released. It is still freed on this thread, which has allocated it, because that is fastest.
+        // released. The buffer is not passed on to the driver, because freeing is fastest on the thread that
+        // has allocated it.
         let mut _emptied = None;
         if let Request::Propose { draft, .. } = &mut request {
             _emptied = draft.move_into(&mut queued.payloads, batch.requests.is_empty());
@@ -254,8 +255,8 @@ impl Intake {
         }
     }
 
-    /// Swaps the queued inputs for `empty`. Call this only while the replica has no driver yet, and refuse
-    /// the requests among these inputs.
+    /// Moves the queued inputs into `empty`. Call this only while the replica has no driver yet. The caller
+    /// must refuse all requests that it takes in this way.
     pub(crate) fn poll_take(&self, cx: &mut Context<'_>, empty: &mut Box<Batch>) -> Poll<()> {
         let mut slot = self.lock();
         ready!(slot.poll_ready(cx));
@@ -269,7 +270,7 @@ impl Intake {
         self.lock().poll_ready(cx)
     }
 
-    /// Frees the buffer of the proposals.
+    /// Frees the buffer that short proposals share.
     pub(crate) fn shrink(&self) {
         self.lock().queued().payloads = BytesMut::new();
     }

@@ -71,7 +71,7 @@ pub(crate) async fn while_leading<F: Future<Output = ()>>(
     mut work: impl FnMut(Leadership) -> F,
 ) {
     let mut changes = Watcher::new(&handle.fencing_number);
-    // The outer `None` means that the replica has stopped, and the inner one that it does not lead.
+    // `None` means that the replica has stopped. `Some(None)` means that it runs, but does not lead.
     let mut latest = Some(None);
     while let Some(fencing_number) = latest {
         let change = poll_fn(|cx| changes.poll_next(cx));

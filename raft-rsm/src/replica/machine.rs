@@ -1,9 +1,9 @@
 //! The user's state machine behind one object-safe trait.
 //!
-//! The driver, the applier and the server know a machine only as a [`Machine`], and its commands,
-//! responses, queries and answers only as bytes or as a [`Value`]. The code of the driver, the
-//! applier and the server is therefore compiled once, in this crate, and not again for each
-//! machine. The handle [`crate::Raft`] turns values back into the machine's types.
+//! The driver, the applier and the server know a machine only as a [`Machine`]. They see its commands,
+//! responses, queries and answers only as bytes or as a [`Value`]. The code of the driver, the applier and
+//! the server is therefore compiled once, in this crate, and not again for each machine. The handle
+//! [`crate::Raft`] turns values back into the machine's types.
 
 use std::any::{Any, TypeId};
 use std::io;
@@ -81,8 +81,9 @@ pub(crate) struct Serialized<'a> {
 
 impl Serialized<'_> {
     /// Decodes the command. A long command of the type [`Bytes`] is not copied, but shares the buffer of its
-    /// entry. The exception is a buffer that has other references. Such a buffer may hold a whole batch of
-    /// entries, and a machine that keeps the command would keep all of them in memory.
+    /// entry. But if that buffer has other references, the command is copied after all. Such a buffer may
+    /// hold a whole batch of entries, and a machine that keeps the command would keep the whole batch in
+    /// memory.
     #[inline(always)]
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;
@@ -110,7 +111,7 @@ pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
     decode_limited::<C>(version, command, &Budget::for_request(command.len())).map(drop)
 }
 
-/// Returns the fingerprint that the entry of this command needs, if any.
+/// Returns the fingerprint to store in the command's entry. Only a command with a name needs one.
 pub(crate) fn fingerprint_for(known: Deduplicated<'_>, command: &impl Serialize) -> Option<u32> {
     matches!(known, Deduplicated::ByName(..)).then(|| fingerprint(command)).flatten()
 }
@@ -303,7 +304,8 @@ impl From<ProtocolError> for Objection {
 /// The original sender of a command.
 #[derive(Copy, Clone)]
 pub(crate) enum Sender<'s> {
-    /// Another node has proposed the command itself, and not for a client. It needs no authorization.
+    /// Another node has proposed the command on its own behalf, not for a client. The command needs no
+    /// authorization.
     Node,
     Client(Option<&'s Principal>),
 }

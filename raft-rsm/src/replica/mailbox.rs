@@ -19,8 +19,8 @@ use crate::sync::lock;
 /// The maximum number of empty batches that a mailbox keeps, to reuse their allocations.
 const SPARE_BATCHES_MAX: usize = 1024;
 
-/// This many spare batches may stay large, which suffices for one busy replica. The others keep space for
-/// [`SMALL_BATCH_ITEMS`].
+/// This many spare batches may keep a large capacity, which suffices for one busy replica. The other spare
+/// batches shrink to [`SMALL_BATCH_ITEMS`] items.
 const LARGE_BATCHES_MAX: usize = 2;
 const SMALL_BATCH_ITEMS: usize = 16;
 
@@ -149,7 +149,7 @@ impl Mailbox {
         }
     }
 
-    /// Frees the memory that a burst of inputs has left.
+    /// Frees the spare capacity that was allocated during a burst of inputs.
     pub(super) fn shrink(&self) {
         let mut inner = lock(&self.0);
         inner.spare = Vec::new();

@@ -62,7 +62,7 @@ const BOUNDS_MICROS: [u64; 16] = [
 /// A histogram of durations, with buckets from 0.1 ms to 10 s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Latencies {
-    /// For each bound, the number of durations up to this bound and above the bound before it.
+    /// The number of durations in each bucket. The counts are not cumulative.
     counts: [u64; BOUNDS_MICROS.len()],
     count: u64,
     sum: Duration,

@@ -102,15 +102,15 @@ impl<M: StateMachine> Raft<M> {
         Ok(starting.raft)
     }
 
-    /// Does the same as [`Raft::start`], for a replica that can ask the other nodes for their
-    /// status. So it does not follow another cluster with the same id, and it does not vote as if an
-    /// old copy of its data were up to date.
+    /// Does the same as [`Raft::start`], but the replica can also ask the other nodes for their status. Their
+    /// answers keep the replica from following another cluster with the same id. They also keep it from
+    /// voting as if an old copy of its data were up to date.
     ///
     /// [`crate::ServeOptions`] supersedes this method, which remains supported.
     ///
-    /// The replica takes no part in Raft until the nodes of `connector` and the members have answered
-    /// or failed. It waits for at most a second or an election timeout, whichever is longer, unless
-    /// [`Options::verify_start`] is set.
+    /// The replica takes no part in Raft until each member, and each node that `connector` knows, has
+    /// answered or failed to answer. It waits for at most a second or an election timeout, whichever is
+    /// longer, unless [`Options::verify_start`] is set.
     ///
     /// `connector` must reach only the cluster of this replica, so create it with the cluster's id.
     /// The replica keeps it, and tells it the addresses of the members ([`Connector::learn`]).
@@ -202,8 +202,9 @@ impl<M: StateMachine> Raft<M> {
         self.call(request, ProposeError::Maybe(Uncertain::Stopped)).await
     }
 
-    /// Queues a request for the driver, which takes it in `driver/requests.rs`. The future returns
-    /// `lost` if the request is dropped without a result. It does not hold the request, so it is `Sync`.
+    /// Queues a request for the driver, which takes it in `driver/requests.rs`. The future returns `lost` if
+    /// the request is dropped without a result. The future does not hold the request, and is therefore
+    /// `Sync`.
     fn call<T, E>(
         &self,
         request: impl FnOnce(Responder<T, E>) -> Request,
@@ -305,9 +306,9 @@ impl<M: StateMachine> Raft<M> {
         self.call(|respond| Request::Change { change, respond }, lost).await
     }
 
-    /// Transfers the leadership to `to` (diss. §3.10). If `to` is `None`, the leader chooses the
-    /// healthy voter with the highest [priority](Options::priority), or else the voter with the longest
-    /// log among those that it has heard from lately. Returns the new leader.
+    /// Transfers the leadership to `to` (diss. §3.10). If `to` is `None`, the leader chooses the healthy
+    /// voter with the highest [priority](Options::priority). Failing that, it chooses among the voters that
+    /// it has heard from lately, and takes the one with the longest log. Returns the new leader.
     ///
     /// The leader refuses proposals during the transfer, which takes at most one election timeout.
     ///
@@ -435,10 +436,10 @@ impl<M: StateMachine> Raft<M> {
     /// Stops the replica. Returns when no part of it runs any more, or after
     /// [`Options::shutdown_timeout`].
     ///
-    /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership
-    /// and writes to its own disk any commands that it has answered before they were durable there. Each of
-    /// these steps takes at most one election timeout. Then all callers that still wait are answered at once,
-    /// and the work in progress is ended.
+    /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership.
+    /// If it has answered commands that are not yet durable on its own disk, it also finishes writing them.
+    /// Each of these steps takes at most one election timeout. Then all callers that still wait are answered
+    /// at once, and the work in progress is ended.
     pub async fn shutdown(&self) {
         self.begin_shutdown();
         self.stopped().await;

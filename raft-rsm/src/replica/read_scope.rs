@@ -63,7 +63,8 @@ impl ReadScope {
         self.0.is_abandoned.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the index of the view that the query has read, if it is the poll of a subscription.
+    /// Returns the index of the database commit that the query has read. Returns `None` unless the query is
+    /// the poll of a subscription.
     pub(crate) fn index(&self) -> Option<LogIndex> {
         self.0.pinned.get().copied()
     }

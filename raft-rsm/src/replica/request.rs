@@ -32,9 +32,9 @@ pub(crate) enum Request {
         /// How long the query may wait until the machine is ready for it
         /// ([`crate::StateMachine::is_ready`]).
         wait: Duration,
-        /// The position of the subscriber, if the query is the poll of a subscription.
+        /// How far the subscriber has followed the state. `None` unless the query belongs to a subscription.
         seen: Option<Position>,
-        /// The size of the query, which counts toward the limit for waiting queries, in bytes.
+        /// The size of the query in bytes. It counts toward the limit for waiting queries.
         len_bytes: usize,
         respond: QueryCaller,
     },

@@ -33,7 +33,8 @@ pub(crate) enum Responder<T, E> {
 pub(crate) enum Form {
     /// The value itself, for a local caller.
     Value,
-    /// An encoded answer, for a client that can read the state machine versions up to this one.
+    /// An encoded answer, for a remote client. The number is the latest state machine version that the client
+    /// can read.
     Encoded(u32),
 }
 
@@ -98,7 +99,8 @@ impl<T: Encode, E: Into<Failure>> Responder<T, E> {
 }
 
 impl<E: Into<Failure>> Responder<Value, E> {
-    /// Sends a result of the state machine, which has the [form](Responder::form) of this caller.
+    /// Sends a result of the state machine. `output` must be in the [form](Responder::form) that this caller
+    /// needs.
     pub(crate) fn deliver(self, output: Output) {
         match (self, output) {
             (Responder::Remote { reply, .. }, Output::Encoded(answer)) => reply.send(answer),

@@ -54,8 +54,8 @@ impl<'c> Caller<'c> {
 }
 
 impl Server {
-    /// Passes a request on, or answers that it is refused. Returns the reason if the client lacks the
-    /// right to send it.
+    /// Passes a request on, or sends the client a refusal. Returns an error only if the client lacks the
+    /// right to send the request.
     fn serve(&self, caller: Caller<'_>, request: &[u8], mut reply: Reply) -> Result<(), String> {
         let (failure, authorized) = match self.take(caller, request, &mut reply) {
             Ok(()) => return Ok(()),
@@ -292,7 +292,8 @@ impl Service for Server {
     }
 }
 
-/// Logs that another node has tried to start on a copy of this node's directory, if `body` says so.
+/// Logs a warning if `body` reports that another process has tried to start on a copy of this node's
+/// directory.
 fn report_copy(node: NodeId, own: Incarnation, body: &[u8]) {
     if let Ok((incarnation, address)) = protocol::read::<protocol::CopyNotice>(FIRST, body)
         && incarnation == own

@@ -40,17 +40,16 @@ use crate::error::ProposeError;
 use crate::status::Remembered;
 use crate::versions;
 
-/// Each stored response counts towards [`TableLimits::bytes_max`] with its own length, and with
-/// this many bytes more.
+/// For [`TableLimits::bytes_max`], the size of a stored response is its length plus this overhead.
 const KEPT_OVERHEAD_BYTES: u64 = 64;
 
-/// Each name counts towards [`TableLimits::bytes_max`] with its own length, its response, and this
-/// many bytes more.
+/// For [`TableLimits::bytes_max`], the size of a command name is its length, plus the size of its response,
+/// plus this overhead.
 const NAME_OVERHEAD_BYTES: u64 = 136;
 
-/// A session without any command expires after this much log time, in nanoseconds, or sooner if the
-/// limit for all sessions is shorter. When commits are slow, a client may get its new session too
-/// late and open another one. The unused sessions would otherwise fill the table.
+/// Keeps unused sessions from filling the table. They arise when commits are slow: a client gives up waiting
+/// for its new session, and opens another one. A session that has never had a command expires after this much
+/// log time, in nanoseconds, or sooner if the limit for all sessions is shorter.
 const UNUSED_AGE_MAX_NANOS: u64 = 60_000_000_000;
 
 impl TableLimits {
@@ -62,7 +61,8 @@ impl TableLimits {
         now_nanos.saturating_sub(since_nanos) >= self.age_max_nanos
     }
 
-    /// Returns whether another response of `more` bytes, with its overhead, fits beside `kept` bytes.
+    /// Returns whether a response of `more` bytes, plus its overhead, fits into a table that holds `kept`
+    /// bytes.
     fn have_room(&self, kept: u64, more: u64) -> bool {
         kept.saturating_add(KEPT_OVERHEAD_BYTES).saturating_add(more) <= self.bytes_max
     }
@@ -223,8 +223,8 @@ struct Kept {
     answer: Option<Answer>,
 }
 
-/// A command with a name, and its response. It is kept small, because there may be a million of
-/// them: with an [`Answer`] as a field, it would need padding.
+/// A command with a name, and its response. There may be a million of these, so the fields of [`Answer`] are
+/// stored directly. A nested `Answer` would add padding bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Named {
     /// The log time at which the name was first used. A repetition does not change it.
@@ -319,7 +319,7 @@ impl Sessions {
         }
     }
 
-    /// Whether the open sessions are too many for the processor's cache.
+    /// Whether there are too many open sessions to fit into the processor's cache.
     pub(crate) fn is_large(&self) -> bool {
         const CACHED_SESSIONS: usize = 4096;
         self.open.len() > CACHED_SESSIONS
@@ -462,7 +462,7 @@ impl Open {
         self.answered_below == 0 && self.kept.is_empty()
     }
 
-    /// Frees the memory of a session that had many commands in flight.
+    /// Frees the spare capacity of `kept`, which grows while a session has many commands in flight.
     fn give_back_room(&mut self) {
         const SPARE: usize = 2;
         if self.kept.capacity() > 2 * (self.kept.len() + SPARE) {

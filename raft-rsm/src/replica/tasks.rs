@@ -1,5 +1,5 @@
-//! Tracks the tasks of a node. A node that stops can wait until all of them have ended, and a
-//! running node learns of a task that was lost.
+//! Tracks the tasks of a node. A node that stops can wait until all of them have ended, and a running node
+//! learns if a task has panicked or could not start.
 
 use std::any::Any;
 use std::panic::resume_unwind;

@@ -3,10 +3,11 @@
 //! [`crate::Status::waits_for`] shows the reason as a text for people. The library's own decisions depend only
 //! on the [`WaitKind`], which the handle stores beside the status.
 //!
-//! Both the driver and the tasks in `start/` report waits. Invariant: those tasks never replace or clear a wait
-//! of the driver. Suppose that the driver reports that the node has led on an old copy of its data. The task in
-//! `start/auto/rejoin.rs` still sees the node as a member, and so reports once a second that the node does not
-//! wait. If this cleared the driver's wait, the node would look ready although it ignores all packets.
+//! Both the driver and the tasks in `start/` report waits. Invariant: those tasks never replace or clear a
+//! wait of the driver. Suppose that the driver reports that the node has acted as the leader on an old copy
+//! of its data. The task in `start/auto/rejoin.rs` still sees the node as a member, and so reports once a
+//! second that the node does not wait. If this cleared the driver's wait, the node would look ready although
+//! it ignores all packets.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -20,15 +21,16 @@ pub(crate) struct Wait {
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitKind {
-    /// The node has not found its cluster, has not been admitted to it yet, or is also listed as a member by
-    /// another cluster (`start/auto/claims.rs`).
+    /// The node has not found its cluster, or has not been admitted to it yet. This kind is also used if the
+    /// node has founded a cluster alone, but another cluster lists it as a member (`start/auto/claims.rs`).
     Cluster,
     /// The disk is too full to open or create the data directory.
     Room,
     /// The node has [`crate::Options::verify_start`], and still needs answers or log entries from other
     /// nodes.
     Verification,
-    /// The node has led on an old copy of its data, so only an operator can end the wait.
+    /// The node has started from an old copy of its data and has acted as the leader, so only an operator can
+    /// end the wait.
     Forked,
 }
 

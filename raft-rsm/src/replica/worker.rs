@@ -4,8 +4,9 @@
 //! (`Lists`). So an idle replica costs no task and no timer, and a busy one finds these buffers in the
 //! processor's cache.
 //!
-//! The worker visits the ready replicas in the order of their first inputs. A *visit* runs at most one round of the
-//! driver, so a busy replica cannot keep the others waiting.
+//! A replica is *ready* if it has inputs, was woken, or has reached its deadline. The worker visits the
+//! replicas in the order in which they became ready. A *visit* runs at most one round of the driver, so a
+//! busy replica cannot keep the others waiting.
 
 mod deadlines;
 #[cfg(test)]
@@ -43,7 +44,8 @@ const SHRINK_EACH: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct WorkerHandle {
     mailbox: Arc<Mailbox>,
-    /// Each replica has one driver, so the number of groups limits this queue.
+    /// This queue needs no limit: each replica sends only one driver, so the number of groups bounds its
+    /// length.
     drivers: mpsc::UnboundedSender<Box<Driver>>,
 }
 
@@ -109,7 +111,8 @@ impl Worker {
         (worker, WorkerHandle { mailbox, drivers })
     }
 
-    /// The future blocks only while it runs a state machine itself (`StateMachine::never_blocks`).
+    /// The future blocks its thread only while it calls a state machine inline, and not on another thread
+    /// (see `StateMachine::never_blocks`).
     pub(crate) fn run(mut self) -> impl Future<Output = ()> {
         poll_fn(move |cx| self.poll(cx))
     }
@@ -159,9 +162,9 @@ impl Worker {
                 continue;
             };
             match catch_unwind(AssertUnwindSafe(|| self.visit(replica, &next))) {
-                // The worker visits only the other ready replicas, and then yields. The callers that have just
-                // got their answers can then send their next commands before this replica's next visit, so
-                // these commands form one batch.
+                // The callers that have just got their answers should send their next commands before this
+                // replica's next visit, so that these commands form one batch. To give them time, the worker
+                // visits only the other ready replicas, and then yields.
                 Ok(Outcome::AnsweredSeveral) => visits_left = visits_left.min(next.others),
                 Ok(Outcome::Runs) => {}
                 Ok(Outcome::Stopped) => self.forget(next.slot),
@@ -217,7 +220,8 @@ impl Worker {
         }
     }
 
-    /// Gives a panic to the runtime outside of this task, so the other replicas continue.
+    /// Rethrows a caught panic in separate blocking work. The runtime thus sees the panic, while this task
+    /// and its other replicas continue.
     fn raise(&self, panic: Box<dyn Any + Send>) {
         self.runtime.spawn_blocking("panic", Box::new(|| resume_unwind(panic)));
     }

@@ -224,8 +224,8 @@ impl Shared {
         }
     }
 
-    /// Starts the standby thread. The strong count of the result drops to 0 when that thread ends, or at once
-    /// if the thread cannot start.
+    /// Starts the standby thread. The returned `Weak` shows whether that thread is alive: its strong count
+    /// drops to 0 when the thread ends, or at once if the thread cannot start.
     fn start_standby(self: &Arc<Self>, generation: u64) -> Weak<()> {
         let shared = Arc::clone(self);
         let alive = Arc::new(());
@@ -306,8 +306,8 @@ impl Shared {
         self.run(generation + 1, self.timer.now() + THREAD_PER_TASK_FOR);
     }
 
-    /// Returns a guard that stops the loop and drops all tasks if this generation's thread fails or cannot
-    /// start.
+    /// Returns a guard for the case that this generation's thread fails or cannot start. If the generation is
+    /// still the current one when the guard is dropped, the guard stops the loop and drops all tasks.
     fn abort_on_drop(self: &Arc<Self>, generation: u64) -> impl Send + use<> {
         let shared = Arc::clone(self);
         OnDrop(move || {

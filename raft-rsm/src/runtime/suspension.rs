@@ -7,11 +7,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Measures how much time [`Instant`](std::time::Instant) has left out because the machine was
-/// suspended. A runtime adds this time to its clock.
+/// Measures the time that [`Instant`](std::time::Instant) has not counted because the computer was suspended.
+/// A runtime adds this time to its clock.
 ///
-/// `Instant` stands still during a suspension on Linux, and runs on under Windows. On other
-/// systems, this type measures nothing.
+/// On Linux, `Instant` stands still during a suspension. On Windows, it keeps running, so nothing needs to be
+/// added. On other systems, this type measures nothing.
 pub(super) struct Suspension {
     /// The result of `lag` when the runtime was created.
     lag_at_start: Duration,
@@ -76,8 +76,8 @@ impl Suspension {
     }
 }
 
-/// Returns how far `Instant` is behind a clock that also runs while the machine is suspended, plus
-/// a constant.
+/// Returns how far `Instant` is behind `Boottime`, a clock that also runs while the computer is suspended.
+/// The result includes a constant offset, so only the difference between two results is meaningful.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn lag() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
@@ -98,8 +98,8 @@ fn lag() -> Duration {
     Duration::ZERO
 }
 
-/// Returns the wall-clock time of the kernel's last tick, in nanoseconds, which may be a few milliseconds old.
-/// This is much faster than `lag`.
+/// Returns the wall-clock time in nanoseconds, as of the kernel's last tick. The result may be a few
+/// milliseconds old, but the call is much faster than `lag`.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn coarse_date() -> u64 {
     let date = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);

@@ -2,10 +2,11 @@
 //! starts with the first sleep, and exits some time after the last one. An event loop can take the place of
 //! this thread.
 //!
-//! Each pending sleep must have its waker in `State::sleepers`, and a thread must be watching that map. To save
-//! work, a sleep remembers that it has registered, and does not register again on each poll. So any code that
-//! removes pending wakers, or leaves the map unwatched, must increment `Timer::generation` and call these
-//! wakers. Otherwise, for example, a sleep that outlives its event loop would never end.
+//! Each pending sleep must have its waker in `State::sleepers`, and a thread must be watching that map. To
+//! save work, a sleep remembers that it has registered, and does not register again on each poll. So if any
+//! code removes pending wakers, or leaves the map unwatched, it must make the sleeps register again. It does
+//! so by incrementing `Timer::generation` and calling their wakers. Otherwise, for example, a sleep that
+//! outlives its event loop would never end.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

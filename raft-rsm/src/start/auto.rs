@@ -111,8 +111,8 @@ impl Automatic {
         };
         say("answers from the listed nodes".to_owned());
         let mut asker = Asker::new(self, own.id);
-        // The configuration from the previous round, if its decision was `Found`. A second round must confirm
-        // it.
+        // The first configuration of the new cluster, if the previous round has decided to found one. A
+        // second round must confirm this configuration.
         let mut suggested = None;
         loop {
             let foundings = empty.foundings();

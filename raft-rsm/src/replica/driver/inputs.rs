@@ -1,5 +1,5 @@
-//! Phase 1 of a round: passes the time, the results of I/O and of the applier, and the packets to the
-//! core and to the duties.
+//! Phase 1 of a round: passes the inputs to the core and to the duties. The inputs are the time, the I/O
+//! results, the applier's reports and the packets.
 
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
@@ -197,7 +197,7 @@ impl Driver {
                     peers.take_status(peer, status.map(|status| *status), state);
                 }
             }
-            // Only the host needs this input, and `Hosting::begin_round` has seen it.
+            // Only the host needs this input, and `Hosting::begin_round` has already handled it.
             Completion::Awaited => {}
             Completion::AskFollowers(respond) => drop(respond.send(duties.followers.report(state))),
             Completion::NoReplica(host) => {
@@ -254,9 +254,9 @@ impl Driver {
         if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
             duties.disk_space.heard(from, state.now);
             duties.followers.answered(from, incarnation, state);
-            // A sleeping leader notices a failed follower by the missing beats of the follower's host. Without
-            // a host session, this leader does not watch those beats. So the follower is marked as
-            // disconnected, which makes `Followers` set a timer for it.
+            // A sleeping leader notices a failed follower by the missing beats of the follower's host.
+            // Without a host session, this leader does not watch those beats. So the follower is marked as
+            // disconnected, which makes `Followers` watch it with a timer instead.
             if self.hosting.as_ref().is_some_and(|hosting| !hosting.has_session_with(from)) {
                 duties.followers.disconnected(from);
             }
@@ -270,9 +270,9 @@ impl Driver {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
             if let Some(hosting) = &mut self.hosting {
-                // `hosting` is not told of the answer if the voter with this id has another incarnation.
-                // Sleep promises name only a host, and no incarnation. So a new replica's answer would be
-                // credited to the former voter, whose data the host has lost.
+                // A host that has lost a voter's data may run a new replica with the same id. `hosting` is
+                // not told of that replica's answers. It would credit them to the lost voter, because sleep
+                // promises name only a host, and no incarnation.
                 let members = state.node.configuration();
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
                     hosting.answered(from, state.now);

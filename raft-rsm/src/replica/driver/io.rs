@@ -200,8 +200,8 @@ impl Io {
         }));
     }
 
-    /// Starts a task that sends a snapshot: the newest stored one, or for [`Home::Folder`] a read view that
-    /// `freeze` requests from the applier.
+    /// Starts a task that sends a snapshot. For [`Home::Folder`], the task sends a read view of the database,
+    /// which `freeze` requests from the applier. Otherwise it sends the newest stored snapshot.
     ///
     /// A database cannot free old data while a read view of it exists, so the view should not be opened long
     /// before the transfer. A replica on a host must first wait for a permit to send. So it does not call
@@ -276,8 +276,8 @@ impl Io {
         chunks.push(chunk);
     }
 
-    /// If `until` is set, runs the applier in this task until that time. Any remaining work, or all work if
-    /// `until` is `None`, runs on another thread.
+    /// If `until` is set, runs the applier in this task until that time. The remaining work then runs on
+    /// another thread. If `until` is `None`, all work runs on another thread.
     pub(super) fn run_applier(&self, mut applier: Box<Applier>, until: Option<Duration>) {
         if until.is_some() {
             applier = match catch_unwind(AssertUnwindSafe(|| applier.run(until))) {
@@ -324,8 +324,8 @@ impl Io {
         }
     }
 
-    /// Waits at most `timeout` for the transport, the storage and all tasks. The node publishes
-    /// `reason` when this value is dropped.
+    /// Waits at most `timeout` for the transport to shut down, and for the storage calls and all tasks to
+    /// end. The node publishes `reason` when this `Io` is dropped.
     pub(super) async fn end(&mut self, reason: StopReason, skips_write: bool, timeout: Duration) {
         let timeout = self.parts.runtime.sleep(timeout);
         if skips_write {

@@ -30,8 +30,9 @@ pub(crate) struct LogClock {
     told: Duration,
     /// The state machine's next deadline (`StateMachine::due`), in log time.
     due: Option<Duration>,
-    /// When the latest tick entry was proposed, on the leader's own clock. `None` at first, and again once
-    /// `due` has changed, or `told` has advanced without reaching `due`.
+    /// When the latest tick entry was proposed, on the leader's own clock. While this is set, the next tick
+    /// entry must wait for [`REPEAT_AFTER`]. It is reset to `None` when `due` changes, and also when `told`
+    /// advances but stays before `due`.
     ticked_at: Option<Duration>,
     /// The log time of the latest call of [`LogClock::disturbed`]. Reset to `None` whenever the machine has no
     /// deadline.
@@ -42,8 +43,8 @@ pub(crate) struct LogClock {
 /// refused the first one, or it was lost when the leader changed.
 const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
-/// The time until the next early tick entry is the remaining wait divided by this number, within
-/// [`TICK_EACH_MIN`] and [`TICK_EACH_MAX`].
+/// The interval between early tick entries is the time left until the machine's deadline, divided by this
+/// number. The result is clamped between [`TICK_EACH_MIN`] and [`TICK_EACH_MAX`].
 const TICK_EACH_PART: u32 = 4;
 
 const TICK_EACH_MIN: Duration = Duration::from_secs(1);
@@ -52,10 +53,10 @@ const TICK_EACH_MIN: Duration = Duration::from_secs(1);
 /// while a deadline is pending.
 const TICK_EACH_MAX: Duration = Duration::from_secs(5);
 
-/// A *disturbance* is a change of leader or the return of a follower ([`LogClock::disturbed`]). After one, the
-/// interval between early tick entries is at most the time since the disturbance divided by this number, but at
-/// least [`DISTURBED_TICK_EACH_MIN`]. Without the shorter interval, the log time would stand still if all nodes
-/// restarted more often than [`TICK_EACH_MIN`].
+/// Keeps the log time advancing even if all nodes restart at intervals shorter than [`TICK_EACH_MIN`]. A
+/// *disturbance* is a sign of a restart: a change of leader or the return of a follower
+/// ([`LogClock::disturbed`]). After one, early tick entries come more often. Their interval is capped at the
+/// time since the disturbance divided by this number. This cap never falls below [`DISTURBED_TICK_EACH_MIN`].
 const DISTURBED_TICK_EACH_PART: u32 = 10;
 
 const DISTURBED_TICK_EACH_MIN: Duration = Duration::from_millis(100);
@@ -81,7 +82,8 @@ impl LogClock {
         }
     }
 
-    /// Records a message from the leader of `term`, or from a follower if this node is that leader.
+    /// Records a message which shows that `term` has a leader. On a follower, this is a message from the
+    /// leader. On the leader, it is a response from a follower.
     pub(crate) fn heard(&mut self, term: Term, now: Duration) {
         self.estimate.heard(term, now);
     }
@@ -151,7 +153,8 @@ impl LogClock {
             && self.ticked_at.is_none_or(|at| now.saturating_sub(at) >= REPEAT_AFTER)
     }
 
-    /// Returns when the leader of `term` must propose the next tick entry, on its own clock.
+    /// Returns the time, on the leader's own clock, at which the leader of `term` must propose the next tick
+    /// entry.
     pub(crate) fn tick_at(&self, term: Term) -> Option<Duration> {
         let anchor = self.anchor.as_ref().filter(|anchor| anchor.term == term)?;
         let due = self.due?;

@@ -1,7 +1,7 @@
 //! The messages between drivers that are not part of Raft. All of them travel as a [`Checksum`] packet,
-//! because every release can carry that packet. No log ever reaches the highest index values, so those values
-//! are used as tags for the messages that are not checksums. A release that does not know a tag ignores the
-//! packet.
+//! because every release can carry that packet. If the message is not a checksum, the packet's `index` field
+//! holds a tag for the kind of message. The tags are very high indexes, which no log ever reaches. A release
+//! that does not know a tag ignores the packet.
 
 use raft_core::{LogIndex, NodeId};
 
@@ -14,14 +14,14 @@ const DISK_STATE: LogIndex = LogIndex(u64::MAX - 2);
 const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
 const RESEND: LogIndex = LogIndex(u64::MAX - 5);
-/// The 2^33 indexes from this one on encode a [`Program`]. The distance from this index is twice the
-/// program's version of the library, plus 1 if the program holds that version back.
+/// The 2^33 indexes from this one on encode a [`Program`]. The index is `PROGRAM + 2 * library`, plus 1 if
+/// `holds_library_back` is set.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
 const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 
 /// A `VersionQuestion` has this value as its checksum if the sender can read a [`Program`]. Releases up to
-/// 0.1.2 put their version of the state machine there instead, and ignore the value in a question that they
-/// receive.
+/// 0.1.2 send their state machine version in that field instead. When they receive a question, they ignore
+/// the field.
 const KNOWS_PROGRAMS: u32 = u32::MAX;
 
 /// The state machine version and the library version that a node supports.
@@ -29,8 +29,8 @@ const KNOWS_PROGRAMS: u32 = u32::MAX;
 pub(crate) struct Program {
     pub(crate) machine: u32,
     pub(crate) library: u32,
-    /// Whether the operator wants to be able to return to an earlier release, so that the node does not offer
-    /// its version of the library: see [`crate::Options::version_max`].
+    /// Whether the node keeps its library version from being put in force, so that the operator can still
+    /// return to an earlier release: see [`crate::Options::version_max`].
     pub(crate) holds_library_back: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The proposals that the driver has not passed to the core yet. They wait for these reasons:
 //!
-//! - During a write, proposals wait for up to `Options::batch_delay_max`. The entries of a batch then
-//!   share syncs, messages and switches of threads.
+//! - During a write, proposals wait for up to `Options::batch_delay_max`. The entries of a batch then share
+//!   syncs, messages and thread switches.
 //! - Proposals also wait for up to `batch_delay_max` while many batches are uncommitted. Each batch becomes one
 //!   message, and at most `inflight_messages_max` messages may be in flight. On a link with a long round trip,
 //!   small batches would soon reach that limit, and the leader could send nothing for the rest of the round
@@ -45,7 +45,7 @@ pub(super) struct Proposal {
 pub(super) struct Proposals {
     batch: VecDeque<Proposal>,
     batch_bytes: usize,
-    /// When the batch stops waiting for earlier batches.
+    /// The latest time until which the batch waits for earlier batches to be written or committed.
     release_at: Duration,
     /// The last index of each recent batch that may be uncommitted, oldest first.
     batch_ends: VecDeque<LogIndex>,

@@ -132,9 +132,9 @@ impl Driver {
         }
     }
 
-    /// Serves the queries from the lease if this node has one. Otherwise, if another node leads,
-    /// remote clients are sent there, because only a leader can have a lease. Returns the remaining
-    /// queries, which need a read index.
+    /// Serves the queries from the lease if this node has one. Only a leader can have a lease, so if another
+    /// node leads, remote clients are redirected to that node. Returns the remaining queries, which need a
+    /// read index.
     fn read_by_lease(&mut self, mut queries: Vec<Query>) -> Vec<Query> {
         let node = &self.state.node;
         let waiting = &mut self.callers.queries;

@@ -20,7 +20,7 @@ use raft_core::{AppendOutcome, Configuration, Message, NodeId, Role, Term};
 use super::Driver;
 use super::state::State;
 
-/// The values that even routine inputs can change. The duties must see each change of them.
+/// The values that even routine inputs can change. Whenever one of these values changes, the duties must run.
 #[derive(Debug, PartialEq)]
 pub(super) struct Facts {
     role: Role,

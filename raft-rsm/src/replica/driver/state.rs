@@ -40,8 +40,8 @@ pub(crate) struct State {
     pub(crate) applied: LogIndex,
     /// The latest term in which this node, as the leader, has applied an entry of that term.
     pub(super) up_to_date_in: Option<Term>,
-    /// The index of an applied entry of the term `up_to_date_in`, as the state machine sees it.
-    /// Committed entries of later terms have greater indexes, also after a recovery.
+    /// The index of an applied entry of the term `up_to_date_in`, in the numbering of `Context::index`.
+    /// Committed entries of later terms have greater indexes, even after a recovery.
     pub(super) fencing_number: u64,
     /// How full the tables of client sessions and command names are at `applied`.
     pub(super) usage: TableUsage,
@@ -63,12 +63,12 @@ pub(crate) struct State {
     pub(crate) is_on_host: bool,
     /// Whether [`crate::Storage::check`] has any files to check.
     pub(super) has_files: bool,
-    /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
+    /// Whether the node may offer to take over the leadership. A host limits how many replicas do so at once.
     pub(crate) may_offer: bool,
     /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
     pub(crate) commit_notice_delay: Duration,
-    /// Whether the replica waits for its turn on a host. If so, this round retries no message, and only the
-    /// calls that a starting replica waits for.
+    /// Whether the replica waits for its turn on a host. If so, this round retries no message. It retries
+    /// status requests only if the replica is starting and still waits for their answers.
     pub(crate) is_throttled: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
@@ -145,9 +145,9 @@ impl State {
         self.leads() && !self.node.configuration().is_voter(self.node.id())
     }
 
-    /// Returns the versions that this node offers. If the node holds the version of the library back, entries
-    /// may have no date. The node then does not offer a version of the machine whose migration needs a date,
-    /// nor any later version.
+    /// Returns the versions that this node offers. If the node keeps the cluster at an older library version,
+    /// entries might lack a date. The node then offers only the state machine versions before the first one
+    /// whose migration needs a date.
     pub(super) fn program(&self) -> Program {
         let holds_library_back = self.options.holds_library_back();
         let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
@@ -191,8 +191,8 @@ impl State {
         self.clock.time(self.leads().then(|| self.node.term()), self.now)
     }
 
-    /// Tells the clock where the log ends. Starts the clock if this node leads, and has applied all
-    /// entries except the first one of its term, which has no time.
+    /// Tells the clock where the log ends. Also starts the clock if this node leads, and the only unapplied
+    /// entry is the first one of its term. That entry carries no log time.
     pub(super) fn update_clock(&mut self) {
         let last = self.node.last();
         let term = self.node.term();
@@ -202,9 +202,9 @@ impl State {
         }
     }
 
-    /// Whether this node leads a new cluster that must not accept commands yet. The incarnations of the voters
-    /// must be committed first. A node needs them to tell its cluster from another one with the same id, and it
-    /// must be able to do that as soon as its log has a command.
+    /// Whether this node leads a new cluster that must not accept commands yet. The incarnations of the
+    /// voters must be committed first. Without them, a node that has stored a command could not tell its own
+    /// cluster from another one with the same id.
     pub(super) fn is_founding(&self) -> bool {
         !self.is_founded && self.leads()
     }
@@ -215,7 +215,8 @@ impl State {
     }
 
     /// Whether the applier has got entries that are not durable at this node. A leader applies an entry once
-    /// it is durable on a majority, even without its own disk. The node must not store such a state.
+    /// it is durable on a majority, even without its own disk. The node must not store the machine's state
+    /// while this is true.
     pub(super) fn is_ahead_of_disk(&self) -> bool {
         self.queued > self.node.durable()
     }

@@ -120,9 +120,9 @@ pub(crate) fn last_in(
     }
     let found = open(machine, u32::MAX, Some(folder));
     machine.open(None).map_err(StorageError::io("close", &folder.path))?;
-    // For a database that is too new or belongs to another cluster, the result is `u64::MAX`. A result of 0
-    // would mark the database as lost, and begin a repair. With `u64::MAX`, the start goes on, and refuses
-    // the database later.
+    // A database that is too new or belongs to another cluster must be refused, not repaired. A result of 0
+    // would mark the database as lost, and begin a repair. So the result is `u64::MAX`, which lets the start
+    // go on to the step that refuses the database.
     let refused = LogIndex(u64::MAX);
     match found {
         Ok(Some(bookmark)) if bookmark.other_cluster(&folder.clusters()).is_some() => Ok(refused),

@@ -36,7 +36,7 @@ pub(crate) struct Starting<M: StateMachine> {
     own_storage: Option<Arc<OwnStorage>>,
     /// The worker that will run the driver. `None` once the driver has been handed to it.
     worker: Option<WorkerHandle>,
-    /// The worker of a single node, until it runs.
+    /// A single node's own worker. `None` on a host, and once the worker has been spawned.
     own_worker: Option<Worker>,
     /// `None` for a single node, and once the driver has taken it.
     hosting: Option<Box<dyn Hosting>>,
@@ -82,8 +82,8 @@ impl<M: StateMachine> Starting<M> {
         })
     }
 
-    /// Checks the options at once. [`Starting::launch`] checks them only after the node has found
-    /// its cluster.
+    /// Checks the options early. [`Starting::launch`] checks them too, but only after the node has found its
+    /// cluster.
     pub(crate) fn check_options(&self, packet_bytes_max: Option<usize>) -> Result<(), StartError> {
         check_options(&self.options, packet_bytes_max)
     }

@@ -38,8 +38,8 @@ impl<M: StateMachine> Raft<M> {
         })
     }
 
-    /// Waits as a query with this consistency would, but runs no query. It serves health probes, which do not
-    /// know the machine's query type.
+    /// Waits until the node could answer a query with this consistency, but runs no query. Health probes use
+    /// this method, because they do not know the machine's query type.
     #[doc(hidden)]
     pub async fn query_nothing(&self, consistency: Consistency) -> Result<(), QueryError> {
         // `NoQuery` is not the machine's query type, so the machine gives no answer, and a plain query would

@@ -12,13 +12,14 @@ use super::{Open, SessionId, Sessions, nanos};
 /// The open sessions, in the order in which they expire.
 #[derive(Debug, Default)]
 pub(super) struct ByActivity {
-    /// The sessions with commands, by the log time of one of their commands. A new command does not
-    /// update this time, so that it stays cheap. When the listed time has expired, `expire` looks up the
-    /// real time of the last command. It then either ends the session, or lists it again under that time.
+    /// The sessions that have had a command, each listed under a lower bound on the log time of its last
+    /// command. To keep commands cheap, a new command does not update the listed time. When the listed time
+    /// has expired, `expire` looks up the real time of the last command. It then either ends the session, or
+    /// lists it again under that time.
     pub(super) used: BTreeSet<(u64, SessionId)>,
     /// The sessions without commands, by the log time at which they were opened.
     pub(super) unused: BTreeSet<(u64, SessionId)>,
-    /// The time under which each session is in one of the two sets.
+    /// For each session, the time under which it is listed in `used` or `unused`.
     listed_at: BTreeMap<SessionId, u64>,
 }
 

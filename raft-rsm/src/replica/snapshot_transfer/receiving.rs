@@ -116,7 +116,8 @@ impl Chunks {
 pub(crate) struct Receiving {
     pub(crate) id: NodeId,
     pub(crate) image_bytes_max: u64,
-    /// Whether the machine's database needs room for another copy of the image, on the same disk.
+    /// Whether the machine's database is in the data directory. The disk then needs room for the image twice:
+    /// as a snapshot, and restored into the database.
     pub(crate) has_folder: bool,
     pub(crate) chunks: Arc<Chunks>,
     pub(crate) intake: Arc<Intake>,
@@ -141,8 +142,9 @@ struct Incoming {
     heard_at: Duration,
 }
 
-/// The latest finished transfer, the latest one that was given up, and the latest one that was
-/// refused as too long. If a late chunk of one of them arrives, it does not begin a new transfer.
+/// Remembers transfers that have ended, so that a late chunk from one of them does not begin a new transfer.
+/// There are three: the latest one that finished, the latest one that was given up, and the latest one that
+/// was refused as too long.
 #[derive(Debug, Default)]
 struct Over {
     finished: Option<Name>,

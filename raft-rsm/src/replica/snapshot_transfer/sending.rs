@@ -53,7 +53,7 @@ pub(crate) struct Answers {
     latest: Arc<Watch<Option<SnapshotStatus>>>,
     is_alive: AtomicBool,
     is_cancelled: AtomicBool,
-    /// The size of the image that comes from a read view, in bytes. 0 until it is known.
+    /// The size of the image in bytes, if the image is streamed from a read view. 0 until the size is known.
     streamed_bytes: AtomicU64,
 }
 
@@ -184,9 +184,9 @@ impl Sending {
         let sent = self.send_all(&image, &meta).await;
         let _ = blocking(&*self.runtime, "drop view", move || drop(image)).await;
         if matches!(sent, Ok(TransferResult::Failed)) {
-            // After a failed transfer, the task waits for as long as it took to count the bytes of the image. A
-            // follower may refuse again and again, and each attempt reads the whole state. Without the pause,
-            // these attempts would keep the database busy all the time.
+            // This pause keeps failed transfers from occupying the database all the time. A follower may
+            // refuse again and again, and each attempt reads the whole state to count the bytes of the image.
+            // So the task pauses for as long as that counting took.
             within(&*self.runtime, counting_took, self.answers.cancelled()).await;
         }
         sent.map_err(failed)
@@ -206,10 +206,10 @@ impl Sending {
         let mut allowed_at = None;
         let mut answers = Watcher::new(&self.answers.latest);
         loop {
-            // The inner loop uses one value of `now` for all chunks. Suppose that it read the clock for each
-            // chunk, and that the disk is slow. While one chunk is read from the disk, another chunk could time
-            // out, and become due for a retransmission. The inner loop could then go on for ever, and never
-            // take an answer.
+            // The inner loop uses one value of `now` for all chunks, so that it is certain to end. Suppose
+            // that it read the clock for each chunk, and that the disk is slow. While one chunk is read from
+            // the disk, another chunk could time out, and become due for a retransmission. The inner loop
+            // could then go on for ever, and never take an answer.
             let now = self.runtime.now();
             while let Some((offset, len)) = window.due(now) {
                 if *allowed_at.get_or_insert_with(|| self.pace.turn(len, now)) > now {
@@ -250,9 +250,9 @@ impl Sending {
                 Some(SnapshotStatus::Continue { reception, offset, held }) => {
                     let now = self.runtime.now();
                     if let Err(Lost) = window.answered(reception, offset, &held, now) {
-                        // The receiver has lost the part of the image that it had received. After
-                        // this failure, the core begins another transfer with the snapshot that is
-                        // the newest one then.
+                        // The receiver has lost the part of the image that it had received. After this
+                        // failure, the core begins another transfer, which sends the newest snapshot at that
+                        // time.
                         return Ok(TransferResult::Failed);
                     }
                 }

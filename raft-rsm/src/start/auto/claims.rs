@@ -49,9 +49,10 @@ impl Claim {
     }
 }
 
-/// Whether the node is the only member of a cluster that it has founded. The cluster id reveals this, because a
-/// founder derives the id from the first configuration. A recovered node is alone too, and its former peers
-/// also dial it. But its cluster id is not derived from its configuration, so the result is `false` for it.
+/// Whether the node is the only member of a cluster that it has founded. The cluster id reveals this, because
+/// a founder derives the id from the first configuration. The result is `false` for a recovered node,
+/// although it is alone too and its former peers also dial it. A recovery does not derive the cluster id from
+/// the configuration.
 fn is_sole_founder(status: &Status, own: Identity) -> bool {
     let members = &status.configuration;
     let listed = Cluster::new(members.voters().iter().map(|it| (it.id, it.address.as_str())));

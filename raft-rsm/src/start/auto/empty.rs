@@ -68,11 +68,11 @@ impl EmptyNode {
 
     /// Stops answering that the node is empty, so that it can create its data directory.
     ///
-    /// Returns `false` if this node has answered a founder since the call to [`EmptyNode::foundings`]. The node
-    /// must then discard the answers that it has collected meanwhile. Suppose that one of these answers was
-    /// delayed, and that all nodes of the cluster that sent it have lost their disks since. The founder finds
-    /// all nodes empty, and creates a new cluster. If this node acted on the delayed answer, it would revive
-    /// the old cluster alongside the new one.
+    /// Returns `false` if this node has answered a founder since the call to [`EmptyNode::foundings`]. The
+    /// node must then discard the answers that it has collected meanwhile. Suppose that one of these answers
+    /// came from a member of an old cluster, and was delayed. Since that answer was sent, all nodes of the
+    /// old cluster have lost their disks. The founder finds all nodes empty, and creates a new cluster. If
+    /// this node acted on the delayed answer, it would revive the old cluster alongside the new one.
     pub(super) fn leave(&self, foundings: u64) -> bool {
         let mut state = lock(&self.state);
         state.foundings == foundings && state.answer.take().is_some()

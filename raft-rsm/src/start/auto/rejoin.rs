@@ -25,9 +25,9 @@ pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const ADMISSION: &str = "the leader to send its log and to admit this node";
 
 impl Automatic {
-    /// Starts a task that watches the configuration. Whenever the configuration contains another incarnation of
-    /// this node, the task asks the leader to replace it with the current one. The task ends when the node
-    /// stops.
+    /// Starts a task that watches the configuration. Whenever the configuration contains another incarnation
+    /// of this node, the task asks the leader to replace that incarnation with the node's current one. The
+    /// task ends when the node stops.
     pub fn keep_place<M: StateMachine>(self, raft: Raft<M>, identity: Identity) {
         // The configuration may still name an earlier incarnation of this node. The status must
         // then show at once that the node waits, even before the task below has run.

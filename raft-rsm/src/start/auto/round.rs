@@ -38,7 +38,8 @@ pub(super) struct Asker {
     pub(super) running: Arc<dyn Connector>,
     /// Reaches only empty nodes.
     empty: Arc<dyn Connector>,
-    /// The voters that the next round asks at the address from the configurations, and not at a listed address.
+    /// Voters and their addresses, taken from the configurations that other nodes have reported. The next
+    /// round uses these addresses in place of those in `list`.
     voters: Vec<(NodeId, String)>,
 }
 
@@ -93,13 +94,13 @@ impl Asker {
         }
     }
 
-    /// Returns the voters that the next round must ask at an address that is not in the list. All voters in the
-    /// answers' configurations are considered, not only the leader. The reason is that an answer may come from
-    /// a removed node, which knows the voters but not the current leader.
+    /// Returns the voters that the next round must ask at an address that is not in the list. An answer may
+    /// come from a removed node, which knows the voters but not the current leader. So all voters in the
+    /// answers' configurations are considered, not only the leader.
     fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
-        // Whether the next round asks the voter at its listed address, and not at the address in the
-        // configurations. If the voter has answered in this round, the next round uses the same address.
-        // Otherwise it tries the other one.
+        // A voter can have two addresses: the listed one, and the one in the reported configurations. If the
+        // voter has answered in this round, the next round uses the same address. Otherwise it tries the
+        // other one. This closure returns whether the next round uses the listed address.
         let is_listed_next = |id: NodeId| {
             let (Some(listed), Some((address, answer))) = (self.list.address(id), round.get(&id))
             else {

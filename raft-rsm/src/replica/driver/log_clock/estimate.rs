@@ -5,8 +5,8 @@
 //! grants a lock for 10 s of log time. A new leader whose estimate is 3 s ahead would end the lock after 7 s,
 //! while its holder still relies on it.
 //!
-//! The node counts only from the arrival of an entry, which is later than its proposal. So the estimate is
-//! ahead of the entry's log time by at most the real time since the proposal.
+//! The leader stamps an entry with the log time when it proposes the entry. This node begins to count only
+//! later, when the entry arrives. So the node never adds more time to the stamp than has really passed.
 //!
 //! To keep the invariant, each entry with a time replaces the estimate, even if the estimate becomes smaller.
 //! The entry may come from a leader whose log time is behind this node's estimate. The deadlines that the entry
@@ -27,12 +27,13 @@ pub(super) struct Estimate {
     /// The latest time at which the cluster is known to have had a leader. `None` before the first call of
     /// `heard`.
     contact: Option<Contact>,
-    /// The longest silence that counts as log time if the same leader is not heard again. A leader sends
-    /// nothing between two heartbeats, so it may have led for this long after its last message.
+    /// If a leader falls silent and is not heard again, at most this much of the silence counts as log time.
+    /// A leader sends nothing between two heartbeats, so it may have led for this long after its last
+    /// message.
     heartbeat_interval: Duration,
-    /// The longest silence that counts as log time if the same leader is heard again. A longer gap does not
-    /// count in full: this process may have been paused, and the message may be an old one from a leader that
-    /// has failed since.
+    /// If a leader falls silent and is then heard again, at most this much of the silence counts as log time.
+    /// A longer gap does not count in full: this process may have been paused, and the message may be an old
+    /// one from a leader that has failed since.
     election_timeout: Duration,
 }
 
@@ -59,7 +60,8 @@ impl Estimate {
         self.time.saturating_add(self.silence(now).min(self.heartbeat_interval))
     }
 
-    /// Records a message from the leader of `term`, or from a follower if this node is that leader.
+    /// Records a message which shows that `term` has a leader. On a follower, this is a message from the
+    /// leader. On the leader, it is a response from a follower.
     pub(super) fn heard(&mut self, term: Term, now: Duration) {
         let is_same = self.contact.is_some_and(|contact| contact.term == term);
         let silence_max = if is_same { self.election_timeout } else { self.heartbeat_interval };
@@ -86,7 +88,7 @@ impl Estimate {
         }
     }
 
-    /// Starts again from `time`, the log time of an applied entry.
+    /// Replaces the estimate with `time`, the log time of an applied entry, plus `since_append`.
     pub(super) fn applied(&mut self, time: Duration) {
         self.time = time.saturating_add(self.since_append);
     }

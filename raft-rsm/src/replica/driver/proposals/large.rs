@@ -56,7 +56,7 @@ impl<T> LargeCommands<T> {
         self.waiting_bytes += bytes;
     }
 
-    /// Returns when the next portion enters the log at the latest.
+    /// Returns the latest time at which the next portion must enter the log.
     pub(super) fn next_deadline(&self) -> Duration {
         match self.waiting.front() {
             None => Duration::MAX,
@@ -66,7 +66,8 @@ impl<T> LargeCommands<T> {
         }
     }
 
-    /// Returns the commands that may enter the log now. `last` is the last entry of the log before them.
+    /// Returns the commands that may enter the log now. `last` is the log's last index before these commands
+    /// are appended.
     pub(super) fn take_due(&mut self, applied: LogIndex, last: LogIndex, now: Duration) -> Vec<T> {
         // The pause begins when the first entry of the portion is applied. It also begins if the log lacks that
         // entry, which means that the core has refused the commands.

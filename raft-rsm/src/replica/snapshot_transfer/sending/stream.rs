@@ -1,8 +1,8 @@
 //! Streams the image of a database's read view (`Frozen`), so that a transfer needs no snapshot file.
 //!
-//! A view writes its whole image in one call, and the protocol needs the length first. So the view writes its
-//! image twice: once to count the bytes, and then into a small bounded channel, which blocks the view until
-//! the sender takes more chunks.
+//! The transfer protocol needs the length of the image first, but a view can only write its whole image in
+//! one call. So the view writes its image twice. The first call only counts the bytes. The second call writes
+//! into a small bounded channel, which blocks the view until the sender takes more chunks.
 //!
 //! The second call runs on a plain thread, and not on the runtime. A simulator runs each piece of blocking
 //! work to its end in one step, so it could not pause the call while the channel is full.

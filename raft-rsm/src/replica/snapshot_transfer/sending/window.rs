@@ -28,8 +28,8 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// is long because there is no progress while a receiver makes a large image durable.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The maximum number of chunks in flight after a loss. The loss may mean that the receiver runs release 0.1.1
-/// or earlier, which drops the chunks beyond this number while its disk is busy.
+/// The maximum number of chunks in flight after a chunk was lost. The loss may mean that the receiver runs
+/// release 0.1.1 or earlier. While its disk is busy, such a receiver drops the chunks beyond this number.
 const CHUNKS_AFTER_LOSS: usize = 8;
 
 /// After a loss, the limit on chunks in flight grows by one each time this many chunks are confirmed.
@@ -49,9 +49,9 @@ pub(super) struct Window {
     /// retransmit chunks that are not lost. These copies would delay the later chunks, which would then time
     /// out and be retransmitted too.
     timeout: Duration,
-    /// The value of `transmissions` when `link` last found an answer late. The chunks that were in flight at
-    /// that moment will be late for the same reason. Their latencies are not passed to `link`, so that one
-    /// delay does not shrink the send window several times.
+    /// Keeps one delay from shrinking the send window several times. This is the value of `transmissions`
+    /// when `link` last judged an answer to be late. The answers to the chunks that were in flight at that
+    /// moment will be late for the same reason, so their latencies are not passed to `link`.
     late_at: u64,
     /// The number of chunks that were confirmed since the last loss. `None` without a loss.
     chunks_since_loss: Option<usize>,
@@ -67,11 +67,11 @@ pub(super) struct Window {
     /// The number of transmissions of chunks so far, including retransmissions. The first transmission has
     /// the number 1.
     transmissions: u64,
-    /// All transmissions with a lower number have been overtaken. Their chunks are lost, unless they
-    /// have arrived.
+    /// Later packets have overtaken all transmissions with a number below this one. Their chunks count as
+    /// lost, unless the receiver has reported that it has them.
     overtaken_below: u64,
-    /// When the receiver's answers began to report no new chunk. Reset when a chunk is sent, or is reported
-    /// as received.
+    /// Since when the receiver's answers have shown no progress, that is, no newly received chunk. Reset when
+    /// a chunk is sent, or is reported as received.
     idle_since: Option<Duration>,
     /// When the sender has last sent a chunk or a question.
     spoke_at: Duration,
@@ -199,7 +199,7 @@ impl Window {
         self.transmissions > 0 && self.next >= self.image_bytes
     }
 
-    /// Returns when to ask the receiver for its status, unless a chunk is sent before.
+    /// Returns the time at which to ask the receiver for its status. Sending a chunk postpones this time.
     pub(super) fn ask_at(&self) -> Duration {
         // On a slow link, frequent questions would take bandwidth from the chunks.
         self.spoke_at.saturating_add(self.latency.clamp(ASK_AFTER, ASK_AFTER_MAX))
