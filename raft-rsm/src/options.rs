@@ -68,8 +68,8 @@ pub struct Options {
     ///
     /// Without the transfer, a leader whose state machine hangs would remain the leader, but answer no
     /// commands. If the state machine completes the entry after all, the node doubles the time that it allows
-    /// from then on. So the leadership does not keep moving if commands are slow on all nodes. Raise the
-    /// value if your state machine has such commands.
+    /// from then on. This doubling keeps the leadership from moving again and again when commands are slow on
+    /// all nodes. Raise the value if your state machine has such commands.
     pub apply_stall_max: Duration,
     /// The node applies commands and answers queries in its own task if it expects them to take less than
     /// this time. This saves two switches of threads. Default: 0. For a machine that
@@ -144,9 +144,9 @@ pub struct Options {
     /// program.
     ///
     /// The cluster puts a version in force as soon as all members offer it. After that, no member can return
-    /// to an earlier program, and a node that offers less stops. To be able to roll an upgrade back, set this
-    /// option to the old version on at least one node that runs the new program. The value 0 also allows a
-    /// return to older releases that do not support state machine versions.
+    /// to an earlier program, and any node that offers a lower version will stop. To be able to roll an
+    /// upgrade back, set this option to the old version on at least one node that runs the new program. The
+    /// value 0 also allows a return to older releases that do not support state machine versions.
     ///
     /// Any value other than the default also keeps new versions of the library
     /// ([`crate::Status::library_version`]) from coming into force, because an earlier program may not
@@ -192,14 +192,16 @@ pub struct Options {
     /// applied, and connections that are being closed. Default: 5 s.
     pub shutdown_timeout: Duration,
     /// Whether a node that restarts waits for answers from all other members before it takes part in Raft.
-    /// Default: `false`, with which it waits for at most a second. Among several voters, the node does not
-    /// wait for a learner that has never answered a leader. A sole voter waits for at least three seconds, so
-    /// that members which are missing from its data have time to connect to it.
+    /// Default: `false`, which limits the wait to a second. If the option is set and there are several
+    /// voters, the node does not wait for a learner that has never answered a leader. If the option is set on
+    /// a sole voter, the node waits for at least three seconds, so that members which are missing from its
+    /// data have time to connect to it.
     ///
     /// Set this option if the data directory may be an old copy. An old copy then cannot cause the loss of an
-    /// acknowledged command. In return, the node does not begin to work while another member is down. Until
-    /// it has caught up, it also refuses each candidate that lacks an entry which a voter has reported. The
-    /// option needs [`crate::Raft::start_with_connector`], which [`crate::ServeOptions`] uses.
+    /// acknowledged command. In return, the node does not begin to work while another member is down. Also,
+    /// until the node has caught up, it votes only for candidates that have all the entries which the other
+    /// voters have reported in their answers. The option needs [`crate::Raft::start_with_connector`], which
+    /// [`crate::ServeOptions`] uses.
     pub verify_start: bool,
     /// How much this node is preferred as the leader. Default: 0, the lowest. A leader transfers its
     /// leadership to the healthy voter with the highest priority, if that is higher than its own. Elections
@@ -291,9 +293,9 @@ impl Options {
 
     /// Checks the options for a transport that carries packets of up to `packet_bytes_max` bytes.
     pub(crate) fn check(&self, packet_bytes_max: Option<usize>) -> Result<(), &'static str> {
-        /// The maximum size of a packet without its chunk or command, in bytes. The members in the
-        /// configuration of a snapshot need most of it: in a joint configuration, each member
-        /// appears twice.
+        /// The most bytes that a packet needs in addition to its chunk or command. Most of these bytes are
+        /// for a snapshot's list of members, in which each member appears twice if the configuration is
+        /// joint.
         const OTHER_BYTES: usize =
             16 * KIB + 2 * Configuration::MEMBERS_MAX * (Member::ADDRESS_BYTES_MAX + 32);
         let chunk_bytes = self.snapshot_chunk_bytes;

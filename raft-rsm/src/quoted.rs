@@ -2,9 +2,9 @@
 
 use std::fmt::{self, Write};
 
-/// Displays a name in quotes. Unlike `Debug`, this keeps backslashes, quotes and combining marks,
-/// which many words of Hindi or Thai have. It escapes only characters that could break or reorder
-/// the line.
+/// Displays a name in quotes. Unlike `Debug`, this does not escape backslashes, quotes or combining marks
+/// (such marks are common in Hindi and Thai). It escapes only characters that could break or reorder the
+/// line.
 #[derive(Debug)]
 pub struct Quoted<'a>(pub &'a str);
 

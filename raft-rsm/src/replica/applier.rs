@@ -44,8 +44,8 @@ use crate::{ClusterId, Storage, versions};
 /// once for a whole batch of answers.
 const QUICK: Duration = Duration::from_micros(20);
 
-/// The first estimate of [`Applier::pace`] for a machine that never blocks. It lets the few entries of a new
-/// group run in the driver's task.
+/// The initial estimate of [`Applier::pace`] for a machine that never blocks. It is low enough that a new
+/// group applies its first few entries in the driver's task.
 const FIRST_PACE: Duration = Duration::from_micros(100);
 
 /// While it runs in the driver's task, the applier reads the clock once per this many entries and queries.
@@ -162,8 +162,8 @@ impl Applier {
         self.pace.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX).max(1))
     }
 
-    /// Works until the queue is empty or the node must stop. Returns the applier if the time `until`
-    /// passes first. The caller must then run it again.
+    /// Works until the queue is empty or the node must stop. If the time `until` passes first, returns the
+    /// applier, which the caller must then run again.
     pub(crate) fn run(mut self: Box<Self>, until: Option<Duration>) -> Option<Box<Applier>> {
         let queue = Arc::clone(&self.shared.queue);
         self.until = until;
@@ -219,7 +219,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Counts an entry or a query. Returns whether the applier must leave its task or thread.
+    /// Counts an entry or a query. Returns whether the applier must yield because `until` has passed.
     fn count_item(&mut self) -> bool {
         self.items += 1;
         self.until.is_some_and(|until| {

@@ -74,7 +74,8 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    /// If `storage` is a user-defined storage with a data directory, `own` is the same storage.
+    /// `own` is set if `storage` is a user-defined storage with a data directory. Both then refer to the same
+    /// storage.
     pub(crate) fn new(
         storage: &dyn Storage,
         own: Option<&Arc<OwnStorage>>,
@@ -130,8 +131,8 @@ impl Backups {
         let Some(BackupContext { node, runtime, durable, stopped }) = context else {
             return fail(reply, Failure::Stopped);
         };
-        // The id is random, and not a counter. So a request for a backup from before a restart of the node does
-        // not match a new backup.
+        // The id is random, because a counter would start over when the node restarts. A client that still
+        // uses an id from before the restart could then read from another client's backup.
         let backup = runtime.random();
         let (queue, reads) = mpsc::channel(READS_MAX);
         let mut open = lock(&self.open);
@@ -191,7 +192,8 @@ impl Backups {
 /// Waits until the node's disk has the commands that the node has answered so far. A leader answers a
 /// command as soon as a majority has it, and that majority need not include the leader.
 async fn answered_are_durable(published: &Watch<Status>, runtime: &dyn Runtime) {
-    // A leader's answers can be ahead of `Status::applied`.
+    // A leader may already have answered commands beyond `Status::applied`, so its commit index is used
+    // instead.
     let answered = published
         .read(|status| if status.role == Role::Leader { status.commit } else { status.applied });
     while published.read(|status| status.durable) < answered {

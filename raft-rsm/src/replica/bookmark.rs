@@ -10,8 +10,9 @@
 //! The cluster id is absent if the storage has none, and in bookmarks written by release 0.1.1. That release
 //! ignores the id when it reads a bookmark.
 //!
-//! A [`crate::Database`] gets a frame with the base at each save, and a frame with a change at each
-//! commit. Each checksum continues that of the previous frame, so a missing frame is noticed.
+//! A [`crate::Database`] gets the bookmark as a series of frames. Each save starts a new series, with a frame
+//! that holds the base. Each database commit appends a frame that holds a change. Each checksum continues
+//! that of the previous frame, so a missing frame is noticed.
 //!
 //! ```text
 //! frame  = [checksum: u32 LE][length: varint] (base | change)
@@ -169,9 +170,9 @@ impl Bookmark {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
     }
 
-    /// Checks whether a recovery has removed this bookmark's entry from the log, although the database is
-    /// still safe to use. If so, returns the last entry before that recovery, and the caller moves the
-    /// bookmark to this entry.
+    /// Detects the case in which a recovery has removed this bookmark's entry from the log, but the database
+    /// is still safe to use. In that case, returns the last entry before that recovery, and the caller moves
+    /// the bookmark to this entry.
     ///
     /// This applies only to a compacted `log` that ends with a recovery. `clusters` holds the data
     /// directory's present cluster id, followed by its former ones.
@@ -202,10 +203,10 @@ impl Bookmark {
         let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster)
             && self.meta.configuration != *configuration_at(log, log.terms.last().index);
         // Several recoveries can follow each other, and `cut` is the last entry before the first of them.
-        // Moving the bookmark forward means that the entries in between are never applied. This is harmless for
-        // the entries of the recoveries, and for entries that the bookmark's own cluster had replaced. But if
-        // the database is an old copy, the move could skip commands of a later cluster. `skips_no_command`
-        // excludes that case.
+        // Moving the bookmark forward means that the entries in between are never applied. Skipping the
+        // entries that the recoveries appended is harmless. So is skipping entries that the bookmark's own
+        // cluster had replaced. But if the database is an old copy, the move could skip commands of a later
+        // cluster. `skips_no_command` excludes that case.
         let cut = std::iter::successors(Some(last), |it| before_recovery(it.index)).last()?.index;
         let was_voter = |it: &Member| {
             it.incarnation.is_some() && configuration_at(log, cut).voters().contains(it)
@@ -250,10 +251,10 @@ impl Bookmark {
                 _ => "it belongs to another cluster than the log".to_owned(),
             });
         }
-        // The log may lack the bookmark's entry, because a snapshot covers that entry or damage has removed it.
-        // The bookmark is then compared with the last entry of the snapshot, and with `lost`. One of the two
-        // must be the bookmark's entry, or have a greater index and at least the same term, because terms never
-        // decrease along a log.
+        // The log may lack the bookmark's entry, because a snapshot covers that entry or damage has removed
+        // it. In that case, the snapshot's last entry or `lost` must be at or after the bookmark's entry. An
+        // entry can come after the bookmark's entry only if it has a greater index and at least the same
+        // term, because terms never decrease along a log.
         let follows =
             |end: EntryId| end == last || (end.index > last.index && end.term >= last.term);
         let mut ends = log.snapshot.iter().map(|snapshot| snapshot.last).chain(lost);
@@ -266,11 +267,11 @@ impl Bookmark {
         Ok(())
     }
 
-    /// Returns whether the bookmark's configuration and the configuration of `log` at the same entry have a
-    /// voter with the same incarnation. This shows that both belong to one cluster: two clusters can have the
-    /// same cluster id and the same entry ids, but incarnations are random. Returns `None` if `log` lacks the
-    /// entry, or if there are no incarnations to compare. `is_original` is true if the data directory was never
-    /// recovered.
+    /// Returns whether the bookmark and `log` belong to the same cluster. They do if their configurations at
+    /// the bookmark's entry share a voter with the same incarnation. This test is reliable because
+    /// incarnations are random, whereas two clusters can have the same cluster id and the same entry ids.
+    /// Returns `None` if `log` lacks the entry, or if there are no incarnations to compare. `is_original` is
+    /// true if the data directory was never recovered.
     fn has_voters_of(&self, log: &Restored, is_original: bool) -> Option<bool> {
         let SnapshotMeta { last, configuration } = &self.meta;
         let ours = configuration_at(log, last.index);

@@ -60,8 +60,8 @@ impl RunningChecksum {
         checksum
     }
 
-    /// Returns the checksum, which each snapshot stores. A replica that has diverged is therefore
-    /// still found after it was restarted from its own snapshot.
+    /// Returns the checksum. Each snapshot stores it, so that a replica's divergence is still detected after
+    /// the replica has restarted from its own snapshot.
     pub(crate) fn value(&self) -> Option<u32> {
         let mut sum = self.sum.clone()?;
         sum.update(&self.pending);
@@ -101,7 +101,8 @@ impl RunningChecksum {
         }
     }
 
-    /// Adds the collected data to the checksum. A replica with rare commands then keeps only a small buffer.
+    /// Adds `pending` to the checksum at the end of each batch, so that the buffer stays small on a replica
+    /// that gets few commands.
     pub(crate) fn end_batch(&mut self) {
         if let Some(sum) = &mut self.sum {
             sum.update(&self.pending);

@@ -230,7 +230,8 @@ impl Driver {
         self.hosting.as_ref().map_or_else(|| node_span(node), |it| it.span(node))
     }
 
-    /// Answers all callers at once. The returned future waits for unfinished work, then publishes `reason`.
+    /// Answers all callers immediately. The returned future waits for unfinished work, then publishes
+    /// `reason`.
     pub(super) fn stop(mut self: Box<Self>, reason: StopReason) -> impl Future<Output = ()> {
         let node = self.state.node.id();
         if reason == StopReason::Shutdown {
@@ -283,8 +284,8 @@ impl Driver {
         // replica's counts of refusals. They are taken here, so that the next replica does not count them.
         self.count_refused(&mut lists.batch);
 
-        // Answering after the round means that the status usually reflects a result before its caller gets
-        // it.
+        // The callers are answered after the round, so that the published status usually shows the effect of
+        // a request by the time its caller gets the answer.
         let has_reports = self.applying.take_answers(cx);
         let answered = self.answer_callers();
         self.duties.leadership.settle(&self.state, &mut self.callers)?;
@@ -384,9 +385,10 @@ impl Driver {
         if polls.iter().any(Poll::is_ready) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns whether the driver needs another visit to poll its futures. This is so if a write has already
-    /// ended, or if the round may have started a call or asked its host for a permit (a share of a host-wide
-    /// limit). Such a new future cannot wake the driver until it has been polled once.
+    /// Returns whether the driver needs another visit, either to take the result of a finished write or to
+    /// poll a new future. A new future cannot wake the driver until it has been polled once. The round may
+    /// have created one to call a peer or the storage, or to ask the host for a permit (a share of a
+    /// host-wide limit).
     fn has_futures(&self) -> bool {
         self.io.has_calls()
             || self.io.has_written()

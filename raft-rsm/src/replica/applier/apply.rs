@@ -33,7 +33,7 @@ const WARM_ENTRIES: usize = 32;
 enum Outcome {
     /// The response of the machine, if a caller may wait for it.
     Response(Option<Value>),
-    /// The stored response to a repeated command.
+    /// The stored response to a command that was already applied once.
     Again(sessions::Answer),
     Session(SessionId),
     Refused(SessionRefusal),
@@ -44,7 +44,7 @@ enum Outcome {
 
 /// The action that the applier takes for an entry, after it has consulted the sessions.
 enum Step<'a> {
-    /// The machine gets this command. With a key, the response is stored for repetitions.
+    /// The machine gets this command. If there is a key, the response is stored under it, for retries.
     Apply(&'a [u8], Option<AnswerKey<'a>>),
     Done(Outcome),
 }

@@ -49,8 +49,8 @@ pub(super) struct Commits {
     /// The frames of the stored bookmark. `None` until the bookmark is in the framed format, which allows
     /// appending.
     frames: Option<Frames>,
-    /// Each commit appends a change to the bookmark, and a save rewrites it. The applier saves instead of
-    /// committing once the changes exceed both this size, in bytes, and the size of the bookmark's base.
+    /// Limits the bookmark's growth, in bytes. Each commit appends a change to the bookmark. Once the changes
+    /// exceed both this size and that of the bookmark's base, the applier rewrites the bookmark with a save.
     change_bytes_max: u64,
     /// The result of [`crate::Database::marks_failures`].
     marks_failures: bool,
@@ -58,8 +58,8 @@ pub(super) struct Commits {
     uses_read_scopes: bool,
     /// Whether the latest database commit or save failed because the disk was full.
     is_full: bool,
-    /// Until the applier has reached this entry, a leader applies no entry before it is on the leader's own
-    /// disk. The database can then commit as soon as it asks to.
+    /// Early apply stays off until the applier has reached this index, so that a database that asks for a
+    /// commit does not have to wait for the log on disk.
     eager_until: LogIndex,
     reader: Option<Reader>,
     /// The work that waits for the next database commit, each with the time at which its wait ends.
@@ -135,7 +135,7 @@ impl Applier {
         (SnapshotMeta::new(self.applied, self.configuration.clone()), header)
     }
 
-    /// Makes the state durable, if the machine has a database. Any error stops the node, also a full disk.
+    /// Makes the state durable, if the machine has a database. Any error, even a full disk, stops the node.
     pub(super) fn save(&mut self) -> Result<(), StopReason> {
         self.write_bookmark(None).map_err(|error| self.failure(&error))
     }
@@ -145,8 +145,8 @@ impl Applier {
         self.write_bookmark_if_room(None)
     }
 
-    /// Commits the database if the log is durable that far. Returns whether the database has all applied
-    /// entries.
+    /// Commits the database if the log on disk has all applied entries. Returns whether the database has now
+    /// committed all of them.
     fn commit_if_durable(&mut self) -> Result<bool, StopReason> {
         let Some(commits) = &self.commits else { return Ok(false) };
         if commits.committed == self.applied.index && !commits.is_full {

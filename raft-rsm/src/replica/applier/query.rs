@@ -164,8 +164,8 @@ impl Applier {
     fn is_ready(&self, query: &Query, since: LogIndex) -> bool {
         let Some(seen) = query.seen else { return self.machine.is_ready(&query.value, since) };
         match self.machine_index(self.applied.index).cmp(&seen.index) {
-            // The subscriber has seen a later index than this state has, so that index is not from this
-            // cluster. The poll is answered at once, so that the subscriber learns this.
+            // The subscriber has seen an index beyond the last applied one, which must come from another
+            // cluster. The poll is answered at once, so that the subscriber notices the mismatch.
             Ordering::Less => true,
             // The subscriber has seen this state, so the poll waits. The exception is a subscriber that has
             // resumed with `Subscription::after`: it lacks the digest of the answer, and gets the digest at
@@ -178,7 +178,7 @@ impl Applier {
     fn answer_query(&mut self, query: Query) {
         let has_reader =
             self.uses_read_scopes() && self.has_reader() && self.machine.knows(&query.value);
-        // If the machine is still not ready, a poll has no new answer, so it needs no reader.
+        // A poll needs the reader only if the machine is ready, because otherwise it has no new answer.
         match has_reader && self.is_ready(&query, LogIndex::ZERO) {
             true => self.after_next_commit(query),
             false => self.answer_here(query),
@@ -217,7 +217,7 @@ impl Applier {
     }
 }
 
-/// Builds a poll's result from `answer`, its query's answer at `index`. `active` is the version in force.
+/// Builds a poll's result. `answer` is the query's answer at `index`, and `active` is the version in force.
 fn compare(answer: Value, index: LogIndex, seen: Position, form: Form, active: u32) -> PollResult {
     let mut bytes = Vec::new();
     // The digest covers the bytes that the subscriber would get. So if a new machine version comes into force

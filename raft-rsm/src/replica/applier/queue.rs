@@ -30,7 +30,7 @@ const READERS_MAX: usize = 8;
 pub(crate) enum Work {
     /// Replace the state with the newest stored snapshot, which is this one or a later one.
     Restore(SnapshotMeta),
-    /// Apply these entries. The list holds the indexes of the entries that have a caller, in ascending order.
+    /// Apply these entries. The list holds, in ascending order, the index of each entry whose caller waits.
     Apply(Applies, VecDeque<(LogIndex, Form)>),
     /// Answer this query. The work before it contains all entries that the answer must reflect.
     Query(Query),
@@ -85,9 +85,8 @@ pub(crate) enum Answer {
 /// A message from the applier to the driver, other than an answer for a caller.
 #[derive(Debug)]
 pub(crate) enum Report {
-    /// The machine has applied all entries up to `last`. The report carries `entries` only so that the driver
-    /// frees their memory, and not the applier. While a node replays its log, the applier is busier than the
-    /// driver.
+    /// The machine has applied all entries up to `last`. The report carries `entries` only to move the work
+    /// of freeing them from the applier to the driver, which is less busy while a node replays its log.
     Applied { last: EntryId, summary: Summary, entries: Entries },
     /// The running checksum at an index at which the replicas compare their states.
     Checksum(ChecksumPoint),
@@ -246,7 +245,7 @@ impl Queue {
     pub(crate) fn take_idle(&self) -> Option<(Box<Applier>, Option<usize>)> {
         let Inner { work, idle, driver, is_paused, .. } = &mut *lock(&self.inner);
         let applier = idle.take_if(|_| !work.is_empty() && !*is_paused)?;
-        // The driver is awake, and takes the answers before it sleeps.
+        // The waker is not needed: the driver is running now, and takes the answers before it sleeps.
         *driver = None;
         let items = |work: &Work| match work {
             Work::Apply(applies, _) => Some(applies.entries.len()),
@@ -320,8 +319,8 @@ impl Queue {
         lock(&self.inner).idle.is_some()
     }
 
-    /// Returns the last applied entry. This changes with each entry, whereas `Report::Applied` comes per
-    /// batch.
+    /// Returns the index of the last applied entry. The applier updates it after each entry, whereas it sends
+    /// `Report::Applied` only once per batch.
     pub(crate) fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Relaxed))
     }

@@ -34,8 +34,8 @@ pub(crate) struct Frozen {
 }
 
 impl Frozen {
-    /// Writes the image. After a call with `is_last`, further calls fail. The inner error means that the
-    /// state has a field which the version in force lacks.
+    /// Writes the image. If `is_last` is true, all later calls fail. The inner error means that the state
+    /// uses a field that does not exist in the machine version in force.
     pub(crate) fn write_to(
         &mut self,
         image: &mut dyn Write,
@@ -43,8 +43,8 @@ impl Frozen {
     ) -> io::Result<Result<(), StopReason>> {
         self.header.write_to(image)?;
         self.sessions.as_ref().ok_or(io::ErrorKind::NotFound)?.write_to(image)?;
-        // The frozen copy shares its parts with the session table. While the copy exists, the first
-        // change of a part has to copy that part, so the frozen copy is dropped as early as possible.
+        // The frozen sessions are dropped as early as possible, because they share memory with the live
+        // session table. While they exist, the table must copy each shared part before changing it.
         if is_last {
             self.sessions = None;
         }
@@ -71,8 +71,8 @@ impl Applier {
                     format!("the newest snapshot ends at {}, not at {}", meta.last, wanted.last);
                 return Err(StopReason::Storage { problem });
             }
-            // The stored snapshot may be later than `wanted`, and the log on disk may not have its last entry
-            // yet. A database must not be ahead of the log, so the restore then waits.
+            // A database must not get ahead of the log. The stored snapshot may be newer than `wanted`, so
+            // the restore waits if the log on disk has not reached that snapshot's last entry yet.
             let durable = self.shared.queue.durable().max(wanted.last.index);
             if self.has_database && meta.last.index > durable {
                 self.shared.queue.pause_restore(wanted, meta.last.index);

@@ -25,7 +25,8 @@ pub(super) struct ApplySchedule {
     pub(super) queue: Arc<Queue>,
     /// Whether entries were queued since the applier was last started.
     has_entries: bool,
-    /// Whether the applier must start at once. Only entries without callers can wait.
+    /// Whether the applier must start at once. All work is urgent, except for entries that have no waiting
+    /// caller.
     is_urgent: bool,
     /// When a follower starts the applier for the queued entries.
     start_at: Duration,
@@ -109,8 +110,8 @@ impl ApplySchedule {
         }
     }
 
-    /// Moves the applier's answers to [`ApplySchedule::answers`], and lets its next report wake the driver. Returns
-    /// whether it has reports already.
+    /// Moves the applier's answers to [`ApplySchedule::answers`], and arranges for the applier's next report
+    /// to wake the driver. Returns whether any reports are already queued.
     pub(super) fn take_answers(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.is_started {
             return false;

@@ -60,13 +60,13 @@ enum Operation {
     NextSnapshot(SnapshotCaller),
     /// The caller waits for the snapshot in progress.
     Snapshot(SnapshotCaller),
-    /// The result of this read confirms the leadership, or shows that it has ended.
+    /// The caller wants to know whether this node still leads. The result of this read gives the answer.
     Confirm(ConfirmCaller, ReadId),
 }
 
 /// The result of a check of all deadlines.
 pub(super) struct Swept {
-    /// Whether a query's time to wait for the machine to become ready has ended.
+    /// Whether any query has reached its `wait_until`, and so must stop waiting for the machine to be ready.
     pub(super) has_ended_waits: bool,
 }
 

@@ -12,8 +12,8 @@ use raft_core::LogIndex;
 
 use super::state::State;
 
-/// The shortest time between two commits that no query needs. A commit writes whole pages, so commits
-/// of single commands would take most of the disk's bandwidth.
+/// The shortest time between two commits, unless a query waits for one. A commit writes whole pages, so
+/// commits of single commands would take most of the disk's bandwidth.
 const PAUSE: Duration = Duration::from_millis(5);
 /// How long a durable entry may wait for a commit before the leader stops applying early.
 const LAG_MAX: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 pub(super) struct CommitSchedule {
     /// The last entry that is covered by the commits queued so far.
     covered: LogIndex,
-    /// Since when the applier has had entries after `covered`.
+    /// When the applier first got an entry after `covered`. `None` if it has no such entry.
     uncovered_since: Option<Duration>,
     /// When the latest commit was queued.
     queued_at: Duration,

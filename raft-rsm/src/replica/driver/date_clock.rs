@@ -2,9 +2,9 @@
 //!
 //! Most entries have no date. For these, the replicas take the latest date in the log, and add the log time
 //! that has passed since. This result can be wrong, because the log time stands still without a leader, and a
-//! wall clock can be set. So a leader writes its date into its first entry of the term, and into each entry for
-//! which the computed date would differ from its clock. A node with a wrong clock therefore causes a wrong date
-//! only while that node leads.
+//! wall clock can be set. So a leader writes its date into its first entry of the term. It writes the date
+//! again whenever the date that the replicas would compute differs from its own wall clock. A node with a
+//! wrong clock therefore causes a wrong date only while that node leads.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,7 +19,7 @@ const ERROR_MAX: Duration = Duration::from_millis(50);
 /// A leader's view of the date. A date is a `Duration` since 1970.
 #[derive(Default)]
 pub(super) struct DateClock {
-    /// The latest reading of the wall clock, and when it was taken, on the runtime's clock.
+    /// The latest reading of the wall clock, and the time that the runtime's clock showed at that moment.
     read: Option<(Duration, Duration)>,
     /// The latest entry into which this node has written a date.
     told: Option<Dated>,

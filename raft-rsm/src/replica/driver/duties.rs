@@ -109,8 +109,8 @@ pub(crate) struct Duties {
 }
 
 impl Duties {
-    /// `program_version` is the version of the program's state machine. `listed` are the nodes of the
-    /// connector, if there is one. `random` is a random number.
+    /// `program_version` is the version of the program's state machine. If the node has a connector, `listed`
+    /// holds the nodes that the connector was created with. `random` is a random number.
     pub(super) fn new(
         state: &mut State,
         stored: &Stored,
@@ -148,8 +148,8 @@ impl Duties {
         }
     }
 
-    /// Returns whether [`Duties::run`] may do anything. The result is valid if only routine inputs have
-    /// arrived since the last run: see `review.rs`.
+    /// Returns whether [`Duties::run`] may do anything. The result is valid only if all inputs since the last
+    /// run were routine ones, such as entries and reads: see `review.rs`.
     pub(super) fn have_work(&mut self, state: &State, callers: &Callers) -> bool {
         self.deadline.is_none_or(|deadline| deadline <= state.now)
             || callers.wait_for_operation()
@@ -237,8 +237,9 @@ impl Duties {
         state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
     }
 
-    /// Returns the voter that takes over whenever this leader steps down as planned: the healthy one with the
-    /// highest priority, or else the one with the longest log among those with room on their disks.
+    /// Returns the voter that should take over if this leader gives up its leadership voluntarily. The first
+    /// choice is the healthy voter with the highest priority. If no such voter has made an offer, it is the
+    /// voter with the longest log among those with room on their disks.
     pub(super) fn successor(&self, state: &State) -> Option<NodeId> {
         let stays = |id: NodeId| state.node.configuration().voters().iter().any(|it| it.id == id);
         let by_log = || {
@@ -265,8 +266,8 @@ impl Duties {
         self.deadline_asleep = self.deadline_asleep.min(next);
     }
 
-    /// Makes this round a review, so that the duties run. If the round is past its phase 3, another round
-    /// follows.
+    /// Makes this round a review, so that the duties run. If this round has already passed the review phase
+    /// (`review.rs`), another round follows at once.
     pub(crate) fn request_review(&mut self) {
         self.deadline = None;
     }
@@ -299,8 +300,8 @@ impl Duties {
         self.followers.heard(peer, at);
     }
 
-    /// Checks whether a leader may add this proposal to its log. A node that does not lead leaves the refusal
-    /// to the core, whose error names the leader.
+    /// Checks whether a leader may add this proposal to its log. On any other node, the check passes: the
+    /// core then refuses the proposal, with an error that names the leader.
     pub(super) fn admit(
         &mut self,
         draft: &mut Draft,

@@ -45,9 +45,9 @@ impl Driver {
     /// Takes the reports of an applier that has just run in the driver's task. If all reports are
     /// `Report::Applied`, taking them here saves a further round.
     fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
-        // The core may hold back committed entries until it gets the `Report::Applied`, and delayed proposals
-        // may wait for the report too. Only a whole round passes such entries and proposals on. So in that
-        // case the report stays queued, which causes another round.
+        // Committed entries in the core, or delayed proposals, may be waiting for this `Report::Applied`.
+        // Taking the report here would not pass them on, because only a whole round does that. So if there
+        // are any, the report stays queued, which causes another round.
         let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());
@@ -153,7 +153,7 @@ impl Driver {
             self.meter.forget_proposals();
         }
         if new_write.is_some() {
-            // A new role is published in the status before the node starts a write in that role.
+            // If the role or the term has changed, the status must show this before the write starts.
             if self.published_role != Some((state.node.role(), state.node.term())) {
                 self.publish();
             }

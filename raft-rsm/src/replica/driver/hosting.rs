@@ -59,8 +59,9 @@ pub(crate) trait Hosting: Send + Sync {
     /// session has ended to `batch.disconnected`.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch);
 
-    /// Gives the host a packet that has arrived while the `StartCheck` waits (`duties/peers.rs`). The driver
-    /// would drop the packet, but the host may keep it for later.
+    /// Gives the host a packet that has arrived while the starting replica still waits for its peers'
+    /// statuses (`StartCheck` in `duties/peers.rs`). The driver would drop the packet, but the host may keep
+    /// it for later.
     fn hold(&mut self, packet: Packet);
 
     /// Returns the packet that [`Hosting::hold`] has kept, once the `StartCheck` has stopped waiting.

@@ -1,5 +1,5 @@
-//! Callers that wait for an entry that they have proposed. The entry can no longer take effect once another
-//! entry is committed at its index, or once an entry of a later term is committed at an earlier index.
+//! Callers that wait for an entry that they have proposed. The entry is lost if another entry is committed at
+//! its index. It is also lost if an entry of a later term is committed at an earlier index.
 //!
 //! Invariant: a caller gets the result at its index only if the committed entry also has the caller's term.
 //! Suppose that a leader appends a command at index 7 and is deposed, and the next leader commits another

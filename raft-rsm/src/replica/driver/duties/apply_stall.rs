@@ -19,8 +19,8 @@ use crate::replica::driver::state::State;
 /// Watches how long the state machine takes for each entry.
 #[derive(Debug)]
 pub(super) struct ApplyStall {
-    /// How long the state machine may take for an entry. Doubles when an entry takes longer, but is
-    /// completed.
+    /// How long the state machine may take for an entry. The value doubles each time that the machine
+    /// completes an entry late.
     timeout: Duration,
     /// `None` while no entry waits for the state machine.
     current: Option<Current>,
@@ -35,8 +35,8 @@ struct Current {
     after: LogIndex,
     since: Duration,
     is_late: bool,
-    /// The latest term in which this node has led during this entry, and when to transfer its
-    /// leadership next.
+    /// The latest term in which this node has led while applying this entry, and the time of its next attempt
+    /// to transfer the leadership.
     lead: Option<(Term, Duration)>,
     /// How long this node stays leader while this entry is being applied, before it transfers its leadership.
     lead_max: Duration,

@@ -74,8 +74,8 @@ impl CatchUps {
             && let Some(watched) = self.watched(*from)
             && has_member(state.node.configuration(), *from, *incarnation)
         {
-            // The pause since the previous response counts only up to `pause_max`. A longer pause is an outage,
-            // which must not count as time in which the follower has made no progress.
+            // An outage of the follower must not count as time without progress. So the time since its
+            // previous response is capped at `pause_max`.
             let pause_max = lag_max(state).saturating_mul(2);
             let before = watched.heard_at.replace(state.now).unwrap_or(state.now);
             watched.follower.answered(*received, state.now.saturating_sub(before).min(pause_max));
@@ -110,8 +110,8 @@ impl CatchUps {
     }
 
     /// Returns whether a node is catching up, or a sample is due. A sample is due only once a heartbeat or
-    /// its response has arrived. This misses no lagging follower, because a leader keeps sending heartbeats
-    /// as long as a follower is behind.
+    /// its response has arrived. No lagging follower is overlooked this way, because a leader keeps sending
+    /// heartbeats as long as a follower is behind.
     pub(super) fn has_work(&self, state: &State) -> bool {
         !self.shown.is_empty() || (self.has_heartbeat && state.now >= self.sample_at)
     }

@@ -47,7 +47,7 @@ pub(crate) struct DiskSpace {
     margin_bytes: u64,
     /// Whether the latest commit of that database failed because the disk was full.
     is_database_full: bool,
-    /// The value of `written_bytes` at the start of the measurement in progress.
+    /// While a measurement is in progress: the value that `written_bytes` had when the measurement began.
     measuring: Option<u64>,
     measure_at: Duration,
     is_full: bool,
@@ -213,7 +213,7 @@ impl DiskSpace {
         state: &mut State,
     ) -> Result<(), ProposeError> {
         if command_bytes > state.options.core.limits.command_bytes_max {
-            // The core refuses this command with a better reason.
+            // The core refuses this command as too large, which is a more useful error than `DiskFull`.
             return Ok(());
         }
         self.follow_shared_room();

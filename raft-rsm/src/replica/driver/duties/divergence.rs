@@ -16,16 +16,16 @@ use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 use crate::status::Divergence;
 
-/// This node keeps at most this many of its own checksums. For each other
-/// member, it keeps the checksums at the same indexes, and at most this many checksums at later indexes.
+/// This node keeps at most this many of its own checksums, and the other members' checksums at the same
+/// indexes. It also keeps up to this many checksums per member at indexes that it has not reached yet.
 const POINTS_MAX: usize = 8;
 
 /// The checksums of this node and of the other members.
 #[derive(Debug)]
 pub(crate) struct Comparison {
     id: NodeId,
-    /// The index of this node's latest checksum, or of the last entry in a snapshot that was restored
-    /// after that checksum.
+    /// The index of this node's latest checksum. Restoring a snapshot raises it to the index of the
+    /// snapshot's last entry.
     last: LogIndex,
     /// The latest checksums of this node.
     own: VecDeque<ChecksumPoint>,
@@ -245,8 +245,8 @@ fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
     [configuration.voters(), configuration.outgoing()].into_iter().filter(|set| !set.is_empty())
 }
 
-/// Returns whether the divergence of a member is over: the member differed from this node at the index
-/// `since`, and agrees with it at `own`. Once the checksums of two nodes differ, they stay different while
+/// Given a member that differed from this node at the index `since` and agrees with it at `own`, returns
+/// whether the divergence is really over. Once the checksums of two nodes differ, they stay different while
 /// both nodes only apply entries. So if the checksums agree again, one of the two nodes must have replaced
 /// its state, for example by restoring a snapshot. If the checksum was reset between the two indexes, the
 /// agreement does not prove this, and the divergence is not over.

@@ -42,8 +42,8 @@ fn silence_max(state: &State) -> Duration {
 }
 
 impl Followers {
-    /// Records the response to a heartbeat. A response from an incarnation other than the member's does not
-    /// count, because that node has lost its disk.
+    /// Records the response to a heartbeat. The response is ignored if the sender's incarnation differs from
+    /// the one in the configuration, because such a sender has lost the member's data.
     pub(crate) fn answered(&mut self, from: NodeId, incarnation: Incarnation, state: &State) {
         if has_member(state.node.configuration(), from, incarnation) {
             self.heard(from, state.now);

@@ -55,14 +55,14 @@ impl LeadershipTransfer {
         }
         callers.add_transfer(caller, to, state);
         // `Chosen` tells the new leader to ignore priorities for a while, so that it does not pass the
-        // leadership on at once. The message is sent even if this leader has got no offers: a voter with a
-        // priority may be down now, and make an offer when it returns.
+        // leadership on at once. The message is sent even if no follower has offered to take over: a voter
+        // with a priority may be down now, and make an offer when it returns.
         state.send(to, PeerMessage::Chosen);
     }
 
     /// Begins the shutdown. A leader first transfers its leadership, for at most one election timeout, and
     /// keeps answering callers during this time. A node that has applied entries early also uses this time to
-    /// write them to its disk. A node that has to do neither stops at once.
+    /// write them to its disk. A node with no leadership to transfer and no such entries stops at once.
     pub(crate) fn shut_down(
         &mut self,
         preferred: Option<NodeId>,

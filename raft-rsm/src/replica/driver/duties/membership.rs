@@ -64,8 +64,8 @@ impl Membership {
         // So the addresses need not match.
         let may_move = state.is_on_host;
         let node = &mut state.node;
-        // A node with a large state can take longer than `catch_up_max` to catch up. So each repeated `Rejoin`
-        // request extends the time limit of the change.
+        // A node with a large state can take longer than `catch_up_max` to catch up. So each time that the
+        // node repeats its `Rejoin` request, the leader extends the time limit of the change.
         if node.configuration().learners().contains(&member)
             && node.joining_voters().eq([member.id])
         {
@@ -117,10 +117,10 @@ impl Membership {
         }
     }
 
-    /// Cancels a change that would replace a voter with a new incarnation, if the old incarnation has just
-    /// answered. A host has only one replica of a group. So if the old incarnation runs, the new one does not,
-    /// and the change is outdated. If the change went on, the leader would ignore the running voter for
-    /// `catch_up_max`.
+    /// Is called when a replica on `host` has answered. If that replica is a voter, cancels a change that
+    /// would replace it with a new incarnation. A host has only one replica of a group. So if the old
+    /// incarnation runs, the new one does not, and the change is outdated. If the change went on, the leader
+    /// would ignore the running voter for `catch_up_max`.
     pub(crate) fn keep_running_voter(
         &mut self,
         host: NodeId,

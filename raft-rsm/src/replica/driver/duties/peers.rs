@@ -1,5 +1,5 @@
-//! Asks other nodes for their status, to detect another cluster with the same id, or that this node
-//! runs on an old copy of its data.
+//! Asks other nodes for their status, to detect two problems: another cluster has the same id as this one, or
+//! this node runs on an old copy of its data.
 //!
 //! | file | content |
 //! |---|---|
@@ -29,7 +29,7 @@ use crate::replica::wait::{Wait, WaitKind};
 use crate::status::Status;
 use crate::transport::Packet;
 
-/// The longest wait for a status, unless the election timeout is longer.
+/// How long the node waits for a peer's status. If the election timeout is longer, it is used instead.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 /// This node's knowledge of the other nodes. Only a node with a connector can ask them.
@@ -157,8 +157,8 @@ impl Peers {
         !self.check.is_done()
     }
 
-    /// Whether the node still waits for the other nodes, or for its leader to send the entries that they
-    /// have reported as committed.
+    /// Whether this node may lack committed entries. That is the case while it waits for the other nodes'
+    /// statuses, and then while its leader has yet to send the entries that they have reported as committed.
     pub(crate) fn may_be_behind(&self, state: &State) -> bool {
         let (_, reported_commit) = self.check.vote_limit();
         self.check.is_waiting()
@@ -216,7 +216,8 @@ impl Peers {
         state.actions.extend(due.into_iter().map(|peer| Action::AskStatus { peer, timeout }));
     }
 
-    /// Logs and publishes why the node takes no part in Raft, or withholds its vote, if an operator must know this.
+    /// If the node stays out of Raft or withholds its vote for a reason that needs an operator's attention,
+    /// logs and publishes that reason.
     fn report_wait(&mut self, state: &mut State) {
         let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
         let holders = self.check.failed_holders(state.node.last(), state.now);

@@ -101,8 +101,8 @@ impl Priorities {
         self.offers.silent_until
     }
 
-    /// Must be called in each round, because the call also measures how far the state machine lags. If rounds
-    /// were skipped, a lag that begins and ends between two calls would go unnoticed.
+    /// Must be called in each driver round, because the call also measures how far the state machine lags. If
+    /// rounds were skipped, a lag that begins and ends between two calls would go unnoticed.
     pub(super) fn has_work(&mut self, state: &State) -> bool {
         self.trial.is_some() || (state.priority > 0 && self.offers.machine_lags(state))
     }
@@ -136,9 +136,9 @@ impl Priorities {
         let Some(stored) = stored_by_voter(id, state) else { return };
         let now = state.now;
         let last = state.node.last().index;
-        // On a host, the wait counts from `in_contact_since`, and not from the first offer. The beats of the
-        // sender's host have already shown that the host was running since then. So its many groups need not
-        // each send offers for the whole wait.
+        // On hosts, the wait counts from `in_contact_since`, and not from the first offer. This saves each of
+        // a host's many groups from sending offers during the whole wait. The beats of the sender's host
+        // already show that this host has been up since `in_contact_since`.
         let since = in_contact_since.map_or(now, |since| since.max(self.attempts.began_at(id)));
         let (mut steady_since, mut lag) =
             earlier.map_or((since, Lag::default()), |it| (it.steady_since, it.stored));

@@ -14,7 +14,7 @@ use crate::replica::driver::state::{Action, State};
 /// election timeouts.
 const LINGERS: Duration = Duration::from_secs(5);
 
-/// The members and the leader from which the transport's current list of peers was made.
+/// Remembers the members and the leader on which the transport's current list of peers is based.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     configuration: Configuration,
@@ -24,8 +24,8 @@ pub(crate) struct Routes {
     heard: Option<(Term, NodeId, Incarnation)>,
     /// The leader at the time when the transport got its current list of peers.
     leader: Option<Leader>,
-    /// Members for which the transport must accept any incarnation, each with its address and without an
-    /// incarnation.
+    /// The members for which the transport must accept any incarnation. Each item holds only the member's id
+    /// and address.
     any_incarnation: Vec<Member>,
     /// Whether `any_incarnation` has changed since the transport got its current list of peers.
     is_outdated: bool,

@@ -29,7 +29,7 @@ use crate::status::Status;
 
 /// The pause after a snapshot that did not fit on the disk.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
-/// The shortest time between two attempts to take a snapshot that seems too large for the disk.
+/// If a snapshot seems too large for the disk, the node attempts it at most once in this time.
 const TRY_EACH: Duration = Duration::from_secs(30);
 /// The pause after a snapshot was skipped because a machine with a database had nothing new to store.
 const SKIP_PAUSE: Duration = Duration::from_secs(1);
@@ -56,7 +56,8 @@ pub(crate) struct Snapshots {
     /// The size that the last snapshot had reached when the disk became full, in bytes. 0 if that snapshot was
     /// stored completely.
     unfit_bytes: u64,
-    /// From this time on, the node tries a snapshot that seems too large: the state may have shrunk.
+    /// From this time on, the node attempts a snapshot even if it seems too large, because the state may have
+    /// shrunk.
     try_at: Duration,
     /// The last entry of the snapshot that the applier must restore, and when the restore was requested.
     restoring: Option<(EntryId, Duration)>,

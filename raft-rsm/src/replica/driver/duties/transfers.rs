@@ -31,7 +31,7 @@ pub(crate) struct Transfers {
 
 struct Running {
     id: u64,
-    /// The slot that passes the follower's answers to the task of the transfer.
+    /// Passes the follower's answers to the task that sends the snapshot.
     answers: Arc<Answers>,
     progress: Progress,
     /// Whether the image is streamed from a read view of the database, and not from a stored snapshot.
@@ -159,9 +159,9 @@ impl Transfers {
         };
         let mut deadline = NEVER;
         self.waiting.retain(|&Waiting { to, alive_until }| {
-            // The transfer to a silent follower does not begin yet, because its chunks would be lost. Also, a
-            // machine with a database keeps its whole snapshot for a while after each transfer. Repeated
-            // attempts would therefore keep the node from replacing that snapshot with a stub.
+            // The transfer to a silent follower does not begin yet, because its chunks would be lost. Also,
+            // if the machine has a database, repeated attempts would keep the node from replacing its whole
+            // snapshot with a stub, because the snapshot is kept for a while after each transfer.
             let is_silent = state.now >= alive_until;
             if self.running.len() >= state.options.snapshots_sending_max {
                 return true;
@@ -202,8 +202,8 @@ impl Transfers {
         })
     }
 
-    /// If a follower needs the entries after a streamed snapshot, returns the size of its image. A size that is
-    /// not known yet is treated as the largest possible size.
+    /// Returns the size of the largest streamed image whose receiver still needs the log entries after it. A
+    /// streamed image is one that is sent straight from the database. An unknown size counts as `u64::MAX`.
     pub(super) fn streamed_bytes(&self) -> Option<u64> {
         let running = self.running.values().filter(|running| running.is_streamed);
         let running = running.map(|running| running.answers.streamed_bytes().unwrap_or(u64::MAX));

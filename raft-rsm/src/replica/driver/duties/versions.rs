@@ -34,7 +34,7 @@ pub(crate) struct Versions {
     told: NodeMap<(Program, bool)>,
     /// When the leader asks next.
     ask_at: Duration,
-    /// Until this time, a missing answer proves nothing, because the leader has only just begun to ask.
+    /// Until this time, the leader does not conclude from a missing answer that a member lacks a version.
     young_until: Duration,
     /// The entry that activates the next version, until it is applied or lost.
     proposed: Option<EntryId>,
@@ -134,9 +134,10 @@ impl Versions {
         } else if draft.has_fingerprint() && (!state.leads_up_to_date() || self.is_proposing(state))
         {
             // The leader cannot tell yet whether the entry needs a fingerprint, so the client must try again.
-            // `LIBRARY_WITH_FINGERPRINTS` may be in force already, although this leader has not applied that
-            // entry. The table of names may then hold the fingerprint of an earlier copy of this command. An
-            // entry without the fingerprint would not match, and would be refused with `NameTaken`.
+            // `LIBRARY_WITH_FINGERPRINTS` may be in force already, through an entry that this leader has not
+            // applied yet. The table of names may then hold the fingerprint of an earlier copy of this
+            // command. An entry without the fingerprint would not match, and would be refused with
+            // `NameTaken`.
             return Err(ProposeError::Busy);
         }
         Ok(())

@@ -12,8 +12,8 @@ use crate::status::has_member;
 
 #[derive(Default)]
 pub(super) struct Warnings {
-    /// Whether a configuration in this node's log has contained the node, and the node has not been
-    /// reported as removed since.
+    /// Set when a configuration in this node's log contains the node. Cleared when the node's removal is
+    /// logged.
     was_member: bool,
     /// Whether the node knows that its removal is committed, and has not been added again.
     pub(super) is_removed: bool,

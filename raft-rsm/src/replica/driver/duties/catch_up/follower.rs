@@ -11,7 +11,8 @@ use super::super::transfers::Progress;
 use super::rounds::Rounds;
 use crate::replica::snapshot_transfer::sending::TransferResult;
 
-/// How long a follower may go without progress, in addition to a message's transmission time.
+/// How long a follower may go without progress before the leader warns. The time that one message needs on
+/// the link is added to this limit.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The speed of the slowest link that is expected: half of 250 kbit/s. The leader sees no progress while one
@@ -110,8 +111,9 @@ pub(super) struct Follower {
     /// When the follower has last stored entries, or has had none to store.
     stored_at: Duration,
     rounds: Rounds,
-    /// The size of the largest message with entries in the current catch-up round (see `Rounds`), and in the
-    /// previous one. The follower has acknowledged the entries of all earlier messages.
+    /// The size of the largest `AppendEntries` message sent in the current catch-up round (see `Rounds`), and
+    /// the same for the previous round. Older messages do not matter, because the follower has acknowledged
+    /// their entries.
     message_bytes: [usize; 2],
     /// The number of snapshots that the follower has got since it last kept up.
     delivered: u32,

@@ -1,4 +1,4 @@
-//! Measures how far a node is behind, in time. A number of entries says little, because entries
+//! Measures a node's lag as a duration. The number of missing entries would say little, because entries
 //! differ in size, and a healthy follower under load always lacks some.
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(super) struct Rounds {
     began_at: Duration,
     /// The number of entries that the node lacked when the current round began.
     lacked: u64,
-    /// The durations of the two previous rounds since `kept_up_at`, the later one first.
+    /// The durations of the last two completed rounds, newest first. Rounds up to `kept_up_at` count as zero.
     took: [Duration; 2],
     /// When the node last had all entries, or completed a round within the allowed lag.
     kept_up_at: Duration,

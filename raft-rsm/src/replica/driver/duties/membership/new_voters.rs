@@ -37,7 +37,8 @@ pub(super) struct NewVoters {
 enum Knowledge {
     /// The node has acknowledged no entry. Perhaps it has not been started yet.
     Unheard,
-    /// The node had acknowledged an entry at this time, but has not reported a version.
+    /// The node has acknowledged an entry, but has not reported a version. Holds the time at which the leader
+    /// first noticed the acknowledgement.
     Silent(Duration),
     /// The node reported these versions at this time.
     Told(Program, Duration),
@@ -82,8 +83,8 @@ impl NewVoters {
         }
     }
 
-    /// Returns whether all new voters have recently reported at least the versions `active` and `library`, or
-    /// why one of them is refused.
+    /// Returns whether all new voters have recently reported that they support the machine version `active`
+    /// and the library version `library`. An error says why one of the voters is refused.
     fn judge(&self, active: u32, library: u32, now: Duration) -> Result<bool, String> {
         let mut all = true;
         for (id, program) in self.programs.iter().filter(|_| active > versions::UNKNOWN) {

@@ -26,7 +26,8 @@ impl CallSchedule {
         CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
     }
 
-    /// Returns when the first pause ends, among the `unanswered` nodes of the last [`CallSchedule::begin`].
+    /// Returns the earliest time at which a node may be asked again. Only the nodes that were passed as
+    /// `unanswered` to the last [`CallSchedule::begin`] count.
     pub(super) fn next_deadline(&self) -> Duration {
         self.next_deadline
     }

@@ -8,8 +8,8 @@
 //! Incarnations are random. So two nodes have the same history if their configurations name the same
 //! incarnation as a voter.
 //!
-//! A common learner does not prove the same history, because an operator can add any node as a learner. A node
-//! becomes a voter only after it has acknowledged entries of the cluster.
+//! Sharing a learner does not prove the same history, because an operator can add any node as a learner. In
+//! contrast, a node becomes a voter only after it has acknowledged entries of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use raft_core::{Configuration, EntryId, Envelope, Incarnation, Member, Message, 
 use crate::status::Status;
 use crate::transport::Packet;
 
-/// The maximum length of `History::related`, and of `History::suspects`.
+/// The maximum number of nodes in `History::related`, and in `History::suspects`.
 const NODES_MAX: usize = 8 * Configuration::MEMBERS_MAX;
 
 /// One incarnation of a node.
@@ -26,7 +26,7 @@ type Named = (NodeId, Incarnation);
 
 pub(super) struct History {
     own: Named,
-    /// Whether a configuration in this node's log has named the node.
+    /// Whether any configuration in this node's log has listed this node with its current incarnation.
     is_member: bool,
     /// Whether the node has started with a damaged log, which may lack its latest configurations.
     pub(super) has_lost_entries: bool,
@@ -102,8 +102,8 @@ impl History {
             self.configuration = latest.clone();
             self.is_member |= names(latest, self.own);
             self.relate(voters(committed).chain(voters(latest)));
-            // The new configuration may name a suspect as a member, so all suspects are forgotten. A node that
-            // is still unknown becomes a suspect again with its next packet.
+            // A node that was suspected of belonging to another cluster may be a member now, so `suspects` is
+            // cleared. A node that is still unknown is added again with its next packet.
             self.suspects.clear();
         }
     }
@@ -226,7 +226,8 @@ impl History {
         self.related.shrink_to_fit();
     }
 
-    /// Returns whether the node has become a confirmed suspect with this call.
+    /// Records that a node may belong to another cluster. Returns whether this call is the first to confirm
+    /// it.
     fn suspect(&mut self, (id, incarnation): Named, is_confirmed: bool) -> bool {
         if self.suspects.len() >= NODES_MAX {
             self.suspects.pop_first();

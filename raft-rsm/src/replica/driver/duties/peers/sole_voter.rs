@@ -20,8 +20,8 @@ pub(super) const DIALED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct SoleVoter {
     own: (NodeId, Incarnation),
-    /// The last log index at startup, or when the node became the only voter. `None` while there are other
-    /// voters.
+    /// The last log index at the moment when the node became the only voter, or at startup if it already was
+    /// the only voter. `None` while there are other voters.
     since: Option<LogIndex>,
     has_led: bool,
 }

@@ -4,10 +4,10 @@
 //! committed entry, and that A then starts from a copy without this entry. If A voted at once, it could elect
 //! C, which lacks the entry too, and the entry would be lost.
 //!
-//! Only the other nodes can know what the node has forgotten. So it takes no part in Raft until each of them
-//! has answered, or the call has failed. A node that answers and belongs to this cluster is a *witness*. The
-//! answers give the *vote limit*: this node votes only for candidates whose log reaches that limit. The limit
-//! has two parts:
+//! Only the other nodes can know what the node has forgotten. So the node asks each of them for its status,
+//! and takes no part in Raft until each call has been answered or has failed. A node that answers and belongs
+//! to this cluster is a *witness*. The answers give the *vote limit*: this node votes only for candidates
+//! whose log reaches that limit. The limit has two parts:
 //!
 //! - The greatest commit index of a witness. This part holds until the node stops. It blocks no election,
 //!   because each future leader has all committed entries.
@@ -39,7 +39,8 @@ pub(super) struct StartCheck {
     start_configuration: Configuration,
     /// The nodes that the connector was created with.
     listed: Vec<NodeId>,
-    /// The nodes that have sent packets to a sole voter, each with the time of its last packet.
+    /// Only if this node is a sole voter: the nodes that have sent it packets, each with the time of its last
+    /// packet.
     dialers: BTreeMap<NodeId, Duration>,
     /// When the node stops waiting for silent nodes. `None` with `verify_start`, which waits indefinitely.
     wait_until: Option<Duration>,
@@ -52,8 +53,9 @@ pub(super) struct StartCheck {
     /// The nodes that a sole voter has counted as witnesses, although they may belong to another cluster.
     /// They are asked again, because this cluster's real member may later return to the same address.
     strangers: BTreeSet<NodeId>,
-    /// The nodes whose first call has ended. The value is the incarnation that has answered, if any. Once the
-    /// start is verified, a failed call resets the value, for [`StartCheck::failed_holders`].
+    /// The nodes to which at least one status call has ended. The value is the incarnation that has answered,
+    /// if any. Once the start is verified, a failed call resets the value to `None`, so that
+    /// [`StartCheck::failed_holders`] can tell which nodes no longer answer.
     asked: NodeMap<Option<Incarnation>>,
     /// Only for a replica on a host: the other hosts that have answered, and whether each has a replica of
     /// this group.
@@ -185,9 +187,9 @@ impl StartCheck {
         self.missing().into_iter().filter(|id| self.asked.contains(*id)).collect()
     }
 
-    /// Returns the voters that no longer answer, and that have reported entries which neither this node nor an
-    /// answering voter has. Because of `verify_start`, this node refuses all candidates until one of these
-    /// voters returns. `last` is the last entry of this node.
+    /// Returns the voters that no longer answer, but hold entries that are not available elsewhere: not on
+    /// this node, and not on any voter that still answers. Because of `verify_start`, this node refuses all
+    /// candidates until one of these voters returns. `last` is the last entry of this node.
     pub(super) fn failed_holders(&self, last: EntryId, now: Duration) -> Vec<NodeId> {
         if self.is_waiting() || !self.is_verifying() {
             return Vec::new();
@@ -244,9 +246,9 @@ impl StartCheck {
         } else if self.strangers.remove(&peer) {
             self.witnesses.remove(peer);
         }
-        // Once this node has stopped waiting, a later status of a known witness does not raise the vote limit.
-        // The witness has got its additional terms and entries after this node's start, so this node cannot
-        // have forgotten them.
+        // Once this node has stopped waiting, a later status of a known witness does not raise the vote
+        // limit. Any terms and entries that are new in that status reached the witness after this node's
+        // start, so this node cannot have forgotten them.
         let before = self.witnesses.get(peer).filter(|_| !self.is_waiting());
         // A new incarnation means that the witness has lost its disk since its earlier answer. The new status
         // says nothing about the entries that the witness had, so the earlier answer stays.
@@ -290,8 +292,8 @@ impl StartCheck {
             return false;
         }
         self.has_news = false;
-        // Forgets nodes that no longer send packets to this one: a removed node may stop without ever
-        // answering.
+        // Stops waiting for the `dialers` that no longer send packets. Such a node may have been removed and
+        // shut down, and would then never answer.
         self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
         let targets = self.targets();
         let has_waited = match self.wait_until {

@@ -11,7 +11,8 @@ use raft_core::{NodeId, Term};
 
 use crate::replica::driver::state::State;
 
-/// How long a node without recent attempts must be healthy before it gets the leadership, in election timeouts.
+/// For how many election timeouts a node without recent attempts must be healthy before it gets the
+/// leadership.
 const WAIT_MIN_TIMEOUTS: u32 = 6;
 const DOUBLINGS_MAX: u32 = 5;
 /// The attempts of a node are forgotten this many election timeouts after the last one has begun.

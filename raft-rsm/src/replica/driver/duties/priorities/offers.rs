@@ -9,9 +9,9 @@ use crate::replica::driver::state::State;
 const OFFERS_PER_TIMEOUT: u32 = 4;
 
 /// A node sends no offer for this many election timeouts after it has started, has led or was not healthy.
-/// The leader restarts its wait for a node only after a gap in the offers, and this pause is long enough to
-/// count as a gap. The pause also keeps a leader that shuts down from getting the leadership back, because
-/// that node will have stopped by the end of the pause.
+/// The pause makes the leader notice the interruption: the leader transfers its leadership only after a
+/// period of steady offers, and a gap of this length restarts that period. The pause also keeps a leader that
+/// shuts down from getting the leadership back, because that node will have stopped by the end of the pause.
 const SILENT_TIMEOUTS: u32 = 2;
 
 pub(super) struct Offers {

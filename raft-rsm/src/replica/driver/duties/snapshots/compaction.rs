@@ -17,9 +17,9 @@ pub(crate) struct LogExtent {
 }
 
 impl LogExtent {
-    /// Returns whether a new snapshot would contain at least half of the entries that follow the
-    /// newest snapshot. Soon after a restart it would contain almost none of them, because the
-    /// machine starts from the newest snapshot and has to apply the log again.
+    /// Returns whether a snapshot taken now would cover at least half of the entries that the stored snapshot
+    /// does not cover. Soon after a restart it would contain almost none of them, because the machine starts
+    /// from the newest snapshot and has to apply the log again.
     fn is_worth_it(&self) -> bool {
         let gained = self.applied.0.saturating_sub(self.snapshot.0);
         gained > 0 && gained >= self.last.0.saturating_sub(self.applied.0)
@@ -44,8 +44,8 @@ pub(crate) struct Compaction {
     /// The size of the newest snapshot's image, in bytes. The log may always grow by this size.
     /// Otherwise a large state would be written again and again for a few new entries.
     image_bytes: u64,
-    /// The size of the entries that the last compaction has kept although the snapshot contains
-    /// them, in bytes. They are kept for followers that lag.
+    /// The size, in bytes, of the entries that the last compaction kept for lagging followers although the
+    /// snapshot covers them. They do not count as growth of the log.
     floor_bytes: u64,
     /// The size of the applied part of the log when the last snapshot was begun, in bytes.
     built_at_bytes: u64,
@@ -86,9 +86,10 @@ impl Compaction {
     /// Returns whether to begin a snapshot now.
     pub(crate) fn is_due(&self, log: &LogExtent) -> bool {
         let growth = log.bytes.saturating_sub(self.floor_bytes);
-        // The next image may be as large as the present image and the log together. So `ratio` applies only
-        // while an image of that size fits twice into the free space. Otherwise the ratio is 1. With that
-        // ratio, the disk needs to be only three times as large as the state.
+        // A longer log must not take the space that the next image needs. That image may be as large as the
+        // present image and the log together. So `ratio` applies only while the free space is at least twice
+        // that sum. Otherwise the ratio is 1, with which the disk needs to be only three times as large as
+        // the state.
         let used_bytes = self.image_bytes.saturating_add(log.bytes);
         let has_room = log.free_bytes.is_some_and(|free| free / 2 >= used_bytes);
         let ratio = if has_room { self.ratio.into() } else { 1 };

@@ -2,8 +2,8 @@
 //! its snapshot.
 //!
 //! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot only in
-//! three cases: a caller asks for one, a follower that answers needs one, or the node could still be rolled
-//! back to an older program without a database. A little later, the node replaces the whole snapshot with a
+//! three cases: a caller asks for one, a responsive follower needs one, or the node could still be rolled
+//! back to an older program that has no database. A little later, the node replaces the whole snapshot with a
 //! stub, because a stored snapshot would have to be verified at each start. While the whole snapshot stays,
 //! the log is not compacted, but the database is still saved regularly.
 //!
@@ -58,7 +58,7 @@ pub(super) struct Database {
     /// While one of these machine versions is active, the node can be rolled back to an older program. That
     /// program may have no database, so the node stores no stub.
     rollback_versions: Range<u32>,
-    /// When a stub may replace the newest snapshot although the log has not grown.
+    /// From this time on, a stub may replace the newest snapshot even if the log has not grown.
     kept_until: Duration,
     /// A snapshot that a caller has requested stays until this time, however long the log grows.
     promised_until: Duration,
@@ -125,8 +125,9 @@ impl Database {
         self.unsaved_bytes > self.unsaved_bytes_max
     }
 
-    /// Counts the entries that the applier gets. Only their payloads count, which are smaller than
-    /// their records in the log. So a stub is usually due before [`Database::wants_save`] is true.
+    /// Counts the entries that the applier gets. Only their payloads count here, whereas a stub becomes due
+    /// by the size of the log, which grows faster. So a stub, which includes a save, is usually due before
+    /// [`Database::wants_save`] is true.
     pub(super) fn handed_out(&mut self, entries: &Entries) {
         let bytes = entries.cost_bytes().saturating_sub(entries.len() * Entry::OVERHEAD_BYTES);
         self.unsaved_bytes = self.unsaved_bytes.saturating_add(bytes as u64);
@@ -137,8 +138,8 @@ impl Database {
         self.unsaved_bytes = 0;
     }
 
-    /// Records that the node begins to store a stub. The stub replaces a requested snapshot too, so
-    /// `promised_until` ends.
+    /// Records that the node begins to store a stub. The stub replaces even a snapshot that a caller has
+    /// requested, so `promised_until` is cleared.
     pub(super) fn replacing(&mut self, now: Duration) {
         self.kept_until = now.saturating_add(REPLACE_AGAIN);
         self.promised_until = Duration::ZERO;

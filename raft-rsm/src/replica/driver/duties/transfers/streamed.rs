@@ -1,5 +1,6 @@
-//! Followers that have got a snapshot from a read view, and still need the entries after it. The leader delays
-//! the compaction of its log for these followers. Otherwise its next stub would remove the entries.
+//! Tracks the followers that have received a *streamed* snapshot, one sent straight from the leader's
+//! database, and that still need the entries after it. The leader delays the compaction of its log for these
+//! followers. Otherwise its next stub would remove the entries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,8 +20,9 @@ pub(super) struct Streamed {
 struct Follower {
     image_bytes: u64,
     until: Duration,
-    /// An entry that the leader had applied, and the time when it became the follower's goal. A follower
-    /// has caught up if it reaches a goal within an election timeout.
+    /// The index that the follower must reach next, and when this goal was set. Each goal is the leader's
+    /// applied index at that time. The follower has caught up once it reaches a goal within an election
+    /// timeout.
     goal: (LogIndex, Duration),
 }
 
