@@ -387,8 +387,7 @@ impl Driver {
 
     /// Returns whether the driver needs another visit, either to take the result of a finished write or to
     /// poll a new future. A new future cannot wake the driver until it has been polled once. The round may
-    /// have created one to call a peer or the storage, or to ask the host for a permit (a share of a
-    /// host-wide limit).
+    /// have created one for an I/O call or for a permit (a share of a host-wide limit).
     fn has_futures(&self) -> bool {
         self.io.has_calls()
             || self.io.has_written()
