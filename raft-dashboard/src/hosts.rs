@@ -42,8 +42,8 @@ pub fn need_attention(status: &HostStatus) -> usize {
     sum([status.problems, status.warnings])
 }
 
-/// Returns why a host is not ready: an error code for its readiness probe, and a text that lacks its subject,
-/// such as "knows no leader for most of its replicas".
+/// Returns why a host is not ready: an error code for its readiness probe, and a text to put after the host's
+/// name, such as "knows no leader for most of its replicas".
 #[must_use]
 pub fn unready(status: &HostStatus) -> Option<(&'static str, String)> {
     if let Some(failure) = &status.failure {
@@ -60,7 +60,7 @@ pub fn unready(status: &HostStatus) -> Option<(&'static str, String)> {
     status.waits_for.as_ref().map(|text| ("waiting", format!("waits for {text}")))
 }
 
-/// The numbers come from other processes, so their sum could overflow.
+/// Adds with saturation, because the numbers come from other processes, and their sum could overflow.
 fn sum(numbers: impl IntoIterator<Item = usize>) -> usize {
     numbers.into_iter().fold(0, usize::saturating_add)
 }
@@ -159,7 +159,8 @@ impl Survey {
     /// or several hosts have lost replicas.
     #[must_use]
     pub fn has_outage(&self) -> bool {
-        // The new replicas of a single wiped host know no leader at first, although their groups work.
+        // A single host that has lost its replicas is not an outage. Its rebuilt replicas know no leader at
+        // first, but their groups keep working on the other hosts.
         let wiped = self.statuses().filter(|status| status.missing > 0).count();
         let lacks_voters = wiped > 1 || self.0.values().any(Result::is_err);
         lacks_voters && self.total(without_leader) > 0
@@ -170,8 +171,9 @@ impl Survey {
         self.total(|it| it.voters.get(&host).copied().unwrap_or(0))
     }
 
-    /// Like [`Survey::led_voters_on`], but also counts groups without a leader. The result can be too low,
-    /// because it is the greatest single count and not a sum over the hosts.
+    /// Like [`Survey::led_voters_on`], but also counts groups without a leader. The result can be too low:
+    /// each host reports how many of its own groups have a voter on `host`. A sum of these reports would
+    /// count shared groups several times, so only the largest report is used.
     fn voters_on(&self, host: NodeId) -> usize {
         let named = self.statuses().filter_map(|it| it.named_voters.get(&host).copied());
         named.fold(self.led_voters_on(host), usize::max)
@@ -193,8 +195,8 @@ impl Survey {
 
     fn warnings_of(&self, status: &HostStatus) -> Vec<String> {
         let mut texts = Vec::from_iter(unready(status).map(|(_, text)| text));
-        // A host of release 0.1.2 does not know that it lacks replicas, so the leaders' count of its voters
-        // is compared with its own count of replicas.
+        // A host of release 0.1.2 does not know that it lacks replicas, so `missing` is always 0 there. Such
+        // a host lacks replicas if the leaders count more voters on it than it has replicas.
         let voters = self.led_voters_on(status.id);
         if voters > status.replicas && status.missing == 0 {
             texts.push(format!(

@@ -49,8 +49,9 @@ pub fn role(status: &Status) -> &'static str {
     }
 }
 
-/// Returns the progress of node `id`, if it is catching up. Prefers the report of the latest leader among
-/// `statuses` to the node's own report, because the leader knows more.
+/// Returns the progress of node `id`, if it is catching up. The leader knows more than the node itself, so
+/// the report of the leader with the highest term in `statuses` is preferred. The node's own report is the
+/// fallback.
 pub fn catch_up_of<'s>(
     id: NodeId,
     statuses: impl IntoIterator<Item = &'s Status>,

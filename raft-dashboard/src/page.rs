@@ -1,4 +1,4 @@
-//! Serves a page and the stream of its samples. All browsers get the same bytes of a sample.
+//! Serves a page and the stream of its samples. Each sample is serialized once, for all browsers.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -34,7 +34,8 @@ pub struct Page {
 
 #[derive(Debug, Default)]
 struct Samples {
-    /// The event of the latest sample. A slow browser skips samples, so nothing queues up for it.
+    /// The latest sample, encoded as a server-sent event. A slow browser skips samples, so nothing queues up
+    /// for it.
     event: Bytes,
     /// The points of the charts as JSON, oldest first.
     points: VecDeque<String>,
@@ -42,8 +43,8 @@ struct Samples {
 }
 
 impl Page {
-    /// Returns the page. It contains no data, and reads [`Page::events`] from `v1/status` below its
-    /// own path.
+    /// Returns the HTML of the page, which contains no data. The page's script loads the data
+    /// ([`Page::events`]) from `v1/status`, relative to the page's own path.
     #[must_use]
     pub fn html(&self) -> Response {
         // `RandomState` serves as a source of randomness: its keys come from the operating system.
@@ -109,8 +110,8 @@ impl Page {
         self.streams.forget_permits(STREAMS_MAX.saturating_sub(streams_max));
     }
 
-    /// Creates a page. If `html` has a comment that names `common.html`, the styles and functions
-    /// of that file replace the comment.
+    /// Creates a page. The placeholder `<!-- common.html -->` in `html` is replaced by the shared styles and
+    /// functions in `common.html`.
     #[must_use]
     pub fn new(html: &str) -> Page {
         Page {

@@ -29,8 +29,8 @@ pub struct Bounds {
     /// The servers that can crash, and that can take snapshots.
     pub crashing: &'static [u64],
     /// Whether server 2 can restart once from an old copy of its disk, while server 1 leads term 1.
-    /// The check then starts in a prepared state: server 1 is elected, and has committed a command
-    /// or the change of members, which the copy lacks.
+    /// The check then starts in a prepared state: server 1 is elected, and has committed a command or the
+    /// membership change. The copy was taken before that, so it lacks those entries.
     pub old_copy: bool,
     /// How many snapshots can reach server 2 after it has restarted from the old copy.
     pub snapshots: u8,
@@ -39,20 +39,20 @@ pub struct Bounds {
     /// How many linearizable reads the leaders can begin. If there are any, the check starts after
     /// server 1 is elected.
     pub reads: u8,
-    /// How many rounds of heartbeats the leaders can start by a timer. This includes a round that a leader
-    /// starts for waiting reads while its previous round is still unanswered.
+    /// How many heartbeat rounds the leaders' timers can start. Besides the periodic rounds, this limits the
+    /// rounds that a leader starts for waiting reads while its previous round is still unanswered.
     pub heartbeats: u8,
     /// Whether candidates ask for pre-votes before they raise the term (diss. §9.6).
     pub pre_vote: bool,
-    /// Whether a leader that does not hear from a quorum steps down, and nodes that hear from a
-    /// leader refuse to vote (diss. §6.2).
+    /// Whether CheckQuorum is on (diss. §6.2). A leader then steps down if it does not hear from a quorum.
+    /// Also, a node refuses to vote while it hears from a leader.
     pub check_quorum: bool,
     /// Whether other events can happen before a write is durable. If not, each write is durable at
     /// once.
     pub slow_disks: bool,
-    /// Whether nodes send refusals of messages of an old term. If not, they send neither refusals
-    /// nor denied votes. Instead, a node can learn of a later term at any time from any node in
-    /// that term.
+    /// Whether a node answers a message from an old term with a refusal. If `false`, nodes send neither such
+    /// refusals nor denied votes. Instead, a node can learn of a later term at any time from any node in that
+    /// term.
     pub refusals: bool,
     /// The maximum number of entries in one AppendEntries message.
     pub message_entries_max: usize,

@@ -5,7 +5,7 @@ use raft_core::{
     SnapshotMeta, Term, TermRuns, Write,
 };
 
-/// The content of one disk: the whole log, even after a compaction, and the hard state.
+/// The content of one disk: the hard state and the log. The model keeps even the compacted entries.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,

@@ -23,10 +23,10 @@
 //! this form. If two states with different behaviour had the same form, the check could miss a bug.
 //! The canonical form leaves out the following, and none of it changes the behaviour:
 //!
-//! - **Time.** At every moment, each node can time out. A follower can stop refusing votes that
-//!   would replace its leader, and a leader can find that it hears from no other node. So deadlines
-//!   do not order events, and it only matters whether a deadline has passed. After each step, the
-//!   node's clock is set to a fixed time, and its deadlines are set as after a fresh start.
+//! - **Time.** At every moment, each node can time out. A follower can at any moment stop hearing from its
+//!   leader, and so become willing to vote. A leader can at any moment find that it hears from no other node.
+//!   So deadlines do not order events, and it only matters whether a deadline has passed. After each step,
+//!   the node's clock is set to a fixed time, and its deadlines are set as after a fresh start.
 //! - **Random numbers.** A node draws its election timeouts at random, but here the checker decides when a
 //!   node times out. After an unfinished membership change, a learner may have to lead for a short time. Such
 //!   a learner decides at random whether it campaigns when it times out, but here it always does. A leader

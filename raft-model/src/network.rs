@@ -152,19 +152,19 @@ fn is_refusal(envelope: &Envelope, to: &Server) -> bool {
     }
 }
 
-/// Returns whether a vote request can have no effect any more: the receiver has already voted in
-/// this term, and the candidate no longer asks for votes. With pre-vote, the request can still have
-/// an effect if the receiver has voted for the sender. If that receiver is asking for pre-votes
-/// when the request arrives again, it grants the vote again and gives up its own attempt.
+/// Returns whether a vote request can have no effect any more: the receiver has already voted in this term,
+/// and the candidate no longer asks for votes. Pre-vote adds one exception. Suppose that the receiver has
+/// voted for the sender, and is asking for pre-votes when the request arrives again. The receiver then grants
+/// the vote again, and abandons its own pre-vote. So that request still has an effect.
 fn is_decided(envelope: &Envelope, to: &Server, from: &Server, bounds: &Bounds) -> bool {
     let may_stand_back = |vote: Vote| bounds.pre_vote && vote.candidate == envelope.from;
     let given = to.disk.hard_state.vote.is_some_and(|vote| !may_stand_back(vote));
     given && !from.campaigns_in(envelope.term)
 }
 
-/// Returns whether a refusal of an old message can still affect `server`, which sent the message.
-/// The refusal can raise the term of the server. A candidate or leader can also count it as an
-/// answer, for example as a denied vote.
+/// Returns whether `server` can still be affected if one of its old messages is refused. The refusal can
+/// raise the term of the server. A candidate or leader can also count it as an answer, for example as a
+/// denied vote.
 fn can_learn(server: &Server, bounds: &Bounds) -> bool {
     let campaigns = matches!(server.node.role(), Role::Candidate | Role::Leader);
     bounds.refusals && (server.disk.term() < Term(bounds.term_max) || campaigns)
@@ -197,7 +197,8 @@ fn only(form: Envelope, envelope: &Envelope) -> Relevance {
     if form == *envelope { Relevance::Open } else { Relevance::Only(form) }
 }
 
-/// Clears all fields of a refused request that do not affect the refusal.
+/// Reduces a request that is certain to be refused to its common form, in which the fields that do not affect
+/// the refusal are cleared.
 fn refused(envelope: &Envelope) -> Relevance {
     let message = match &envelope.message {
         Message::RequestVote { .. } => {

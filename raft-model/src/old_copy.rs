@@ -68,15 +68,15 @@ impl Cluster {
 }
 
 impl State {
-    /// Returns whether the copy is still unused, and the leader that would notice the rollback
-    /// still leads.
+    /// Returns whether the copy is still unused, and `LEADER` still leads term 1. Only that leader would
+    /// notice the rollback.
     pub(crate) fn may_restore_copy(&self) -> bool {
         self.copy.is_some() && self.server(LEADER).is_some_and(|leader| leader.leads_in(Term(1)))
     }
 }
 
-/// Checks that a follower that has just acknowledged entries would also vote for a candidate with a
-/// complete log. Returns true for any other server.
+/// If `server` is a follower and has just acknowledged entries, returns whether it would also vote for a
+/// candidate with a complete log. Returns true in all other cases.
 pub(crate) fn votes_if_it_counts(server: &Server, done: &Done) -> bool {
     let acknowledges = |envelope: &Envelope| {
         matches!(envelope.message, Message::AppendResponse(AppendOutcome::Accepted { .. }))

@@ -23,24 +23,24 @@ pub enum Claim {
     LogMatching,
     /// An entry that is committed in a term is in the log of every leader of a later term (§5.4).
     LeaderCompleteness,
-    /// No two servers apply different entries at the same index, or consider different entries
-    /// committed there (§5.4.3).
+    /// No two servers apply different entries at the same index. Nor do they consider different entries
+    /// committed at the same index (§5.4.3).
     StateMachineSafety,
     /// A committed entry is on the disks of a quorum (§5.3, §6).
     Quorum,
-    /// For each vote or acknowledgement in flight, the disk of the sender holds the vote or the
-    /// entries.
+    /// Each vote in flight is stored on its sender's disk. For each acknowledgement in flight, the sender's
+    /// disk holds the acknowledged entries.
     Promise,
     /// A write never reverts a term, a vote or a commit index, and never leaves a gap in the log. Only a
-    /// leader applies entries that are not on its own disk, and a stored snapshot never includes such
-    /// entries.
+    /// leader may apply an entry that is not on its own disk yet, and a stored snapshot never includes such
+    /// an entry.
     Disk,
     /// A node never panics, and can always restart from its disk.
     NoPanic,
     /// A read index covers all entries that were committed when the read began (diss. §6.4).
     Read,
-    /// A readmitted node that acknowledges entries also votes, so the loss of the leader does not
-    /// stop the cluster while the node catches up.
+    /// Once a readmitted node acknowledges entries, it is also willing to vote. Otherwise, losing the leader
+    /// while this node catches up could stop the cluster.
     Readmission,
 }
 
@@ -228,9 +228,9 @@ fn quorum_holds(state: &State, configuration: &Configuration, entry: EntryId) ->
     majority(configuration.voters()) && majority(configuration.outgoing())
 }
 
-/// Returns whether each leader has all entries that were committed in earlier terms. A candidate
-/// can win an election of an old term after a later term has committed entries. Such a leader can
-/// lack those entries, so this function does not expect them.
+/// Returns whether each leader has all entries that were committed in terms before its own. Entries that were
+/// committed in later terms are not required, because a candidate can still win the election of an old term
+/// after a later term has committed entries.
 fn leaders_are_complete(state: &State) -> bool {
     let mut leaders = state.servers.iter().filter(|server| server.node.role() == Role::Leader);
     leaders.all(|leader| {

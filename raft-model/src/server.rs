@@ -37,7 +37,7 @@ pub(crate) struct Done {
     pub(crate) overwrote: bool,
     /// Whether the node applied an entry that was not on its disk, although it did not lead.
     pub(crate) follower_applied_early: bool,
-    /// Whether the server has restarted, and therefore applies its log from its snapshot on.
+    /// Whether the server has restarted. If so, it applies its log again, starting after its snapshot.
     pub(crate) restarted: bool,
     /// The reads that the node has confirmed or refused.
     pub(crate) reads: Vec<Read>,

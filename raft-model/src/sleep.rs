@@ -36,7 +36,8 @@ use crate::properties::{Broken, Claim};
 const TIMEOUT: u8 = 3;
 /// The heartbeat intervals within which a group must have a leader, catch up and sleep again.
 pub const DEADLINE: u8 = 6 * TIMEOUT;
-/// A run ends after this many intervals in which only beats were sent, unless a reminder is due later.
+/// A run ends after this many intervals in which only beats were sent, unless a sleeping replica still has a
+/// reminder to send.
 const IDLE_MAX: u8 = 2 * TIMEOUT + 1;
 
 const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -48,8 +49,9 @@ const LINKS: [(NodeId, NodeId); 3] = [(IDS[0], IDS[1]), (IDS[0], IDS[2]), (IDS[1
 pub struct Hosts {
     /// The most disturbances in one run.
     pub disturbances: u8,
-    /// A disturbance happens within this many heartbeat intervals after the start, the previous disturbance
-    /// or a `Heal`, or else at the end of the run. The default, [`DEADLINE`], imposes no limit.
+    /// Limits when a disturbance can happen, in heartbeat intervals. The window opens at the start of the
+    /// run, and again after each disturbance or `Heal`. Outside the window, a disturbance can happen only at
+    /// the end of the run. The default, [`DEADLINE`], imposes no limit.
     pub window: u8,
     /// Whether the runs start before the first election. By default they start with a sleeping group.
     pub is_new: bool,
@@ -71,7 +73,7 @@ pub enum Fault {
     IgnoresOpening,
     /// A host does not wake its replica when one beat ends a host session and opens the next.
     IgnoresRenewal,
-    /// A host announces reminders, but its replica sends none.
+    /// A host tells the other hosts to expect reminders, but its replica sends none.
     NeverReminds,
 }
 

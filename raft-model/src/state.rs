@@ -21,7 +21,7 @@ pub struct State {
     pub(crate) past: Past,
     pub(crate) left: Left,
     pub(crate) broken: Broken,
-    /// The old copy of a disk. `None` once its server has restarted from it. Its content is the
+    /// The old copy of a disk. `None` once its server has restarted from it. Until then, its content is the
     /// same in all states.
     pub(crate) copy: Option<Arc<Disk>>,
 }

@@ -66,7 +66,8 @@ impl Principal {
     /// id, and forward the commands of any client. For other requests, it has the role [`Access::Read`].
     #[must_use]
     pub fn of_node(id: NodeId) -> Principal {
-        // A node needs the role `Read`, because at its start it asks the other nodes for their status as a client.
+        // A starting node acts as a client when it asks the other nodes for their status, so it needs the
+        // role `Read`.
         Principal { name: format!("node {id}"), access: Access::Read, node: Some(id) }
     }
 

@@ -20,7 +20,7 @@ pub fn host_in(address: &str) -> &str {
 
 /// The addresses at which a client looks for its cluster: see [`crate::ConnectOptions`].
 ///
-/// The text has one of two forms. Blanks around an item and empty items are ignored.
+/// The text has one of two forms. Empty items are ignored, and so is whitespace around an item.
 ///
 /// | form | example |
 /// |---|---|

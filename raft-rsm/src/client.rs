@@ -181,8 +181,8 @@ pub enum ClientError {
     /// The node did not complete a snapshot.
     #[error(transparent)]
     Snapshot(SnapshotError),
-    /// *Maybe*: the client cannot read the answer, because the versions of client and node do not
-    /// match, or because the node runs another service. Or the node cannot send the result.
+    /// *Maybe*: either the node cannot send the result, or the client cannot read the answer. The latter
+    /// happens if client and node have incompatible versions, or if the node runs another service.
     ///
     /// If the versions of the client protocol differ, the node has not applied the command. In all
     /// other cases, it has usually applied the command.
@@ -218,10 +218,10 @@ impl ClientError {
         }
     }
 
-    /// Returns whether the operation has failed after a node was reached without a secure connection: one side
-    /// refuses the certificate of the other, or only one side uses TLS. Such a node is usually up. But a tunnel
-    /// or proxy in front of a dead node can look like a node without TLS, because both close the connection
-    /// before the first answer.
+    /// Returns whether the operation has failed because a node was reachable, but no secure connection was
+    /// made: one side refuses the other's certificate, or only one side uses TLS. Such a node is usually up.
+    /// But a tunnel or proxy in front of a dead node can look like a node without TLS, because both close the
+    /// connection before the first answer.
     #[must_use]
     pub fn is_tls_refusal(&self) -> bool {
         matches!(self, ClientError::Unavailable { reason } if Symptom::TlsRefusal.is_in(reason))
@@ -473,9 +473,9 @@ impl<M: StateMachine> Client<M> {
         self.router.ask_node(node, encode(Kind::Snapshot, &())?, patience).await
     }
 
-    /// Returns the latest [refusal by TLS](ClientError::is_tls_refusal), unless a node has carried out
-    /// an operation since, or the refusing node has answered. Use this method if you have dropped an
-    /// operation before it could fail, and want to know why it made no progress.
+    /// Returns the latest [refusal by TLS](ClientError::is_tls_refusal), or `None` if since then an operation
+    /// has succeeded or the refusing node has answered. Use this method if you have dropped an operation
+    /// before it could fail, and want to know why it made no progress.
     #[must_use]
     pub fn tls_refusal(&self) -> Option<ClientError> {
         let (_, reason) = lock(&self.router.cache).tls_refusal.clone()?;

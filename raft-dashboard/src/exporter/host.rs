@@ -1,4 +1,4 @@
-//! The metrics of a host. `docs/operating-hosts.md` explains them. No metric has a group as its label.
+//! The metrics of a host. `docs/operating-hosts.md` explains them. No metric is labelled by group.
 
 use raft_rsm::host::Host;
 

@@ -94,7 +94,8 @@ fn of_status(text: &mut Exporter, status: &Status) {
     }
 }
 
-/// Adds the metrics of the members that catch up. The other members have no values.
+/// Adds the progress metrics for each member that is catching up. The other members do not appear in these
+/// metrics.
 fn of_catch_up(text: &mut Exporter, members: &[CatchUp]) {
     let mut add = |name: &str, help, value: fn(&CatchUp) -> Option<u64>| {
         let values = members.iter().filter_map(|it| Some(([("member", it.id)], value(it)?)));

@@ -92,7 +92,8 @@ impl Group {
         ))
     }
 
-    /// Returns a warning for each voter that has shown no replica, and [`Group::lack_of_majority`].
+    /// Returns a warning for each voter whose host has not reported a replica. The advice from
+    /// [`Group::lack_of_majority`], if any, comes last.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let warning = |host| {

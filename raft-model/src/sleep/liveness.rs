@@ -31,8 +31,9 @@ pub(super) fn has_caught_up(state: &State) -> bool {
     }) && state.raft.past.reads.iter().all(|(id, ..)| !state.runs(*id))
 }
 
-/// All running replicas sleep. The rules have two exceptions, in which a replica keeps trying to reach
-/// another one: a replica has stopped on a live host, or one link between three live hosts is cut.
+/// All running replicas sleep. There are two exceptions, in which a replica stays awake because it keeps
+/// trying to reach a peer. In the first, the peer has stopped, but its host is up. In the second, all three
+/// hosts are up, and exactly one link is cut.
 pub(super) fn sleeps(state: &State) -> bool {
     let has_stopped = IDS.into_iter().any(|id| state.is_up(id) && !state.runs(id));
     let links = LINKS.into_iter().filter(|(a, b)| state.connects(*a, *b)).count();

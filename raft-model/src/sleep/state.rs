@@ -28,7 +28,8 @@ const BOUNDS: Bounds = Bounds { slow_disks: false, ..Bounds::SMALL };
 /// A state of the three hosts and their network.
 #[derive(Clone, Debug)]
 pub struct State {
-    /// The nodes and disks, and the history for the checks of safety. Its network stays empty.
+    /// The nodes and disks, and the history for the safety checks. Its network stays empty, because the
+    /// packets are kept in `pending` and `delayed`.
     pub(super) raft: crate::State,
     hosts: [Host; 3],
     now: Duration,
@@ -50,7 +51,7 @@ struct Host {
     is_up: bool,
     /// Counts the starts, and serves as `Epoch::run`.
     run: u64,
-    /// The contact with each host. The host's own place is unused.
+    /// The contact with each host. The slot for this host itself is unused.
     contacts: [Contact; 3],
     /// `None` while the replica does not run.
     sleeper: Option<Sleeper>,

@@ -33,8 +33,8 @@ const CHUNK_WITHIN: Duration = Duration::from_secs(2 * 60);
 /// How many chunks the client requests at the same time.
 const CHUNKS_IN_FLIGHT: usize = 4;
 
-/// Why [`Client::back_up`] has failed. The target may hold an unfinished copy, which no restore
-/// accepts, and which a second call replaces.
+/// Why [`Client::back_up`] has failed. The target directory may hold an unfinished copy. No restore accepts
+/// that copy, and a second call replaces it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -61,8 +61,8 @@ impl<M: StateMachine> Client<M> {
     /// [`raft_core::Options::write_stall_max`].
     ///
     /// On Unix, only the backup's owner can read it. If the state is only in the state machine's
-    /// [own database](StateMachine::database), the node takes a snapshot first. The backup of a group names
-    /// the group and its state machine, and can also be taken from a replica that has stopped.
+    /// [own database](StateMachine::database), the node takes a snapshot first. A group's backup records the
+    /// group and the name of its state machine. It can also be taken from a replica that has stopped.
     ///
     /// `progress` gets the number of bytes that have arrived, and the total. The copy needs a few megabytes
     /// of memory, and continues after a lost connection. Until the copy ends, the node cannot free the disk
@@ -80,8 +80,8 @@ impl<M: StateMachine> Client<M> {
         Download { router: Arc::clone(&self.router), node }.run(to.to_owned(), &mut progress).await
     }
 
-    /// Like [`Client::back_up`], for the simulator, in which no thread can wait. The whole backup
-    /// is held in memory, and then written to `to` in `fs`.
+    /// Like [`Client::back_up`], but for the simulator, which cannot block a thread. The whole backup is held
+    /// in memory, and then written to `to` in `fs`.
     #[doc(hidden)]
     pub async fn back_up_through_memory(
         &self,
@@ -139,8 +139,8 @@ impl Download {
         let (sender, chunks) = mpsc::channel(1);
         let written = store(begun.manifest.clone(), label, chunks);
         let (fetched, written) = join(self.fetch(&begun, sender, progress), written).await;
-        // The process may exit as soon as this function returns. So the client sends the request `End` here,
-        // and not in the task that `on_cancel` would spawn.
+        // The process may exit as soon as this function returns. So the client sends the `End` request here
+        // and waits for it, instead of leaving it to the background task that `on_cancel` would spawn.
         std::mem::forget(on_cancel);
         self.clone().end(begun.backup).await;
         fetched.map_err(of_node)?;

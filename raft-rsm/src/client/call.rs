@@ -98,9 +98,10 @@ pub(super) fn outcome_of(
             Outcome::Fatal(ClientError::Refused { reason }),
             Some(RequestVersions { client, body }),
         ) => {
-            // The error usually names the version in which the body was encoded. But a command with a new enum
-            // variant and no new field is encoded as version 1, although an old node cannot read it. An error
-            // about "version 1" would mislead, so in that case the error names the client's version.
+            // The error should name the state machine version that the node lacks. Usually that is the
+            // version in which the body was encoded. But a command with a new enum variant and no new field
+            // is encoded as version 1, although an old node cannot read it. So for a version 1 body, the
+            // error names the client's version instead.
             let version = if body > FIRST { body } else { client };
             let reason = format!(
                 "node {node} {CANNOT_READ} of version {version} of the state machine: {reason}"
@@ -155,8 +156,8 @@ pub(super) fn not_sent(node: NodeId, reason: &str) -> (Obstacle, String) {
     }
 }
 
-/// Returns `error`, or [`ClientError::Maybe`] if an earlier call may have taken effect. In that
-/// case, `maybe` contains the reason.
+/// Returns [`ClientError::Maybe`] if `maybe` is set, and otherwise `error`. `maybe` is set if an earlier call
+/// may have taken effect, and says why that call's outcome is unknown.
 pub(super) fn maybe_or(maybe: Option<String>, error: ClientError) -> ClientError {
     maybe.map_or(error, |reason| ClientError::Maybe { reason })
 }

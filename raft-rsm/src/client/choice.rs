@@ -34,16 +34,18 @@ use crate::{ClusterId, Status};
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The client waits a limited time for all addresses to report their cluster. After a tenth of this time, it
-/// also requests the list of members from the node that answered first. The request is delayed because it is
-/// usually needless: in a healthy cluster, a majority has answered by then.
+/// Delays the request for the list of members, because that request is usually needless: in a healthy
+/// cluster, a majority of the addresses soon reports its cluster. The client divides its maximum wait for
+/// those reports by this number. After the resulting delay, it requests the members from the node that
+/// answered first.
 const ASK_MEMBERS_PART: u32 = 10;
 
 /// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses
 /// which cluster they belong to. Concurrent operations share a round.
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// The clusters that the client did not choose in the latest round that found several clusters.
+    /// The clusters that the client has rejected. Updated whenever a round finds several clusters and chooses
+    /// one.
     foreign: std::sync::Mutex<Vec<ClusterId>>,
     /// The answers of the latest round, if it chose no cluster. Locked while a round is under way.
     undecided: futures::lock::Mutex<Option<Tally>>,
@@ -108,9 +110,9 @@ impl Router {
     /// Asks the listed nodes once for their ids and for the members.
     pub(super) async fn discover(&self) -> Result<(), ClientError> {
         let timeout = self.options.call_timeout;
-        // `before_call` alone would not find all nodes. Its round ends once a majority has answered, and the
-        // list of members lacks a node that still waits to be added. So the client also waits for the answer of
-        // each plain address.
+        // The client waits for the answer of each plain address, because `before_call` alone could miss a
+        // node. The round in `before_call` ends once a majority has answered, and the list of members does
+        // not include a node that is still waiting to be added to the cluster.
         let plain = self.connector.plain_addresses();
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
         let all = future::join_all(plain.iter().map(|it| identify(&*self.connector, it, wait)));
@@ -119,7 +121,7 @@ impl Router {
         self.ask_for_members(timeout).await
     }
 
-    /// Asks all known nodes for the members, until a node answers that knows a leader.
+    /// Asks all known nodes for the members. Stops at the first answer from a node that knows a leader.
     ///
     /// # Errors
     /// No node has answered.
@@ -298,7 +300,8 @@ impl Router {
                 return Some(cluster);
             }
         }
-        // If the deadline has shortened the wait, silent nodes have not had enough time to answer.
+        // If the deadline has shortened the wait, the silent nodes have not had enough time to answer. In
+        // that case, the client ignores the result of `concluded`.
         let is_cut_short = left < wait && self.runtime.now() >= ends_at;
         tally.decided().or(tally.concluded().filter(|_| !is_cut_short))
     }

@@ -22,9 +22,9 @@ pub(super) enum RequiredNode {
     /// Any node that is in contact with the leader. An answer does not show that the node leads, so
     /// the client does not remember the node as the leader.
     AnyMember,
-    /// Any node, even one that knows no leader. A node of an old cluster may answer too, for
-    /// example after a disaster recovery. So the client does not restrict itself to the cluster of
-    /// the node that answers (`LeaderCache::stays`).
+    /// Any node, even one that knows no leader. An answer to such a request does not restrict the client to
+    /// the answering node's cluster (`LeaderCache::stays`), because that node may belong to an old cluster,
+    /// for example after a disaster recovery.
     AnyNode,
 }
 
@@ -55,9 +55,9 @@ pub(super) struct LeaderCache {
     /// If the client last found its addresses in several clusters: a text that lists each address with its
     /// cluster.
     pub(super) disagreement: Option<String>,
-    /// The node and the reason for the latest TLS refusal, unless an operation has succeeded since. The client
-    /// forgets the refusal when that node answers. The node is `None` for a refusal during the choice of a
-    /// cluster, which the client forgets when any node answers.
+    /// The latest TLS refusal: the refusing node, and the reason. It is cleared when an operation succeeds,
+    /// or when that node answers. The node is `None` if the refusal happened while the client was choosing
+    /// its cluster. In that case, an answer from any node clears it.
     pub(super) tls_refusal: Option<(Option<NodeId>, String)>,
     /// The number of members that the client knew before [`LeaderCache::start_over`].
     members_before: usize,
@@ -95,7 +95,8 @@ impl LeaderCache {
         }
     }
 
-    /// Prefers `leader` for linearizable queries, unless the client has learned the members before.
+    /// Makes `leader` the first node to call for linearizable queries. Does nothing if the client has already
+    /// learned the members once.
     pub(super) fn prefer(&mut self, leader: Option<NodeId>) {
         if self.learned_at.is_none() {
             self.preferred = leader;
@@ -110,8 +111,8 @@ impl LeaderCache {
     /// Makes the next operation start at a node other than `node`.
     pub(super) fn forget(&mut self, node: NodeId, nodes: &[NodeId]) {
         self.avoid(node);
-        // Without a remembered leader, each operation would start at the first node of the list,
-        // even if that is the node which has just failed.
+        // `leader` is set to the next node instead of `None`. With `None`, each operation would start at the
+        // first node of the list, even if that is the node which has just failed.
         if self.leader.is_none_or(|leader| leader == node) {
             self.leader = following(node, nodes);
         }
@@ -158,8 +159,8 @@ impl LeaderCache {
         is_news
     }
 
-    /// Keeps only the known members in `nodes`. If `nodes` contains no known member, keeps all nodes. A removed
-    /// node may be switched off, and each call to it would cost a timeout.
+    /// Keeps only the known members in `nodes`, because a removed node may be switched off, and each call to
+    /// it would cost a timeout. If `nodes` contains no known member, keeps all nodes.
     pub(super) fn members_of(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         if nodes.iter().any(|node| self.members.contains(node)) {
             nodes.retain(|node| self.members.contains(node));

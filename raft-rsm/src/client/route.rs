@@ -74,15 +74,16 @@ impl Route {
         self.count(nodes)
     }
 
-    /// Prepares the round after a pause. Returns the node to ask for the current members, if any, and whether
-    /// the round also calls the known nodes that are not members.
+    /// Prepares the round after a pause, and returns two values. The first is the node to ask for the current
+    /// members, if any. The second says whether the round calls all known nodes, and not only the members.
     pub(super) fn next_round(&mut self) -> (Option<NodeId>, bool) {
         const ROUNDS_OF_MEMBERS: u32 = 4;
         let responder = self.responder.take();
         // If no member answers, or the members fail for several rounds, the list of members may be outdated.
+        // The client then calls all known nodes.
         let calls_all = responder.is_none() || self.pauses >= ROUNDS_OF_MEMBERS;
-        // No node is asked for the members after the first round. That round has probably failed because of an
-        // election, so the client first calls the known members again.
+        // If only the first round has failed, the client does not ask for the members yet. The likely cause
+        // is an election, so the client first calls the known members again.
         (responder.filter(|_| self.pauses != 1), calls_all)
     }
 

@@ -28,10 +28,10 @@ use crate::transport::Connector;
 use crate::transport::request::status_of;
 use crate::{ClusterId, Runtime, Status};
 
-/// A node is suspected to hang if it has not answered within [`ClientOptions::call_timeout`]
-/// divided by this number. If the caller drops an operation whose call has waited this long, the
-/// next operation starts at another node. The whole `call_timeout` would be too long: it allows for
-/// the slowest write of a healthy cluster, but most answers arrive much earlier.
+/// The client suspects that a node hangs after waiting [`ClientOptions::call_timeout`] divided by this
+/// number. If the caller drops an operation whose call has waited this long, the next operation starts at
+/// another node. The whole `call_timeout` would be too long: it allows for the slowest write of a healthy
+/// cluster, but most answers arrive much earlier.
 const SILENT_PART: u32 = 4;
 
 /// An operation ends before its deadline if most nodes deny a secure connection for this long, or
@@ -218,8 +218,7 @@ impl Router {
         let mut last = "the deadline is too short".to_owned();
         // The latest reason why a running node has refused the connection.
         let mut refusal: Option<String> = None;
-        // When calls began to fail for lack of a secure connection, and the nodes that have denied one since
-        // then.
+        // The time at which nodes began to deny secure connections, and the nodes that have done so since.
         let mut denied_since = None;
         let mut cluster = first_call.as_ref().map_or(session_of, |call| call.cluster);
         loop {
@@ -382,10 +381,10 @@ impl Router {
     /// `left`. Returns `false` if the operation should try another node.
     async fn await_room(&self, node: NodeId, plan: &Plan, left: Duration) -> bool {
         let Some(room) = self.connector.await_room(node) else { return false };
-        // Under a lasting overload, each operation waits nearly until its deadline. If the client sent the
-        // request that late, the answer would arrive after the deadline, and the cluster's work would be
-        // wasted. So the wait ends while there is still time for an answer. An operation that still may not
-        // send by then sleeps until its deadline, and fails without sending.
+        // The wait ends while there is still time for an answer. Otherwise, under a lasting overload, each
+        // operation would send its request just before its deadline. The answer would arrive too late, and
+        // the cluster's work would be wasted. An operation that still cannot send when the wait ends sleeps
+        // until its deadline, and fails without sending.
         let for_answer = plan.call_timeout.min(plan.deadline / 2);
         let wait = left.saturating_sub(for_answer);
         if let Some(has_room) = within(&*self.runtime, wait, room).await {
@@ -465,7 +464,7 @@ impl Router {
     }
 }
 
-/// Stores the members in the status of a node, and their addresses.
+/// Takes the members from a node's `status`. Stores their ids in `cache`, and their addresses in `connector`.
 pub(super) fn store_members(
     connector: &dyn Connector,
     cache: &Mutex<LeaderCache>,

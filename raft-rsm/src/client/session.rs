@@ -66,8 +66,8 @@ impl State {
         self.in_flight.first().copied().unwrap_or(self.next)
     }
 
-    /// Returns how many more commands may begin. The limit counts from the oldest command in flight, so the
-    /// result grows only when that command ends.
+    /// Returns how many more commands may begin. All commands in flight must lie within `IN_FLIGHT_MAX`
+    /// sequence numbers of the oldest one, so the result grows only when that oldest command ends.
     fn room(&self) -> u64 {
         IN_FLIGHT_MAX.saturating_sub(self.next - self.answered_below())
     }

@@ -82,9 +82,9 @@ impl Router {
                 return Ok((Position { index, digest }, Some(decode(&answer)?)));
             }
             if index < seen.index {
-                // In a restored cluster, newer releases report `Context::index`, which is far ahead of the
-                // index in the log. The subscription has such an index, and the commit index of this old node
-                // will not reach it. So the client tries another node.
+                // The subscription's index may have come from a node of a newer release. Such a node reports
+                // `Context::index`, which in a restored cluster is far ahead of the log index. This old node
+                // reports its commit index, which will not catch up. So the client tries another node.
                 let members = self.members();
                 lock(&self.cache).forget(node, &members);
                 let reason = format!(
@@ -125,8 +125,9 @@ impl Router {
         Ok((answer, self.runtime.now().saturating_sub(began_at)))
     }
 
-    /// Returns how long a query may wait at a node of an earlier release. The time is longer than a usual
-    /// call, and shorter than the default request timeout, at which the node would end the wait.
+    /// Returns how long a node of an earlier release may hold a query until its state machine is ready. This
+    /// time is longer than a usual call takes, so that `was_ready` can tell the two apart. It is shorter than
+    /// the default request timeout, because the node ends every wait at that timeout.
     fn ready_wait(&self) -> Duration {
         self.options.call_timeout.min(Duration::from_secs(5))
     }

@@ -76,10 +76,11 @@ pub struct Budget {
     /// Holds the lock on [`TURN`] once the value has exceeded [`LARGE_BYTES`].
     turn: OnceCell<MutexGuard<'static, ()>>,
     depth: Cell<usize>,
-    /// The size of the field or item that is being decoded. A value that is larger than its field or item can
-    /// only be stored behind a pointer such as a `Box`, so its size counts as an allocation.
+    /// The size of the field or item that is being decoded, used to detect heap allocations. If the decoder
+    /// then produces a larger value for that field or item, the value must be behind a pointer such as a
+    /// `Box`. So its size is charged to the budget.
     place_bytes: Cell<usize>,
-    /// The position of the stack when the budget was created.
+    /// The stack address at which the budget was created. Stack use is measured from there.
     stack_start: usize,
     exceeded: Cell<Option<Exceeded>>,
     /// The most recent field name, if the format includes field names.
@@ -224,7 +225,7 @@ enum Items {
     Inline,
     /// In a growable heap allocation, as in a `Vec`.
     Collected,
-    /// Like `Collected`, but for the first item, which is charged for the collection's whole first allocation.
+    /// The first item of a `Collected` collection. It is charged for the collection's whole first allocation.
     /// The number says how many items fit into that allocation.
     First(u8),
     /// Nowhere: the value is the name of a field.
@@ -395,8 +396,9 @@ impl<T> Limited<'_, T> {
         }
     }
 
-    /// Fails early if the value is already large, and the `count` remaining items of this collection would exceed
-    /// the budget. This saves the time to decode them. The estimate assumes that all items have the type `Item`.
+    /// Saves the time to decode a collection that cannot fit: fails at once if its `count` remaining items
+    /// would exceed the budget. The check runs only once the value has exceeded [`LARGE_BYTES`]. The estimate
+    /// assumes that all items have the type `Item`.
     #[inline]
     fn check_rest<Item, E: Error>(&self, count: impl FnOnce() -> Option<usize>) -> Result<(), E> {
         let Budget { bytes, bytes_max, .. } = self.budget;

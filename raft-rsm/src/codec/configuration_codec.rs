@@ -54,8 +54,8 @@ pub(crate) fn decode_configuration(input: &mut impl Buf) -> Result<Configuration
 fn members(input: &mut impl Buf) -> Result<Vec<Member>, NoConfiguration> {
     let count = input.try_get_u32_le().map_err(|_| NoConfiguration)?;
     let count = usize::try_from(count).map_err(|_| NoConfiguration)?;
-    // Reject a count that the remaining input is too short for, so that a damaged count cannot cause a huge
-    // allocation.
+    // A damaged count must not cause a huge allocation, so check that the remaining input is long enough for
+    // this many members.
     if count.checked_mul(MEMBER_BYTES).is_none_or(|bytes| bytes > input.remaining()) {
         return Err(NoConfiguration);
     }

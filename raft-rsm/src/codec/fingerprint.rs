@@ -16,8 +16,8 @@ use serde::ser::{self, Serializer};
 
 use crate::versions;
 
-/// Returns the fingerprint of `command`. Returns `None` if the command contains no map or hash set with several
-/// items, or if it cannot be serialized.
+/// Returns the fingerprint of `command`. Returns `None` if no map or hash set in the command has more than
+/// one item, or if the command cannot be serialized.
 pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
     let sum = |_| {
         let mut sum = Sum::default();

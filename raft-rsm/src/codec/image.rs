@@ -8,8 +8,9 @@
 //! That format is written as long as both are 0, so that older releases, which know only format 5, can still
 //! read the image.
 //!
-//! Once a library version is in force, the image has format 7, in which the library version (u32 LE) follows
-//! the first byte. From library version 2 on, the date offset (u64 LE, nanoseconds) comes next.
+//! The *library version* numbers this library's own entries, images and rules. Once such a version is in
+//! force, the image has format 7, in which the library version (u32 LE) follows the first byte. From library
+//! version 2 on, the date offset comes next: the date minus the log time (u64 LE, nanoseconds).
 //!
 //! The session table (`sessions/image.rs`) follows the header.
 //!
@@ -40,8 +41,8 @@ pub(crate) struct ImageHeader {
     pub(crate) library: u32,
     /// The value of [`versions::Rules::date_offset`] at the snapshot's last entry.
     pub(crate) date_offset: u64,
-    /// How many indexes recoveries and restores have skipped. [`crate::Context::index`] is an entry's index in
-    /// the log plus this number.
+    /// The number of indexes that were skipped by recoveries and restores. [`crate::Context::index`] is an
+    /// entry's index in the log plus this number.
     pub(crate) skipped: u64,
     /// The log time ([`crate::Context::time`]) at the last entry of the snapshot.
     pub(crate) time: Duration,

@@ -90,7 +90,7 @@ pub struct SnapshotResponse {
 /// The status of a snapshot transfer at its receiver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotStatus {
-    /// The receiver has a part of the image, or nothing yet, and waits for the rest.
+    /// The receiver waits for more of the image. It may have received nothing yet.
     Continue {
         /// A random number that identifies the receiver's partial image. If it changes, the receiver has lost
         /// that data, and starts again from the beginning.

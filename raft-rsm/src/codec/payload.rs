@@ -259,8 +259,8 @@ pub(crate) struct Payload<'a> {
     /// The log time when the entry was proposed. It is zero if the leader did not know the log time
     /// yet.
     pub(crate) time: Duration,
-    /// The leader's wall clock, in nanoseconds since 1970. The leader includes it only when it needs to correct
-    /// the replicas' date.
+    /// The leader's wall clock, in nanoseconds since 1970. The replicas derive the date from the log time, so
+    /// the leader includes its clock only when their date needs a correction.
     pub(crate) date: Option<u64>,
     /// The version of the state machine with which the command was serialized.
     pub(crate) version: u32,
@@ -300,7 +300,7 @@ pub(crate) enum Content<'a> {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Skip {
     By(u64),
-    /// Skips to this index. If the current index has already reached it, 2^32 numbers are skipped instead.
+    /// Skips ahead to this index. If the current index is already that high, skips ahead by 2^32 instead.
     To(u64),
 }
 

@@ -62,13 +62,13 @@ pub(crate) struct RequestVersions {
     pub(crate) body: u32,
 }
 
-/// The version of the status format that a client sends in a [`crate::Status`] request, so that the answer
-/// includes the fields marked with `Since`. The node answers in the latest version that both sides know. This
-/// number is unrelated to the version of the state machine.
+/// The latest version of the [`crate::Status`] format. A client sends it with each status request, so that
+/// the answer includes the newer fields, which are marked with `Since`. The node answers in the latest
+/// version that both sides know. This number is unrelated to the version of the state machine.
 pub(crate) const STATUS_WITH_VERSIONS: u32 = 4;
 
-/// The incarnation and the address of a node that starts on a copied data directory. That node sends
-/// them to the original node, as the body of a status request. Earlier releases ignore the body.
+/// A copy notice: the incarnation and the address of a node that starts on a copied data directory. That node
+/// sends the notice to the original node, as the body of a status request. Earlier releases ignore the body.
 pub(crate) type CopyNotice = (Incarnation, String);
 
 /// The kind of a request, which decides what its body contains.

@@ -32,7 +32,8 @@ pub(crate) const TOO_MANY_CALLS: &str = "too many requests are in flight";
 pub(crate) const TOO_LONG: &str = "the request is too long";
 /// The prefix of the reason when the node requires TLS, or when one side refuses a certificate.
 pub(crate) const DENIED: &str = "no secure connection: ";
-/// Follows the address of a node that has closed a connection instead of answering the first TLS message.
+/// Says that a node has closed the connection instead of answering the first TLS message. The node's address
+/// comes before this text.
 pub(crate) const NO_TLS: &str =
     "closed the connection at the start of TLS; the node has no TLS, or is overloaded";
 /// Separates a node's address from the reason that the node has given for refusing a handshake.
@@ -45,14 +46,15 @@ pub(crate) const NOT_IMPLEMENTED: &str = "this connector dials no addresses";
 
 // A client writes the following texts into the reason of a `ClientError`.
 
-/// Follows the id of a node that cannot decode a command or a query.
+/// Says that a node cannot decode a command or a query. The node's id comes before this text.
 pub(crate) const CANNOT_READ: &str = "cannot read this request";
-/// Follows the id of a node that has reached a limit of connections or of requests.
+/// Says that a node has reached a connection or request limit. The node's id comes before this text.
 pub(crate) const IS_BUSY: &str = "is busy";
 
 // A node sends the following texts over the network, so they must never change.
 
-/// Follows the id of a node that starts automatically, and has not found its cluster yet.
+/// Says that a node has not found its cluster yet during an automatic start. The node's id comes before this
+/// text.
 pub(crate) const NO_DATA: &str = "has no data yet";
 /// The prefix of the text with which a node refuses a connection without TLS.
 pub(crate) const REQUIRES_TLS: &str = "this node requires TLS";
@@ -62,7 +64,7 @@ pub(crate) const IN_DATABASE: &str = "its state is in the state machine's own da
 /// A host's answer to a request that is meant for a single node.
 pub(crate) const NO_GROUP: &str = "this is a host of many groups, and the request names none of them or is too \
                                    new; use `ConnectOptions::connect_hosts`";
-/// Appears in every error that says that a host, or a host's data, was found where a single node was expected.
+/// Marks every error in which a single node was expected, but a host or a host's data was found.
 pub(crate) const OF_HOST: &str = "host of many groups";
 
 // The following texts say that a single node and a host were mixed up. Programs use them only to choose which
@@ -71,7 +73,7 @@ pub(crate) const OF_HOST: &str = "host of many groups";
 /// Why a single node refuses the data directory of a host.
 pub(crate) const HAS_SHARED_LOG: &str = "it has the folder 'shared' of a host of many groups, and is no data \
                                          directory of a single node; check the path, or back up a group of the host";
-/// Follows the id of a single node that has received a request meant for a host.
+/// Says that a single node has received a request meant for a host. The node's id comes before this text.
 pub(crate) const IS_SINGLE_NODE: &str = "is a single node";
 /// Says that a host was given the data directory of a single node.
 pub(crate) const OF_SINGLE_NODE: &str = "belongs to a single node";

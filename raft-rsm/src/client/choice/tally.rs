@@ -47,7 +47,7 @@ impl Tally {
         }
     }
 
-    /// Adds the plain addresses at which no node is expected yet.
+    /// Adds plain addresses, which have no node id. Skips those that the tally already has.
     pub(super) fn with_plain(mut self, addresses: Vec<String>) -> Tally {
         for address in addresses {
             if self.asked.iter().all(|asked| asked.address != address) {
@@ -147,8 +147,9 @@ impl Tally {
         ))
     }
 
-    /// Says why the answers allow no choice. If the reason is missing answers, and `node` is among the nodes
-    /// that have not answered, describes only the failure of `node`.
+    /// Says why the answers allow no choice: either the nodes belong to different clusters, or answers are
+    /// missing. If the answer of `node` is among the missing ones, the text describes only that node's
+    /// failure.
     pub(super) fn problem(&self, node: Option<NodeId>) -> String {
         self.disagreement().unwrap_or_else(|| {
             let failed = || self.asked.iter().filter(|asked| asked.cluster().is_none());

@@ -6,8 +6,8 @@ use super::{Draft, SHORT_BYTES};
 
 /// The length of a buffer that short payloads share.
 const SHARED_BYTES: usize = 16 * 1024;
-/// The length of a new shared buffer if no other proposal has arrived together with the current one. It is
-/// small, so that a lightly loaded replica holds little memory.
+/// The length of a new shared buffer for a proposal that has arrived alone, and not in a batch. It is small,
+/// so that a lightly loaded replica holds little memory.
 const ALONE_BYTES: usize = 512;
 
 impl Draft {
@@ -35,7 +35,8 @@ impl Draft {
 ///
 /// An entry keeps its whole shared buffer alive, including the bytes of refused proposals. The log's size
 /// limits count only the entry itself, so memory use could grow far beyond these limits. Therefore, after a
-/// refusal, the next [`SHARED_BYTES`] of accepted proposals get buffers of their own.
+/// refusal, each accepted proposal gets a buffer of its own, until these proposals add up to
+/// [`SHARED_BYTES`].
 #[derive(Default)]
 pub(crate) struct UnusedBytes {
     /// How many more bytes of accepted proposals must get buffers of their own.
