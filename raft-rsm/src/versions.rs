@@ -7,15 +7,17 @@
 //! version is kept in a thread-local variable, because `serde` passes no context to the functions
 //! that serialize a field.
 //!
-//! Reading and writing have separate versions. A machine may read rows of its own state while it
-//! writes an image, and write such rows while it reads an image. These rows always have all fields.
+//! Reading and writing have separate versions, because a state machine's own rows always have all fields.
+//! While the machine writes an image in an old version, it must still read its rows with all fields.
+//! Likewise, while it reads an old image, it must write its rows with all fields.
 
 use std::cell::Cell;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The version of a machine that declares none, and of all data without a version.
+/// The version of a state machine that declares no version. Data that carries no version also counts as this
+/// version.
 pub(crate) const FIRST: u32 = 1;
 
 /// The version in force until all members have reported their versions to the leader. Until then, a member
@@ -29,8 +31,8 @@ pub(crate) const LIBRARY: u32 = 2;
 /// From this version of the library on, an entry may have the fingerprint of its command.
 pub(crate) const LIBRARY_WITH_FINGERPRINTS: u32 = 1;
 
-/// From this version of the library on, an entry may have a date, and `raft-sqlite` applies commands by the
-/// second version of its own rules.
+/// From this version of the library on, an entry may have a date. At the same version, `raft-sqlite` switches
+/// to the second version of its rules for applying commands.
 pub(crate) const LIBRARY_WITH_DATES: u32 = 2;
 
 /// The date that corresponds to log time 0 when a state machine is called outside a node, as in a test. It is
@@ -48,8 +50,8 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// Returns the rules of the call of the state machine that runs on this thread. Outside of such a call,
-    /// returns the rules of the latest version of the library.
+    /// Returns the rules for the state machine call that is running on this thread. Outside of such a call,
+    /// returns the rules of the library's latest version.
     #[must_use]
     pub fn current() -> Rules {
         RULES.get()
@@ -80,7 +82,8 @@ struct Form {
     written: u32,
     /// The version in which values are read.
     read: u32,
-    /// The highest version among the fields that had a value, but were too new for `written`.
+    /// The highest version among the fields that had a non-default value, but were left out because they are
+    /// newer than `written`.
     needed: u32,
 }
 
@@ -124,8 +127,8 @@ pub(crate) fn read_in<T>(version: u32, read: impl FnOnce() -> T) -> T {
     read()
 }
 
-/// Calls `write` in the lowest version that includes every field with a non-default value. Also returns that
-/// version.
+/// Calls `write` to serialize a value in the lowest version that includes all of its non-default fields. Also
+/// returns that version.
 #[inline]
 pub(crate) fn write_in_lowest<T>(mut write: impl FnMut(u32) -> T) -> (T, u32) {
     let mut version = FIRST;
@@ -141,9 +144,10 @@ pub(crate) fn write_in_lowest<T>(mut write: impl FnMut(u32) -> T) -> (T, u32) {
 /// Serializes a value that a state machine keeps as bytes, such as a row of its database. The row begins with
 /// the lowest state machine version that includes every field with a non-default value ([`Since`]).
 ///
-/// So [`decode_row`] reads the row in every later program, and in every method of the machine. An
-/// earlier program reads it as long as the newer fields have their default values. All programs
-/// write the same bytes for such a value, so an image can contain the rows as they are.
+/// Because the row records its version, [`decode_row`] can read it in every later release of your program,
+/// and in every method of the state machine. An earlier release can read the row as long as the newer fields
+/// have their default values. In that case all releases write the same bytes, so an image can contain the
+/// rows as they are.
 ///
 /// ```
 /// # use serde::{Deserialize, Serialize};
@@ -211,7 +215,7 @@ pub fn from_bytes_in<T: DeserializeOwned>(
     if rest.is_empty() { Ok(value) } else { Err(postcard::Error::DeserializeBadEncoding) }
 }
 
-/// Like [`while_in_force`], until the result is dropped.
+/// Like [`while_in_force`], but keeps `version` in force until the returned guard is dropped.
 #[inline]
 pub(crate) fn put_in_force(version: u32) -> impl Sized {
     Restore(&IN_FORCE, IN_FORCE.replace(version.max(FIRST)))
@@ -238,12 +242,12 @@ pub(crate) fn active() -> u32 {
 /// versions do not contain the field, and it gets its default value when they are read. Programs of
 /// earlier versions get values without the field.
 ///
-/// The version of an image applies to values that [`crate::StateMachine::snapshot`] and
-/// [`crate::SnapshotView::write_to`] serialize, and to values that [`crate::StateMachine::restore`]
-/// deserializes, on the thread on which the node calls these methods. Everywhere else, the field is
-/// present. So bytes that `apply` or `restore` serializes and keeps in the state have all fields of
-/// the program that wrote them. Use [`encode_row`] for such bytes if another version of the
-/// program, or `restore`, must read them.
+/// When [`crate::StateMachine::snapshot`] or [`crate::SnapshotView::write_to`] serializes a value, the
+/// image's version decides whether the field is present. The same holds when [`crate::StateMachine::restore`]
+/// deserializes a value. Both rules apply only on the thread on which the node calls the method. Everywhere
+/// else, the field is always present. So if `apply` or `restore` serializes a value and keeps the bytes in
+/// the state, those bytes have all fields that the running program knows. Use [`encode_row`] for such bytes
+/// if another version of the program, or `restore`, must read them.
 ///
 /// A command or a query in which the field has a non-default value needs version `VERSION`. Nodes refuse such
 /// a command until the version is in force: see [`StateMachine::version`](crate::StateMachine::version).

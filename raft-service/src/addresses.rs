@@ -22,7 +22,7 @@ pub fn is_wildcard_address(address: &str) -> bool {
     host == "0" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 
-/// Returns the syntax of an address list with node ids and without them, for error messages.
+/// Returns the two forms of an address list, for error messages: first with node ids, then without.
 fn forms() -> [String; 2] {
     let one = if streams::current().is_some() { "ADDRESS" } else { "HOST:PORT" };
     [format!("ID={one},ID={one},..."), format!("{one},{one},...")]
@@ -33,7 +33,7 @@ pub fn list(text: &str) -> Result<Addresses, String> {
     parse_list(text).map_err(|problem| format!("{problem}; expected {}", forms().join(" or ")))
 }
 
-/// Parses a list with ids.
+/// Parses an address list in which every address must have a node id.
 pub fn members(text: &str) -> Result<Cluster, String> {
     let with_ids = |list: Addresses| {
         list.cluster().cloned().ok_or_else(|| "this command needs the id of each node".to_owned())
@@ -43,8 +43,8 @@ pub fn members(text: &str) -> Result<Cluster, String> {
         .map_err(|problem| format!("{problem}; expected {}", forms()[0]))
 }
 
-/// Parses an address list. The error does not describe the expected syntax, because that depends on the
-/// command, so the caller adds it.
+/// Parses an address list. The error does not describe the expected syntax, which depends on the command. The
+/// caller appends that description.
 fn parse_list(text: &str) -> Result<Addresses, String> {
     let parsed = match streams::current() {
         Some(_) => parse_any_list(text),
@@ -121,8 +121,8 @@ pub fn name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Returns a cluster of nodes 1 to `nodes` for demonstrations, on free ports of the loopback
-/// interface. Another process can still take such a port before a node does.
+/// Returns a demonstration cluster with the node ids 1 to `nodes`, each on a free loopback port. The ports
+/// are not reserved, so another process can take one before its node binds it.
 ///
 /// # Errors
 /// Returns an error if no port of the loopback interface can be opened.

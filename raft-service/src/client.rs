@@ -65,8 +65,8 @@ impl ClientArgs {
         Ok(self.connect_options()?.connect_hosts())
     }
 
-    /// Like [`ClientArgs::connect`], for a service whose requests are all small. The client waits at
-    /// most `call_timeout_max` for one node.
+    /// Like [`ClientArgs::connect`], but the client waits at most `call_timeout_max` for one node. This suits
+    /// a service whose requests are all small, and so need little time to transfer.
     #[doc(hidden)]
     pub fn connect_capped<M: StateMachine>(
         &self,
@@ -116,8 +116,8 @@ impl Trust {
 
 /// Returns the folder of the option `--tls`, or else the folder in `RAFT_TLS`.
 ///
-/// [`crate::parse`] already copies the variable into the option. This function also reads the variable,
-/// because a program with another parser would otherwise ignore it, and silently run without TLS.
+/// The variable is read here for programs that use their own parser, which would otherwise ignore it and
+/// silently run without TLS. [`crate::parse`] copies the variable into the option by itself.
 pub(crate) fn tls_folder(option: Option<&Path>) -> Option<PathBuf> {
     let variable = || std::env::var_os(VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     option.map(Path::to_owned).or_else(variable)
@@ -158,7 +158,8 @@ fn is_client(principal: &Principal) -> bool {
     *principal == Principal::new(principal.name.clone(), principal.access)
 }
 
-/// Makes a client use the caller's tokio runtime and the transport set by `use_streams`, where these exist.
+/// Makes a client use the caller's tokio runtime, if there is one. If `use_streams` has set a transport, the
+/// client uses that transport too.
 pub(crate) fn on_current_runtime(mut options: ConnectOptions) -> ConnectOptions {
     if let Ok(handle) = tokio::runtime::Handle::try_current() {
         options = options.tokio(handle);
@@ -168,9 +169,9 @@ pub(crate) fn on_current_runtime(mut options: ConnectOptions) -> ConnectOptions 
 
 /// Sets the time limit of a command to `timeout`, and derives the time limit of each call to a node.
 ///
-/// A call gets at least a tenth of `timeout`, so a user on a slow network can raise both limits with one
-/// option. A fixed limit could be too short there: a write through a new connection takes four round trips,
-/// and a large command must arrive within one call.
+/// A call gets at least a tenth of `timeout`, so a user on a slow network can raise both limits with
+/// `--timeout`. A fixed limit per call could be too short on such a network, because a write through a new
+/// connection takes four round trips, and a large request must be transferred within one call.
 pub(crate) fn for_command(options: ConnectOptions, timeout: Duration) -> ConnectOptions {
     options.deadline(timeout).call_timeout(call_timeout(timeout))
 }
@@ -184,8 +185,8 @@ pub(crate) fn for_each_node(options: ConnectOptions, timeout: Duration) -> Conne
     options.deadline(timeout).call_timeout(timeout)
 }
 
-/// Returns the bytes of an argument, or those of stdin if the argument is missing. `name` is the
-/// name of the argument.
+/// Returns the bytes of an argument, or reads stdin if the argument is missing. `name` describes the argument
+/// in the prompt and in error messages.
 ///
 /// An empty stdin is an error, because a script with an unset variable would otherwise send an
 /// empty value.

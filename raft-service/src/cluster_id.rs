@@ -1,4 +1,4 @@
-//! The option `--cluster-id` for the whole process: see [`crate::tls`].
+//! Stores the value of `--cluster-id` in a process-wide variable, as [`crate::tls`] does for `--tls`.
 
 use std::sync::{PoisonError, RwLock};
 

@@ -1,4 +1,4 @@
-//! Parses a command line, and completes it from the environment and from a file.
+//! Parses a command line, and takes missing options from environment variables and a configuration file.
 //!
 //! The values from these sources are inserted into the command line, which is then parsed again. So
 //! the same rules apply to a value, wherever it comes from.
@@ -100,7 +100,8 @@ pub fn file_path() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// The names of the chosen subcommands, and the values that their options get from other sources.
+/// The names of the chosen subcommands, and the option values from the environment and the configuration
+/// file.
 type Settings = (Vec<String>, Vec<Setting>);
 
 fn settings(

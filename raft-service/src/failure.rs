@@ -31,8 +31,8 @@ impl Failure {
         Failure { kind: Kind::Refused, message: one_line(&message.to_string()) }
     }
 
-    /// Creates the error of a command with wrong arguments, or of a command for which a file, a
-    /// port or a majority of the nodes is not available. The exit code is 2.
+    /// Creates the error for wrong arguments, or for an unavailable resource, such as a file, a port or a
+    /// majority of the nodes. The exit code is 2.
     #[must_use]
     pub fn environment(message: impl fmt::Display) -> Failure {
         Failure { kind: Kind::Environment, message: one_line(&message.to_string()) }
@@ -76,7 +76,7 @@ impl Failure {
     }
 }
 
-/// The advice about the command line that follows a message with the given symptom.
+/// Command-line advice for each symptom. The advice is appended to an error message that shows the symptom.
 const HINTS: [(Symptom, &str); 5] = [
     (Symptom::RequiresTls, "; set --tls or RAFT_TLS to the folder of a certificate"),
     (Symptom::OtherProtocol, "; is this the HTTP port? Use the port of Raft"),
@@ -85,7 +85,8 @@ const HINTS: [(Symptom, &str); 5] = [
     (Symptom::DataOfSingleNode, "; see `raftctl group restore --help`"),
 ];
 
-/// Adds advice about the command line to a message of the library, which does not know this program's options.
+/// Adds command-line advice to an error message from `raft-rsm`. That library cannot give the advice itself,
+/// because it does not know this program's options.
 pub(crate) fn with_hint(message: &str) -> String {
     let shortened = Advice::ConnectToGroups.replace_in(message, "");
     let mut text = Advice::GroupsMax.replace_in(&shortened, "--groups-max");
@@ -97,7 +98,7 @@ pub(crate) fn with_hint(message: &str) -> String {
     text
 }
 
-/// A request that the cluster has refused becomes [`Failure::refused`], and any other error
+/// If the cluster has refused the request, the error becomes [`Failure::refused`]. Any other error becomes
 /// [`Failure::environment`].
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {

@@ -49,8 +49,8 @@ pub fn json(input: &[u8]) {
     }
 }
 
-/// Passes the lines of the input to the server's checks as header values. Each refusal must have a status
-/// of the class 400.
+/// Uses each line of the input as a header value, and runs the server's header checks. Each refusal must have
+/// a 4xx status.
 pub fn headers(input: &[u8]) {
     const NAMES: [&str; 5] = ["host", "origin", "if-match", "if-none-match", "idempotency-key"];
     let mut request = Request::new(Body::empty());

@@ -1,5 +1,5 @@
-//! Parses the JSON of a request and writes that of a result, for HTTP and for the command line. A value arrives
-//! as it was sent, or is refused.
+//! Parses requests from JSON and writes results as JSON, for HTTP and for the command line. A value that
+//! would be altered by the conversion is refused instead.
 
 mod false_nulls;
 mod repeated_keys;
@@ -11,9 +11,9 @@ use raft_rsm::{Budget, Exceeded, Quoted};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The memory limit for a decoded value is a fixed amount plus the length of the value's encoding. JSON is
-/// longer than postcard for the same value, and so would get a higher limit. Therefore at most this many
-/// bytes of a JSON text are added to the limit.
+/// This cap keeps a JSON request from getting a much higher memory limit than the same request in postcard.
+/// The memory limit for a decoded value is a fixed amount plus the length of the value's encoding, and JSON
+/// is longer than postcard. So at most this many bytes of a JSON text are added to the limit.
 const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);

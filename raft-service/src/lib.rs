@@ -108,10 +108,10 @@
 //! timeout = "500ms"
 //! ```
 //!
-//! An unknown key is an error. Only a program without nodes, such as `raftctl`, skips unknown keys and
-//! tables in a file with options of a node, because they may belong to the service. An empty variable
-//! counts as unset. Relative paths begin at the working directory. A repeatable option takes an array,
-//! and in a variable of `node` a list with commas.
+//! An unknown key is an error, with one exception. When a program that runs no node, such as `raftctl`, reads
+//! a file that has node options, it skips unknown keys and tables, because they may belong to the service. An
+//! empty variable counts as unset. Relative paths begin at the working directory. In the file, a repeatable
+//! option takes an array. In a variable, a repeatable option of `node` takes a comma-separated list.
 //!
 //! # A program of your own
 //!

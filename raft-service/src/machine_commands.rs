@@ -134,7 +134,7 @@ fn read<T: DeserializeOwned>(argument: Option<OsString>, name: &str) -> Result<T
     Ok(value)
 }
 
-/// Turns a single word into a JSON string, which is the form of a variant without fields.
+/// Turns a single word into a JSON string, which is how serde represents an enum variant without fields.
 fn with_quotes(json: &[u8]) -> Vec<u8> {
     let word = json.trim_ascii();
     let is_word = word.first().is_some_and(u8::is_ascii_alphabetic)

@@ -32,7 +32,7 @@ use crate::stdio::finish;
 
 type Change = Box<dyn FnOnce(&mut Options) + Send>;
 
-/// The parts of a node: a state machine, its HTTP routes, and the work of the leader.
+/// The parts of a node: a state machine, its HTTP routes, and the tasks that run while the node leads.
 ///
 /// [`crate::Service`] makes a program of it. In a program of your own, call [`Node::run`]. If the
 /// state machine or the routes need the address of the node, use [`NodeProcess`] instead.
@@ -62,8 +62,8 @@ impl<M: StateMachine> Node<M> {
         self
     }
 
-    /// Calls `work` each time the node becomes the leader, and drops its future when this leadership
-    /// ends: see [`Raft::while_leading`]. A node can have several kinds of work.
+    /// Calls `work` each time the node becomes the leader, and drops its future when this leadership ends:
+    /// see [`Raft::while_leading`]. Call this method several times to register several tasks.
     ///
     /// If the work panics, the node stops with an error, so that another node does the work.
     pub fn while_leading<F: Future<Output = ()> + Send + 'static>(

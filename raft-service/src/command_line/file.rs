@@ -13,7 +13,7 @@ use crate::NodeArgs;
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The keys of a file, by the path of their table and the name of their option.
+/// The keys of a configuration file, indexed by table path and option name.
 #[derive(Debug, Default)]
 pub(super) struct File {
     keys: BTreeMap<(Vec<String>, String), Key>,
@@ -23,7 +23,7 @@ pub(super) struct File {
 
 #[derive(Debug)]
 pub(super) struct Key {
-    /// The file and the line.
+    /// The file name and line number of the key, for messages.
     pub(super) origin: String,
     /// The value, or the items of an array.
     pub(super) values: Vec<OsString>,
@@ -49,9 +49,9 @@ impl File {
             format!("{place}: {}; expected TOML, such as timeout = \"5s\"", error.message())
         })?;
         let mut file = File::default();
-        // A program without nodes, such as `raftctl`, may read the file of a node. That file may have keys
-        // that only the node's own program knows. So skip unknown keys here, and leave their check to that
-        // program.
+        // A program that runs no node, such as `raftctl`, may be given a node's configuration file. That file
+        // may have keys that only the node's own program knows. So skip unknown keys here, and let the node's
+        // program check them.
         let skips_unknown = lacks_nodes(program) && is_of_node(table.get_ref(), program);
         file.add(table.get_ref(), program, &[], skips_unknown, &place)?;
         Ok(file)
@@ -135,13 +135,14 @@ impl File {
     }
 }
 
-/// Returns whether a program has no subcommand that runs a node, like `raftctl`. Such a program still
-/// accepts the configuration file of a node.
+/// Returns whether none of the program's subcommands runs a node, as is the case for `raftctl`. Such a
+/// program still accepts a node's configuration file.
 fn lacks_nodes(program: &Command) -> bool {
     program.has_subcommands() && !program.get_subcommands().any(is_node)
 }
 
-/// Returns whether a file has an option that only a node takes, or the table of a node.
+/// Returns whether this is a node's configuration file. Such a file either sets an option that only a node
+/// takes, or has a table for a node, such as `[node]`.
 fn is_of_node(file: &DeTable<'_>, program: &Command) -> bool {
     let mut of_node = shared_keys(&NodeArgs::augment_args(Command::new("node")), &[]);
     // Leave out the options that other commands have too, because they do not show that the file belongs to

@@ -1,4 +1,4 @@
-//! Decides which variable and which key of the file set an option.
+//! Decides which environment variable and which key in the configuration file set an option.
 //!
 //! A node and the commands on its machine share one environment and one file. So a variable with a general
 //! name must not apply to every command. For example, `RAFT_ID` is the id of the local node, and must not
@@ -23,7 +23,7 @@ const CONFIG_VARIABLE: &str = "RAFT_CONFIG";
 /// The options that have the same meaning in all commands.
 pub(super) const COMMON: [&str; 4] = ["cluster", "cluster-id", "tls", "timeout"];
 
-/// The options of other commands that have the same meaning as in `node`.
+/// Pairs of a command and an option, where the option means the same as it does in the command `node`.
 const AS_IN_NODE: [(&str, &str); 6] = [
     ("leave", "id"),
     ("leave", "advertise"),
@@ -80,7 +80,7 @@ pub(super) fn is_node(command: &Command) -> bool {
     command.get_arguments().any(|arg| arg.get_long() == Some("verify-start"))
 }
 
-/// Returns the options of a command that a variable or a key can set, with their names.
+/// Returns the name, definition and scope of each option of `command` that a variable or a key can set.
 pub(super) fn options<'c>(command: &'c Command, path: &[String]) -> Vec<(&'c str, &'c Arg, Scope)> {
     let is_general = path.is_empty() || is_node(command);
     let option = |arg: &'c Arg| {
@@ -104,7 +104,8 @@ fn variable(name: &str, scope: Scope, path: &[String]) -> String {
     format!("{PREFIX}{}", name.to_uppercase().replace('-', "_"))
 }
 
-/// Adds the variables to the help of a command and its subcommands, and adds `--config`.
+/// Adds each option's environment variable to its help text, in all subcommands too. Also adds the option
+/// `--config`.
 pub(super) fn describe(program: Command) -> Command {
     describe_command(program, &[], false)
 }
@@ -188,9 +189,9 @@ pub(super) fn settings(
 fn overridden_by(command: &Command, option: &str) -> &'static [&'static str] {
     match (command.get_name(), option) {
         (_, "auto") => &["init", "join", "rejoin"],
-        // With `--cluster`, `certs` creates a certificate for each listed node. If `--cluster` came from the
-        // environment or the file, a run such as `certs --renew` would therefore also issue new certificates
-        // to nodes whose folders were revoked and deleted.
+        // Keep a run such as `certs --renew` from issuing new certificates to nodes whose folders were
+        // revoked and deleted. That would happen if `--cluster` were taken from the environment or the file,
+        // because with `--cluster`, `certs` creates a certificate for each listed node.
         ("certs", "cluster") => &["renew", "revoke", "client"],
         _ => &[],
     }
@@ -207,7 +208,8 @@ fn split(value: OsString, arg: &Arg, scope: Scope) -> Vec<OsString> {
     }
 }
 
-/// Checks the values of an option, and returns one item for each of its occurrences.
+/// Checks the values of an option. Returns one item for each time the option must be inserted into the
+/// command line. The item is `None` for a flag that takes no value.
 fn check(name: &str, arg: &Arg, values: Vec<OsString>) -> Result<Vec<Option<OsString>>, String> {
     let values = match name {
         _ if values.len() == 1 || matches!(arg.get_action(), ArgAction::Append) => values,

@@ -124,9 +124,9 @@ impl Common {
         }
     }
 
-    /// Like [`Common::survey`], but also fails unless all hosts belong to one cluster and the hosts in
-    /// `needed` answer. Without this check, a command for many groups would run into its time limit once
-    /// for each group.
+    /// Like [`Common::survey`], but also fails if the hosts belong to different clusters, or if a host in
+    /// `needed` does not answer. Without this early check, a command for many groups would time out
+    /// separately for each group.
     async fn connect(&self, needed: &[NodeId]) -> Result<(HostClient, Survey), Failure> {
         let (client, survey) = self.survey().await?;
         let problem = |host| match survey.0.get(host) {

@@ -1,4 +1,5 @@
-//! The command `host`. It has the options and the process of a node, but runs a host of many groups.
+//! The command `host`, which runs a host of many groups. It reuses the options and the process setup of the
+//! command `node`.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
@@ -17,8 +18,9 @@ use crate::node::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
 use crate::node::systemd::notify;
 use crate::stdio::say;
 
-/// The options of a node that a host refuses, each with the reason. They are hidden in the command `host`,
-/// so only the command line can set them, and not a variable or a file.
+/// The node options that a host refuses, each with the reason. The command `host` marks them as hidden, and
+/// hidden options are never taken from the environment or the configuration file. So a host refuses them only
+/// if they are on its command line.
 const ONLY_FOR_NODES: [(&[&str], &str); 4] = [
     (&["auto", "init", "join", "rejoin"], "each start has the same command"),
     (&["advertise"], "the others reach a host at its address in --cluster"),

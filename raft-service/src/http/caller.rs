@@ -20,8 +20,8 @@ use super::memory_budget::Reservation;
 
 /// The client of a request, and its access to the replica. A handler takes it as an argument.
 ///
-/// After a command of the request has taken effect or may take effect, all further errors of these
-/// methods have `may_take_effect`.
+/// Once the request has proposed a command that has taken effect or still may, every later error from these
+/// methods has `may_take_effect` set.
 pub struct Caller<M: StateMachine> {
     raft: Raft<M>,
     context: Arc<Context>,
@@ -66,8 +66,9 @@ impl<M: StateMachine> Caller<M> {
     pub async fn propose(&self, command: M::Command) -> Result<M::Response, HttpError> {
         let key = self.context.idempotency_key()?;
         let forwarding = self.raft.forwarding().for_client(self.principal().cloned());
-        // Check the client's rights before proposing. `ProposeError` reports a missing right like any other
-        // command that is not admitted, but HTTP has a separate error for a missing right.
+        // Check the client's rights first, so that a missing right gets the HTTP status 403. After proposing,
+        // it would be too late: `ProposeError` reports a missing right like any other command that is not
+        // admitted.
         forwarding.authorize(&command).map_err(|message| self.context.forbidden(&message))?;
         if !forwarding.knows_leader() {
             self.context.wait_for_leader().await?;
@@ -153,8 +154,9 @@ impl<M: StateMachine> Caller<M> {
         self.context.responses().take(bytes).map_err(|error| self.context.with_effect(error))
     }
 
-    /// Like [`Caller::reserve`], but waits up to `wait` for other responses to release the memory. Drop
-    /// the data of the response before you wait, and fetch it again afterwards.
+    /// Like [`Caller::reserve`], but waits up to `wait` for other responses to release the memory. Drop the
+    /// response's data before you call this method, because that memory is not counted while you wait. Fetch
+    /// the data again afterwards.
     ///
     /// # Errors
     /// `503` with the code `busy`, if the time is over.
@@ -168,8 +170,9 @@ impl<M: StateMachine> Caller<M> {
         reserved.map_err(|error| self.context.with_effect(error))
     }
 
-    /// Counts the response as an open stream. Keep the permit in the stream. A connection with a stream is
-    /// never idle, so without this limit, streams could take all connections of the server.
+    /// Counts the response against the server's limit on open streams, until the returned permit is dropped.
+    /// Store the permit in the stream. The limit keeps streams from taking all connections: the server makes
+    /// room only by closing idle connections, and a connection with a stream is never idle.
     ///
     /// # Errors
     /// `503` with the code `busy`, if [too many](super::limits::STREAMS_MAX) streams are open.

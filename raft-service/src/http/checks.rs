@@ -37,8 +37,8 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// Checks a request's head, origin and role. Returns the client's principal, or `None` if the request
-    /// needs no authentication.
+    /// Checks a request's head (request line and headers), its web origin and the client's role. Returns the
+    /// client's principal, or `None` if the request needs no authentication.
     pub(crate) fn admit(
         &self,
         peer: &Peer,
@@ -71,8 +71,8 @@ impl RouteName {
     }
 }
 
-/// Checks the head, the origin and the role of a request, and calls `handle` if they are right.
-/// Counts the request, and forbids caching of the response.
+/// Checks a request with [`Port::admit`], and calls `handle` if it passes. Also counts the request in the
+/// metrics, and forbids caching of the response.
 ///
 /// This function is not an `async fn`, because the future of an `async fn` would have to store the request,
 /// and so be larger.
@@ -123,7 +123,7 @@ pub(crate) fn finish(
     response
 }
 
-/// Returns the requirement of a route for its clients.
+/// Returns the access rule that a client must satisfy to use this route and method.
 fn rule(node: &Node, route: &str, method: &Method) -> Rule {
     match route {
         machine::QUERIES if method == Method::POST => Rule::Role(Access::Read),

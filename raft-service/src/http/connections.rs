@@ -30,8 +30,8 @@ use super::listener::Listener;
 /// retry would fail again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The pause before each accept while open files are scarce. In this time, the tasks of closed
-/// connections release their descriptors.
+/// The pause before each accept while the process is short of file descriptors. It gives the tasks of closed
+/// connections time to release their descriptors.
 const SCARCE_PAUSE: Duration = Duration::from_millis(1);
 
 /// A refused connection stays open until its client has read the error response. This is the
@@ -41,9 +41,9 @@ const REFUSED_OPEN_MAX: usize = 256;
 /// The maximum number of refused connections that stay open while the budget of open files is used up.
 const REFUSED_OPEN_BEYOND_BUDGET: usize = 8;
 
-/// The limits of the HTTP parser are higher than those of this server, so that the server can
-/// refuse a large head (request line and headers) with its usual JSON error. A head above the
-/// parser's limits gets the parser's own response, which has no body.
+/// The limits of hyper's parser are set higher than the server's own limits on a request head (request line
+/// and headers). This lets the server refuse an oversized head with its usual JSON error. A head that exceeds
+/// even the parser's limits gets hyper's own error response, which has no body.
 const PARSER_BYTES_MAX: usize = 2 * HEAD_BYTES_MAX;
 const PARSER_HEADERS_MAX: usize = 2 * HEADERS_MAX;
 
@@ -165,8 +165,8 @@ impl Connections {
                 return None;
             }
             let others = open.values().map(|(other, _)| other);
-            // If most connections have never sent a request, close only one of those. So a flood of
-            // unused connections cannot displace the connections of real clients.
+            // Keep a flood of unused connections from displacing the connections of real clients: if most
+            // connections have never sent a request, pick the connection to close from those unused ones.
             let is_flood =
                 others.clone().filter(|other| other.is_unused()).count() * 2 > open.len();
             let quiet = others.filter(|other| other.is_quiet() && (other.is_unused() || !is_flood));

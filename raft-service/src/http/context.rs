@@ -1,7 +1,7 @@
 //! The server's knowledge of one request. It does not depend on the type of the state machine.
 //!
-//! The futures for rare cases are large, so they are boxed. Otherwise they would enlarge the future of
-//! every request.
+//! The futures that build an error or wait for a leader are large and rarely needed, so they are boxed.
+//! Otherwise they would enlarge the future of every request.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -33,12 +33,13 @@ pub struct Context {
     pub(super) node: Arc<Node>,
     peer: Arc<Peer>,
     pub(super) principal: Option<Principal>,
-    /// An invalid key is an error only for a request that proposes a command.
+    /// The parsed `Idempotency-Key` header. A parse error is stored here, and reported only if the request
+    /// proposes a command.
     idempotency_key: Result<Option<Vec<u8>>, HttpError>,
     /// Whether a command of this request has taken effect or may take effect. All later errors of the
     /// request must say so.
     may_take_effect: AtomicBool,
-    /// The share of the memory budget that the decoded body holds, if it is large.
+    /// The memory reserved for the decoded body. It is set only if that value exceeds `UNCOUNTED_BYTES_MAX`.
     decoded: OnceLock<Reservation>,
 }
 
@@ -111,7 +112,7 @@ impl Context {
         self.with_effect(Box::pin(HttpError::of_write(error, &self.node)).await)
     }
 
-    /// Waits until the node knows a leader or has stopped, for at most [`LEADER_WAIT_MAX`].
+    /// Waits up to [`LEADER_WAIT_MAX`] for the node to learn of a leader. Returns early if the node stops.
     pub(super) async fn wait_for_leader(&self) -> Result<(), HttpError> {
         let has_none = |status: &Status| status.running && status.leader.is_none();
         let mut changes = self.node.replica.status_changes();

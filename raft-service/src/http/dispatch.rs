@@ -59,8 +59,8 @@ impl Dispatcher {
     }
 
     pub(super) fn with_shortcuts(self, node: Arc<Node>, shortcuts: Vec<Shortcut>) -> Dispatcher {
-        // A shortcut bypasses the router, and only the router adds CORS headers. So use shortcuts only if
-        // no other origin is allowed.
+        // A shortcut bypasses the router, and only the router adds CORS headers. So use shortcuts only if the
+        // server allows no cross-origin requests.
         let is_possible = node.port.origins.allowed.is_empty();
         Dispatcher { shortcuts: is_possible.then_some((node, shortcuts)), ..self }
     }

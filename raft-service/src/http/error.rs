@@ -130,9 +130,8 @@ impl HttpError {
         HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
     }
 
-    /// Returns the error for a request that has made the code of the service panic. The status is below
-    /// 500, because proxies and clients repeat a request at the next node after a 5xx status, and that node
-    /// would panic too.
+    /// Returns the error for a request that has made the service's code panic. The status is 422 rather than
+    /// 5xx, because after a 5xx status, proxies and clients retry at the next node, which would panic too.
     pub(super) fn failed(message: impl ToString) -> HttpError {
         HttpError::new(StatusCode::UNPROCESSABLE_ENTITY, "failed", message)
     }

@@ -13,8 +13,8 @@ use super::error::HttpError;
 
 pub const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// The interval at which the node sends a comment line while there are no events. Clients ignore
-/// its content. The comment shows that the node is running and can reach the other nodes.
+/// The interval at which the node sends a keep-alive (an SSE comment line) while there are no events. Clients
+/// ignore its content. Its arrival shows that the node is running and can reach the other nodes.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long an `EventSource` waits before it reconnects after a temporary error.
@@ -23,7 +23,8 @@ pub(super) const RETRY: Duration = Duration::from_secs(1);
 /// Without this header, nginx holds the events back until its buffer is full.
 const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
-/// Returns whether the request may come from an `EventSource`, which accepts only one media type.
+/// Returns whether the request looks like one from a browser's `EventSource`, whose `Accept` header is
+/// exactly `text/event-stream`.
 pub fn is_event_source(headers: &HeaderMap) -> bool {
     headers.get(ACCEPT).is_some_and(|accept| accept == "text/event-stream")
 }

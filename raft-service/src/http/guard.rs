@@ -20,12 +20,14 @@ use super::error::HttpError;
 use super::slow_client::WriteTimeout;
 use super::tokens::{Tokens, hash};
 
-/// The requirement that a route has for its clients, if the node has TLS.
+/// What a client needs in order to use a route, if the node has TLS.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// A probe needs no role, and also works without TLS and under any host name.
+    /// A health probe, such as `/healthz`. It needs no role, works without TLS, and accepts any `Host`
+    /// header.
     Probe,
-    /// The live page needs no role, because it contains no data. It asks its user for a token.
+    /// The HTML of the live page (the dashboard). It needs no role, because it contains no data. The page
+    /// asks its user for a token.
     Page,
     /// The client needs this role.
     Role(Access),

@@ -33,8 +33,8 @@ pub(super) fn check(request: &Request) -> Result<(), HttpError> {
     if !is_sound {
         return Err(HttpError::bad("bad-header", "a request needs the header Host: HOST:PORT"));
     }
-    // RFC 9110, section 14.5: a server that ignored this header would replace the whole value with
-    // a part of it.
+    // Refuse a partial `PUT` (RFC 9110, section 14.5). A server that ignored `Content-Range` would replace
+    // the whole value with the part that was sent.
     if request.method() == Method::PUT && headers.contains_key(CONTENT_RANGE) {
         let message = "a PUT replaces the whole value, so it cannot have Content-Range";
         return Err(HttpError::bad("bad-header", message));

@@ -8,10 +8,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-/// The maximum size of one slice of a body. hyper asks for the next slice only when the socket has
-/// taken most of the earlier ones, so slices show how much of the body has been sent. If hyper got
-/// the whole body at once, [`holding`] would release its resource while the body is still in
-/// memory.
+/// The maximum size of one slice of a body. A body is cut into slices so that [`holding`] keeps its resource
+/// until the body is almost sent. This works because hyper asks for the next slice only when the socket has
+/// accepted most of the earlier ones. If hyper got the whole body at once, the resource would be released
+/// while the body is still in memory.
 const SLICE_BYTES_MAX: usize = 32 * 1024;
 
 /// Attaches `what` to the response. The response drops `what` when hyper has taken the last slice
@@ -58,8 +58,8 @@ impl<T: Unpin> HttpBody for Held<T> {
             }
         }
         let len = self.rest.len().min(SLICE_BYTES_MAX);
-        // The slice is copied, because a slice that waits to be sent must not keep the whole body
-        // in memory.
+        // Copy the slice. Otherwise it would share the body's buffer, and so keep the whole body in memory
+        // while it waits to be sent.
         let slice = Bytes::copy_from_slice(&self.rest.split_to(len));
         Poll::Ready(Some(Ok(Frame::data(slice))))
     }

@@ -28,15 +28,15 @@ const WARN_AGAIN: Duration = Duration::from_secs(1);
 /// The limit on connections bounds the memory of such responses.
 pub(super) const SMALL_BYTES: usize = 16 * 1024;
 
-/// The maximum number of characters that an error keeps from each end of the parser's message. The
-/// message can quote a whole string of the request.
+/// The parser's error message can quote a whole string from the request, so a long message is shortened. This
+/// many characters are kept at each end.
 const MESSAGE_END_CHARS: usize = 400;
 
 /// A JSON body of a request or of a response.
 ///
-/// Unlike the type of axum, it takes any `Content-Type` from clients that are not browsers, skips a
-/// byte order mark, reads an empty body as `null`, keeps to the server's limits on memory, and fails
-/// with an [`HttpError`].
+/// Unlike axum's `Json`, this type keeps to the server's memory limits, and fails with an [`HttpError`]. It
+/// also skips a byte order mark, and reads an empty body as `null`. A client that is not a browser may send
+/// any `Content-Type`.
 #[derive(Clone, Copy, Debug)]
 pub struct Json<T>(pub T);
 
@@ -159,9 +159,9 @@ fn unfinished(json: serde_json::Result<Vec<u8>>) -> Response {
     response
 }
 
-/// Completes the response of a [`Json`] with the steps that need the request's `context`. A large body gets
-/// its share of the memory budget, and an error reports whether a command of the request may have taken
-/// effect.
+/// Completes the response of a [`Json`] with the steps that need the request's `context`. If the body is
+/// large, reserves memory for it. If the response is an error, records in it whether a command of the request
+/// may have taken effect.
 pub(super) fn finish(mut response: Response, context: &Context) -> Response {
     let error = match response.extensions_mut().remove() {
         None => return response,

@@ -23,9 +23,9 @@ pub const BODY_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// time at this rate plus [`BODY_PAUSE_MAX`].
 pub const BODY_BYTES_PER_SECOND_MIN: u32 = 32 * 1024;
 
-/// The node closes a connection if the client reads nothing of a response for this long, and on
-/// Linux also if the client acknowledges no data for this long. The time limit for a whole response
-/// is this time plus its transfer time at [`BODY_BYTES_PER_SECOND_MIN`].
+/// The node closes a connection if the client reads no part of a response for this long. On Linux, it also
+/// closes a connection whose client acknowledges no data for this long. The time limit for a whole response
+/// is this time plus the response's transfer time at [`BODY_BYTES_PER_SECOND_MIN`].
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum memory for all request bodies together, in bytes.

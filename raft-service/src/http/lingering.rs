@@ -23,8 +23,8 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The longest time for which the node waits for the client to close the connection.
 const LINGER_MAX: Duration = Duration::from_secs(10);
 
-/// Closes the node's direction of a connection, and discards what arrives until the client closes its
-/// direction or a limit is reached.
+/// Shuts down the write half of a connection. Then discards incoming data until the client closes the
+/// connection, or until `BYTES_MAX` or `LINGER_MAX` is reached.
 pub(super) async fn linger<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     let discard = async {
         let _ = stream.shutdown().await;
@@ -45,8 +45,7 @@ pub(super) async fn linger<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
 pub(super) struct Arrival(Option<Arc<AtomicBool>>);
 
 impl Arrival {
-    /// Wraps the body of a request. Returns the request, and the flag that the end of its body
-    /// sets.
+    /// Wraps the request's body. Returns the new request, and a flag that is set when the body ends.
     pub(super) fn of(request: Request<Incoming>) -> (Request<Observed>, Arrival) {
         let is_complete = (!request.body().is_end_stream()).then(Arc::default);
         let arrival = Arrival(is_complete.clone());
@@ -58,7 +57,7 @@ impl Arrival {
     }
 }
 
-/// The body of a request, which sets its [`Arrival`] flag when it ends.
+/// A request body that sets its [`Arrival`] flag when it ends.
 pub(super) struct Observed {
     body: Incoming,
     is_complete: Option<Arc<AtomicBool>>,

@@ -1,5 +1,5 @@
-//! Commands and queries of any state machine, as JSON. These handlers are compiled again for each
-//! state machine, so they stay short.
+//! The JSON handlers for the commands and queries of any state machine. They are kept short, because they are
+//! generic and so are compiled again for each state machine.
 
 use axum::Router;
 use axum::extract::Request;

@@ -1,4 +1,4 @@
-//! `/metrics`: adds the metrics of the user and of HTTP to those of the replica.
+//! `/metrics`: serves the replica's metrics, followed by the user's metrics and the HTTP server's metrics.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,8 +16,8 @@ use super::checks::Port;
 use super::routes::Extras;
 use super::server::Node;
 
-/// How long to wait for the metrics of the user. After this time, the response contains
-/// only the other metrics, because operators need them most while a node is overloaded.
+/// How long to wait for the user's metrics before the response is sent without them. The limit ensures that
+/// operators still get the built-in metrics from an overloaded node, when they need them most.
 const ADD_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The number of panics of the user's code in all HTTP servers of this process. The counter is global,

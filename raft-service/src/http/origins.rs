@@ -100,9 +100,9 @@ impl Origins {
             );
             return Err(HttpError::new(StatusCode::FORBIDDEN, "unknown-origin", message));
         }
-        // Require JSON for a POST from a page. A browser sends a POST of a form to any origin without
-        // asking. But before a POST of JSON, as before a PUT or a DELETE, the browser asks the node for
-        // permission with a CORS preflight request.
+        // Require JSON for a POST from a web page, so that the browser has to ask the node for permission
+        // first, with a CORS preflight request. A browser does this for a JSON POST, a PUT and a DELETE. It
+        // does not do it for a form POST, which any page can therefore send to any origin.
         let is_json = || {
             let media_type = text(CONTENT_TYPE).and_then(|value| value.split(';').next());
             media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
@@ -166,10 +166,10 @@ fn is_from_page(headers: &HeaderMap) -> bool {
 
 /// Returns whether a browser may have sent the request.
 ///
-/// Over plain HTTP, a page can hide every sign of a browser except the header `Accept-Language`.
-/// But Node.js sends that header too. Node.js is recognized by `Sec-Fetch-Mode` without
-/// `Sec-Fetch-Site`. A browser never sends this combination, and a page cannot set these two
-/// headers.
+/// Over plain HTTP, a page can hide every sign of a browser except the header `Accept-Language`, so that
+/// header counts as a sign too. Node.js also sends it, but must not count as a browser. Node.js is recognized
+/// because it sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`. A browser never sends this combination, and a
+/// page cannot fake it, because a page cannot set either header.
 pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     is_from_page(headers)

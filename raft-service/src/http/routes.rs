@@ -32,7 +32,7 @@ pub struct Routes<M: StateMachine> {
     extras: Extras,
 }
 
-/// [`Routes`] for one replica, without the type of its state machine.
+/// [`Routes`] that are bound to one replica, with the state machine's type erased.
 pub(super) struct Bound {
     pub(super) router: Router,
     pub(super) shortcuts: Vec<Shortcut>,
@@ -67,8 +67,8 @@ impl<M: StateMachine> Routes<M> {
         Routes { router: self.router.merge(router), ..self }
     }
 
-    /// Adds metrics to `/metrics`. `add` gets the metrics so far, and returns them with its own. If
-    /// it takes more than 200 ms, the response lacks its metrics.
+    /// Adds metrics to `/metrics`. `add` gets the metrics collected so far, appends its own, and returns the
+    /// result. If `add` takes more than 200 ms, the response is sent without the added metrics.
     pub fn metrics<F>(
         mut self,
         add: impl Fn(Raft<M>, Exporter) -> F + Send + Sync + 'static,
@@ -107,9 +107,9 @@ impl<M: StateMachine> Routes<M> {
         self
     }
 
-    /// Lets the error `not-leader` name the HTTP address of the leader, which Raft does not know. `find` gets
-    /// the id of the leader, the status of this node, and the id of the cluster. The error response is sent
-    /// only after `find` has finished.
+    /// Adds the leader's HTTP address to the error `not-leader`. Raft does not know that address, so `find`
+    /// must look it up. `find` gets the leader's id, this node's status, and the cluster id. The error
+    /// response is sent only after `find` has finished.
     pub fn leader_address<F>(
         mut self,
         find: impl Fn(NodeId, Status, Option<ClusterId>) -> F + Send + Sync + 'static,
@@ -137,10 +137,10 @@ impl<M: StateMachine> Routes<M> {
     /// Lets the requests with this method and route bypass the router, which allocates and copies a lot for
     /// each request. Use this for your most frequent requests. They pass the same checks as all others.
     ///
-    /// Add the same handler with [`Routes::merge`] too, because the server does not always take the
-    /// shortcut. `route` is a fixed path, or a prefix and a wildcard, such as `/items/{*name}`. The wildcard
-    /// must match no other route. The request lacks the extensions that extractors such as `Path` and
-    /// [`Json`](super::Json) need, and layers of your router do not see it.
+    /// Add the same handler with [`Routes::merge`] too, because the server does not always take the shortcut.
+    /// `route` is a fixed path, or a prefix and a wildcard, such as `/items/{*name}`. The wildcard must match
+    /// no other route. A request that takes the shortcut bypasses your router's layers. It also lacks the
+    /// extensions that extractors such as `Path` and [`Json`](super::Json) need.
     ///
     /// # Panics
     /// The server panics at its start if `route` has a parameter other than the wildcard.
@@ -188,13 +188,14 @@ impl<M: StateMachine> fmt::Debug for Routes<M> {
 pub struct Extras {
     /// The first word in the names of the server's metrics.
     pub metric_prefix: &'static str,
-    /// The word for streams of events, in a metric and in an error.
+    /// What the service calls its event streams, such as `subscriptions`. The word appears in a metric name
+    /// and in the error for too many streams.
     pub streams: &'static str,
     /// A route that [`Routes::extras`] adds to `event_sources`.
     pub event_source: Option<&'static str>,
     /// The routes of the user that take a token as the parameter `access_token`.
     pub event_sources: Vec<&'static str>,
-    /// Further headers of responses that the pages of other origins may read.
+    /// Additional response headers that web pages from other origins may read.
     pub exposed_headers: Vec<HeaderName>,
     /// Finds the HTTP address of the leader, for the error `not-leader`.
     pub http_address_of: Option<Box<HttpAddressOf>>,
@@ -205,7 +206,8 @@ pub struct Extras {
     pub keeps_first_connections: bool,
 }
 
-/// A function that gets the leader, the status of this node, and the id of the cluster.
+/// A function that looks up the leader's HTTP address. It gets the leader's id, this node's status, and the
+/// cluster id.
 type HttpAddressOf =
     dyn Fn(NodeId, Status, Option<ClusterId>) -> BoxFuture<'static, Option<String>> + Send + Sync;
 
@@ -231,8 +233,8 @@ pub(super) fn router(node: &Arc<Node>, more: Router) -> Router {
             Router::new().route("/", get(status::page)).route("/v1/status", get(status::status))
         }
         Some(front) => (front.router().nest("/cluster", node.page.router()))
-            // Also accept a final slash. A proxy that maps a prefix of its own to this page requests
-            // `/cluster/`.
+            // Also accept a trailing slash, because a reverse proxy that maps one of its own path prefixes to
+            // this page sends requests for `/cluster/`.
             .route("/cluster/", get(status::page))
             .route("/cluster/metrics", get(metrics::get)),
     };

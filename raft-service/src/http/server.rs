@@ -62,13 +62,14 @@ pub struct Options {
     /// The maximum number of open connections. Beyond it, the connection that has been idle for
     /// longest is closed. Default: 1024.
     pub connections_max: usize,
-    /// Whether the server closes a new connection beyond [`Options::connections_max`] at once, instead of an
-    /// idle one. Default: `false`.
+    /// What the server does when [`Options::connections_max`] is reached. If `true`, it closes the new
+    /// connection at once. If `false`, it closes an idle connection to make room. Default: `false`.
     pub keeps_first_connections: bool,
     /// The origins whose web pages may use the node, besides the node's own. Default: none.
     pub origins: Vec<Origin>,
-    /// Further host names of the node. By default, the server checks the header `Host` only for
-    /// browsers without TLS. If this list has a name, it checks the header for all clients.
+    /// Additional host names that the server accepts in the `Host` header. While this list is empty, the
+    /// server checks that header only for browsers that connect without TLS. Otherwise it checks the header
+    /// for all clients.
     pub hosts: Vec<String>,
     /// The certificate of the node. With it, the server speaks HTTPS, and each request needs a role.
     /// Default: `None`, so every program that can connect may send commands.
@@ -176,8 +177,8 @@ impl Server {
         Server::on(listener.map_err(|error| options.cannot_bind(error))?, None, options)
     }
 
-    /// Binds the port of a node that belongs to a cluster: see [`transport::listen`]. With
-    /// `waits_for_name`, it waits until the host name in the address leads to this machine.
+    /// Binds the port of a node that belongs to a cluster: see [`transport::listen`]. If `waits_for_name` is
+    /// set, waits until the host name in the listen address resolves to this machine.
     #[doc(hidden)]
     pub async fn bind_for_node(
         mut options: Options,
@@ -315,9 +316,9 @@ impl Server {
         Serving { stop, accepting }
     }
 
-    /// Serves only `router`, for a program that shows a page but has no replica. The server checks no
-    /// role, and checks the header `Host` of all clients. It closes a new connection beyond
-    /// [`Options::connections_max`] at once, and runs until the runtime ends.
+    /// Serves only `router`, for a program that shows a page but has no replica. The server checks no role,
+    /// but checks the header `Host` of all clients. While [`Options::connections_max`] connections are open,
+    /// it closes each new connection at once. The server runs until the runtime ends.
     ///
     /// # Panics
     /// The caller is not on a tokio runtime.

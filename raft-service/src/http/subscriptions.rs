@@ -39,7 +39,8 @@ type Answers =
 pub(super) struct SubscriptionParameters {
     query: Option<String>,
     after: Option<u64>,
-    /// Unused here, because the guard has already checked the token.
+    /// Declared only so that the parameter is not refused as unknown. `Guard::check` has already checked the
+    /// token.
     #[serde(rename = "access_token")]
     _token: Option<String>,
 }
@@ -137,8 +138,8 @@ fn error_of(error: SubscriptionError) -> HttpError {
 /// an `EventSource` uses that name for its own connection errors.
 fn failed(error: &HttpError) -> Event {
     let event = Event::default().event("failed").data(error.to_json().to_string());
-    // If the client asked to resume from an event id that this cluster has not reached, reset the id to 0. An
-    // `EventSource` then reconnects with that id, and gets the current answer.
+    // If the client asked to resume from an event id (a log index) that this cluster has not reached, send
+    // the id 0. An `EventSource` then reconnects with `Last-Event-ID: 0`, and gets the current answer.
     match error.code() {
         UNKNOWN_ID => event.id("0"),
         // The query has panicked, so delay the reconnection for a long time. Otherwise the browser would

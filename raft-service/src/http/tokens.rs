@@ -1,7 +1,7 @@
 //! The file of bearer tokens. Each line is `ROLE NAME sha256:HASH`.
 //!
-//! A token consists of 256 random bits, so its hash needs neither a salt nor a slow function. The
-//! node compares only hashes, so the duration of a look-up reveals nothing about a token.
+//! A token consists of 256 random bits and cannot be guessed, so neither a salt nor a slow hash function is
+//! needed. The node compares only hashes, so the duration of a look-up reveals nothing about a token.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -78,8 +78,9 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Reloads the file after each change. If the changed file has invalid lines, its valid lines still
-/// take effect. Otherwise a typing error would keep a revoked token valid.
+/// Reloads the file after each change. If the changed file has invalid lines, its valid lines still replace
+/// the old tokens. If the node kept the old tokens instead, a typing error in one line would leave a revoked
+/// token valid.
 fn follow(path: &Path, owners: &Weak<RwLock<Owners>>) {
     let mut previous = read(path);
     let mut is_used = false;

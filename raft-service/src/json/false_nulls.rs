@@ -1,5 +1,5 @@
-//! Finds the values that `serde_json` writes as `null`, although a client would read them as other values:
-//! `NaN`, the infinities and `Some(None)`.
+//! Finds `NaN`, the infinities and `Some(None)`. `serde_json` writes all of them as `null`, so a client would
+//! not get the original value back.
 
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use serde_json::Error;

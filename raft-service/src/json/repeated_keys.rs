@@ -11,14 +11,15 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor}
 pub(super) fn check(text: &[u8]) -> serde_json::Result<()> {
     match serde_json::from_slice::<Checked>(text) {
         Err(error) if error.is_data() => Err(error),
-        // Ignore all other errors, because the text has already been parsed into its type. That parse skips
-        // unknown fields, whereas this check reads them, and can fail at deep nesting or at a very large
-        // number.
+        // Ignore all other errors, because the caller has already parsed the text successfully. This check
+        // can still fail at deep nesting or at a very large number inside an unknown field, since it reads
+        // such fields, whereas the caller's parse skipped them.
         Ok(Checked) | Err(_) => Ok(()),
     }
 }
 
-/// Any value whose objects have distinct keys. It is its own visitor.
+/// Deserializes from any JSON value in which no object repeats a key. The type also serves as its own serde
+/// `Visitor`.
 struct Checked;
 
 impl<'de> Deserialize<'de> for Checked {

@@ -256,9 +256,9 @@ impl NodeArgs {
         match folder {
             Some(dir) => {
                 let tls = open_tls(dir)?;
-                // The other nodes refuse a client's certificate, so fail early if this node has one. Skip
-                // the check if the node has no peers or accepts plain connections, because it may then be
-                // useful in spite of the certificate.
+                // The other nodes refuse a client's certificate, so fail early if this node has one. Skip the
+                // check in two cases in which the node may work anyway: it has no peers, or it accepts
+                // connections without TLS.
                 let has_peers = self.cluster.addresses().any(|(other, _)| other != id);
                 if has_peers && !self.tls_accept_plain {
                     refuse_client_certificate(&tls, dir, id)?;

@@ -8,7 +8,8 @@ use raft_rsm::{Cluster, NodeId, host_in};
 /// Stands for the id of the node in paths and addresses.
 pub(super) const PLACEHOLDER: &str = "{id}";
 
-/// Returns the names of this machine: that in `HOSTNAME`, and that of the system.
+/// Returns this machine's host names: the value of `HOSTNAME`, and the name that the operating system
+/// reports.
 pub(crate) fn host_names() -> Vec<String> {
     let of_system = std::fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(|| {
         String::from_utf8(std::process::Command::new("hostname").output().ok()?.stdout).ok()
@@ -17,17 +18,19 @@ pub(crate) fn host_names() -> Vec<String> {
     names.map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
 }
 
-/// Returns the node id for the first host name in `hosts` that appears in `cluster`, or that ends with an
-/// ordinal, as `kv-0` does.
+/// Derives the node id from the first name in `hosts` that gives one. If a name appears in `cluster`, it
+/// gives the id of that node. Otherwise, a name that ends with an ordinal gives that ordinal plus one, such
+/// as 1 for `kv-0`.
 pub(super) fn of_hosts(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     hosts.iter().find_map(|host| listed(host, cluster).or_else(|| by_ordinal(host, cluster)))
 }
 
 /// Returns the member that runs on this machine. The member's address must meet two conditions:
 ///
-/// First, it must contain one of the names in `hosts`. Unlike [`of_hosts`], this function does not derive
-/// an id from an ordinal as in `db-1`, because that is only a guess. Second, it must resolve to an IP
-/// address of this machine, because several Kubernetes namespaces may each have a pod `kv-0`.
+/// First, the address must contain one of the names in `hosts`. Unlike [`of_hosts`], this function does not
+/// derive an id from an ordinal as in `db-1`, because that is only a guess. Second, the address must resolve
+/// to an IP address of this machine. A matching name is not enough, because several Kubernetes namespaces may
+/// each have a pod `kv-0`.
 pub(crate) fn local_member(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     let is_local = |id: &NodeId| {
         let found =
@@ -37,8 +40,8 @@ pub(crate) fn local_member(hosts: &[String], cluster: &Cluster) -> Option<NodeId
     hosts.iter().filter_map(|host| listed(host, cluster)).find(is_local)
 }
 
-/// Returns the only node whose host is `host`. Either name may omit trailing domain labels, so `kv-0` matches
-/// `kv-0.kv.example`.
+/// Returns the node whose address has the host name `host`, if exactly one node matches. Either name may omit
+/// trailing domain labels, so `kv-0` matches `kv-0.kv.example`.
 fn listed(host: &str, cluster: &Cluster) -> Option<NodeId> {
     let is_same = |address: &str| {
         let mut labels = host_in(address).split('.').zip(host.split('.'));
@@ -48,8 +51,8 @@ fn listed(host: &str, cluster: &Cluster) -> Option<NodeId> {
     found.next().filter(|_| found.next().is_none()).map(|(id, _)| id)
 }
 
-/// Returns the host name's ordinal plus one, such as 1 for `kv-0`. Returns `None` if `cluster` gives that id
-/// to a host with the same stem and another ordinal, as in `1=kv-1:7101`.
+/// Returns the host name's ordinal plus one, such as 1 for `kv-0`. Returns `None` if `cluster` shows that
+/// these hosts are numbered differently. For example, `kv-0` cannot be node 1 if `cluster` has `1=kv-1:7101`.
 fn by_ordinal(host: &str, cluster: &Cluster) -> Option<NodeId> {
     let (stem, ordinal) = split_ordinal(host)?;
     let id = NodeId(ordinal.checked_add(1)?);

@@ -98,8 +98,9 @@ impl NodeProcess {
         self.server.as_ref().map(Server::address)
     }
 
-    /// Returns a client of the other nodes, with the certificate of this node. Its time limit is short,
-    /// because it is meant for calls that are made while an HTTP request is waiting.
+    /// Returns a client that calls the other nodes and authenticates with this node's certificate. The
+    /// client's time limit is short, because it is meant for calls that are made while an HTTP request is
+    /// waiting.
     #[must_use]
     pub fn client<M: StateMachine>(&self) -> Client<M> {
         let NodeSettings { cluster, tls, options, .. } = &self.settings;
@@ -187,7 +188,7 @@ impl fmt::Debug for NodeProcess {
     }
 }
 
-/// Prints the line `ready: ...`, and tells the operator how to add a node that joins.
+/// Prints the line `ready: ...`. If this node is joining a cluster, also prints the command that adds it.
 fn say_ready(
     settings: &NodeSettings,
     status: &Status,
@@ -230,7 +231,8 @@ fn say_ready(
     Ok(())
 }
 
-/// `bound` is the Raft port, and `address` the HTTP port.
+/// Warns if other machines can reach the HTTP port and the node has no TLS. `bound` is the address of the
+/// Raft port, and `address` is the address of the HTTP port.
 pub(crate) fn warn_of_plain_http(
     settings: &NodeSettings,
     bound: Option<SocketAddr>,
@@ -245,8 +247,8 @@ pub(crate) fn warn_of_plain_http(
     }
 }
 
-/// Raises the limit on open files as far as the system allows. Many systems start a process with a
-/// limit of 1024, which is less than the limits on connections.
+/// Raises the limit on open files as far as the system allows. Many systems start a process with a limit of
+/// 1024, which is too low for the number of connections that a node accepts by default.
 fn allow_open_files() {
     #[cfg(unix)]
     {

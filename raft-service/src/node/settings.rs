@@ -28,8 +28,8 @@ const IDEMPOTENCY_KEYS_MAX: u64 = 1_000_000;
 /// longest key together with the response to a successful write.
 const IDEMPOTENCY_KEY_BYTES_MAX: u64 = 512;
 
-/// The minimum and maximum size of a log file. Within these limits, the size of a file equals the
-/// growth of the log between two snapshots. Compaction removes only whole files, so larger files
+/// The minimum and maximum size of a log segment. Within this range, the size equals `snapshot_log_bytes`,
+/// the growth of the log between two snapshots. Compaction removes only whole segments, so larger segments
 /// would keep compacted entries on the disk.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = MIB..=64 * MIB;
 
@@ -63,7 +63,7 @@ pub struct NodeSettings {
     pub(crate) tls_folder: Option<PathBuf>,
     /// The options of the replica. Default: those that `node --help` shows.
     pub options: Options,
-    /// The maximum number of open connections of clients, without those of HTTP. Default: 16384.
+    /// The maximum number of open client connections, not counting HTTP connections. Default: 16384.
     pub connections_max: usize,
     /// The options of the HTTP server. The node replaces their fields `tls`, `data` and
     /// `command_bytes_max` with its own values. Default: `None`, which means no HTTP.
@@ -163,8 +163,8 @@ impl NodeSettings {
 
     fn start_failure(&self, error: &ServeError) -> Failure {
         let mut text = with_causes(error);
-        // Advise a replacement or `recover` for a damaged file. The file `identity` is an exception,
-        // because `recover` needs that file too.
+        // If a file is damaged, advise the operator to replace the node or to run `recover`. Omit this advice
+        // for the file `identity`, because `recover` needs that file too.
         if let ServeError::Storage(StorageError::Damaged { path, .. }) = error
             && !path.ends_with("identity")
         {

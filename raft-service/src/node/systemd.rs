@@ -11,9 +11,9 @@ pub(crate) fn notify(state: &'static str) {
     let warn =
         move |error: io::Error| tracing::warn!(%error, "cannot send {state} to NOTIFY_SOCKET");
     let sent = match send(&socket, state, false) {
-        // The queue of systemd's socket is full, which can happen because all units share it. Do not drop
-        // the message, because this unit would then never become active. Send it from a thread that may
-        // block.
+        // The queue of systemd's socket is full, which can happen because all units share it. A lost
+        // `READY=1` would keep this unit from ever becoming active. So send the message from a separate
+        // thread, which can block until there is room.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             let wait = move || send(&socket, state, true).unwrap_or_else(warn);
             std::thread::Builder::new().name("notify".to_owned()).spawn(wait).map(drop)

@@ -24,8 +24,9 @@ use crate::units::seconds;
 /// The time limit for a node to identify itself. A node that takes longer counts as unreachable.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long `--all` waits at its end for a member that does not answer. The member may be restarting with a
-/// new data directory, in which case it does not count as a member yet.
+/// How long the final check of `--all` waits for a member that does not answer. The member may be restarting
+/// with a new data directory. In that case it has to be added again, and `--all` should not report success
+/// yet.
 const SILENT_MEMBER_WAIT: Duration = Duration::from_secs(3);
 
 /// The id of each listed node, and the answer from its address.
@@ -118,9 +119,9 @@ impl Adding<'_> {
             self.wait_for_start(id, address).await?;
             let added = self.one(id, address).await;
             if added.is_err() {
-                // The cause may be that a node of another cluster has started at a listed address
-                // meanwhile. `ask` detects this, and its error gives better advice than the error in
-                // `added`.
+                // Check whether the addition failed because a node of another cluster has meanwhile started
+                // at a listed address. In that case `ask` fails, and its error gives better advice than the
+                // error in `added`.
                 let _ = self.ask(listed).await?;
             }
             configuration = added?;
@@ -129,7 +130,7 @@ impl Adding<'_> {
         self.confirm(listed).await
     }
 
-    /// Asks the listed nodes for their identities, and the cluster for its members. Fails if the nodes
+    /// Asks each listed node for its identity, and fetches the cluster's current members. Fails if the nodes
     /// belong to different clusters.
     async fn ask(&self, listed: &Cluster) -> Result<(Answers, Result<View, Failure>), Failure> {
         // Allow at least `IDENTIFY_TIMEOUT`, even beyond the time limit of the command. Otherwise the final
@@ -145,8 +146,8 @@ impl Adding<'_> {
         Ok((answers, view))
     }
 
-    /// Waits until a listed node answers or refuses the certificate. The wait is needed because all nodes
-    /// might still be starting.
+    /// Waits until a listed node reports the cluster's members, because all nodes might still be starting.
+    /// Stops waiting if a node refuses the TLS connection.
     async fn wait_for_member(&self, listed: &Cluster) -> Result<View, Failure> {
         let mut has_told = false;
         loop {
@@ -182,8 +183,8 @@ impl Adding<'_> {
         Ok(())
     }
 
-    /// Waits until each listed node that answers is a member with its present data directory.
-    /// Returns the members.
+    /// Waits until the configuration contains the current incarnation of each listed node that answers.
+    /// Returns that configuration.
     async fn confirm(&self, listed: &Cluster) -> Result<Configuration, Failure> {
         let silence_ends_at = self.ends_at.min(Instant::now() + SILENT_MEMBER_WAIT);
         let mut told = None;
@@ -326,9 +327,9 @@ async fn identify_node(
             identity.node
         )));
     }
-    // The node must belong to the same cluster as the other nodes in `--cluster`. If `--cluster`
-    // lists only this node, ask the listed address for the cluster id. That address may be an old
-    // one of the node, so skip the check if nothing answers there.
+    // The node must belong to the same cluster as the other nodes in `--cluster`. If `--cluster` lists no
+    // other node, get the cluster id from this node's address in `--cluster` instead. The node may have moved
+    // away from that address, so skip the check if nothing answers there.
     let joined = match (connector.cluster_id(), list.cluster()) {
         (Some(chosen), _) => Ok(chosen),
         (None, Some(cluster)) => {

@@ -30,7 +30,8 @@ use crate::units::seconds;
 /// A backup over the network fails if no part of it arrives for this long.
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// How long a node may take for the snapshot that a backup of its database needs.
+/// How long to wait for a running node to take a snapshot. A backup needs that snapshot if the node's state
+/// is in a database.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug, Args)]
@@ -83,7 +84,7 @@ pub(super) struct BackupArgs {
 /// Calls [`Inspection::back_up_with`] with the state machine of the program.
 type VerifiedCopy = Box<dyn FnMut(&Path, &Path) -> Result<Inspection, StorageError> + Send>;
 
-/// The functions that need the database of the program's state machine.
+/// The backup and conversion functions that only a program whose state machine has a database can provide.
 pub(crate) struct DatabaseTools {
     pub(crate) back_up: VerifiedCopy,
     pub(crate) plain: Option<PlainFiles>,
@@ -156,7 +157,8 @@ fn prepare_export(
     Ok((plain, staging_beside(to)?))
 }
 
-/// Returns a private temporary directory, on the same disk as `path` if this user may write there.
+/// Creates a private temporary directory next to `path`, so that both are on the same disk. If that fails,
+/// creates it in the system's temporary directory.
 pub(super) fn staging_beside(path: &Path) -> Result<TempDir, Failure> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     staging_in(parent.unwrap_or(Path::new("."))).or_else(|_| staging_in(&std::env::temp_dir()))
@@ -211,7 +213,7 @@ pub(crate) async fn conclude(
 struct Answers {
     /// The status of each node that has answered.
     statuses: Vec<Status>,
-    /// The reason of a refusal by TLS, if the connection to any node has failed in this way.
+    /// The error text, if the connection to any node has failed because of TLS.
     tls_refusal: Option<String>,
 }
 
@@ -295,7 +297,8 @@ async fn from_directory(
     Ok((copy.map_err(Failure::caused)?, answers))
 }
 
-/// Returns the answers of the nodes that belong to the cluster of the directory `source`.
+/// Asks the nodes for their status. Keeps only the statuses of nodes in the same cluster as the data
+/// directory `source`.
 async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
     let members = source.configuration().map(|it| it.members()).unwrap_or_default();
     let answers = match ask_all(client).await {
@@ -339,8 +342,8 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
     // Compare the terms too. Even a long log is outdated if its last term is old, because a later
     // leader may have replaced its last entries.
     let is_ahead = |other: &&Status| other.commit > last.index || other.last.term > last.term;
-    // The copied node itself can be ahead of its directory, if it leads and has a slow disk. A second backup of
-    // that node could be outdated too, so the warning prefers to name another node.
+    // Prefer to name another node in the warning. The copied node can be ahead of its own directory if it
+    // leads and has a slow disk, and a second backup of it could then be outdated too.
     let rank = |other: &&Status| (other.id != node, other.commit, other.role == Role::Leader);
     if let Some(ahead) = statuses.iter().filter(is_ahead).max_by_key(rank) {
         warnings.push(format!(

@@ -1,4 +1,4 @@
-//! A directory with the backups of several groups, each in a folder with its id as the name.
+//! A directory with the backups of several groups. Each backup is in a folder named after its group's id.
 //!
 //! The file `groups` lists the ids, one in each line. That file is written last. Otherwise an interrupted
 //! backup would look complete, and a restore could silently miss groups.
@@ -29,7 +29,8 @@ impl BackupSet {
         Ok(BackupSet(dir.to_owned()))
     }
 
-    /// Like [`BackupSet::at`], for a directory that is absent, empty, or has an interrupted backup.
+    /// Like [`BackupSet::at`], but for writing a backup. Fails unless the directory is absent, is empty, or
+    /// holds an interrupted backup.
     pub(crate) fn begin(dir: &Path) -> Result<BackupSet, Failure> {
         let set = BackupSet::at(dir)?;
         let names = match std::fs::read_dir(dir) {

@@ -128,7 +128,8 @@ impl Bucket {
         Ok(items)
     }
 
-    /// Returns the objects of the database with their paths in `dir`, and creates their folders.
+    /// Lists the stored objects that hold the database's files, each with its download path in `dir`. Also
+    /// creates the parent folders of these paths.
     async fn database_objects(&self, dir: &Path) -> Outcome<Vec<(PathBuf, ObjectMeta)>> {
         let state = self.key("", STATE);
         let objects: Vec<_> = self.store.list(Some(&state)).try_collect().await?;

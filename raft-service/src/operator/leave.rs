@@ -51,9 +51,9 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     let hosts = host_names();
     let own = |cluster: &Cluster| {
         let listed = |own: &String| cluster.addresses().find(|(_, address)| address == own);
-        // If `--advertise` is given but not listed, this node is not in the list, so do not search by host
-        // name. An unlisted `--listen` proves nothing, because a node may listen on another address than
-        // its listed one.
+        // Fall back to the host name only without `--advertise`. If the advertised address is not in
+        // `cluster`, neither is this node. A `--listen` address that is not in `cluster` proves nothing,
+        // because a node may listen on a different address from its listed one.
         let by_host = || local_member(&hosts, cluster).filter(|_| advertise.is_none());
         advertise.iter().chain(&listen).find_map(listed).map(|(id, _)| id).or_else(by_host)
     };

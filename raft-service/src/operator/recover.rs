@@ -139,7 +139,7 @@ pub(super) async fn restore(args: RestoreArgs, plain: Option<PlainFiles>) -> Res
     Ok(())
 }
 
-/// Returns a temporary backup with the state in the database `file`.
+/// Converts the plain database `file` into a backup, and returns the temporary directory that holds it.
 async fn import(file: &Path, data: &Path, plain: Option<PlainFiles>) -> Result<TempDir, Failure> {
     let refusal =
         || Failure::environment(format!("{} is a file, and {NO_PLAIN_FILES}", file.display()));

@@ -22,7 +22,8 @@ const REPORT_EACH: Duration = Duration::from_secs(3);
 
 const OUTDATED: &str = "other hosts may have later entries, because this host does not run";
 
-/// Returns `None` if `dir` is not the directory of a host. That is an error if the user has named groups.
+/// Opens a host's directory. If `dir` is not one, returns `None`, or an error if the user has given
+/// `--group`.
 pub(super) fn open(dir: &Path, names_groups: bool) -> Result<Option<HostDirectory>, Failure> {
     let host = HostDirectory::open(dir).map_err(Failure::caused)?;
     if host.is_none() && names_groups {

@@ -32,8 +32,8 @@ pub(crate) struct ListArgs {
 /// A short form of the statuses of a group's replicas.
 #[derive(Default)]
 pub(super) struct Summary {
-    /// The rank of the most up-to-date replica so far: its term, whether it leads, and its last entry.
-    /// `machine`, `leader` and `voters` come from this replica.
+    /// The sort key of the most up-to-date replica seen so far: its term, whether it leads, and its last
+    /// entry. `machine`, `leader` and `voters` come from this replica.
     freshness: (Term, bool, EntryId),
     machine: String,
     leader: Option<NodeId>,
@@ -63,8 +63,8 @@ impl Summary {
         self.replicas.iter().any(|(at, _)| *at == host)
     }
 
-    /// Returns whether a reachable host disagrees with `voters`: either the host is listed but has no voting
-    /// replica, or it is not listed but has a replica.
+    /// Returns whether the replicas on the reachable hosts differ from `voters`. They differ if a host in
+    /// `voters` has no voting replica. They also differ if a host that is not in `voters` has a replica.
     pub(super) fn needs_repair(&self, survey: &Survey) -> bool {
         survey.statuses().any(|host| match self.voters.contains(&host.id) {
             true => !self.replicas.contains(&(host.id, true)),
@@ -83,7 +83,8 @@ impl Summary {
     }
 }
 
-/// Returns the groups of the hosts that have answered, and warns of the other hosts.
+/// Returns a summary of each group on the hosts that have answered. Prints a warning for each host that has
+/// not answered.
 pub(super) async fn summaries(
     client: &HostClient,
     survey: &Survey,

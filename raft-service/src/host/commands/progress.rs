@@ -1,4 +1,4 @@
-//! Runs a change of many groups, and reports its progress and its errors.
+//! Applies one operation, such as `create`, to many groups, and reports progress and errors.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -54,7 +54,8 @@ impl Progress {
         Progress { verb, at_once: CHANGING_MAX, ..Progress::default() }
     }
 
-    /// Like [`Progress::new`], for work that keeps files open and needs a thread for each group.
+    /// Like [`Progress::new`], but handles fewer groups at a time. This is for backups and restores, which
+    /// need open files and a thread for each group.
     pub(super) fn of_copies(verb: &'static str) -> Progress {
         Progress { at_once: COPYING_MAX, ..Progress::new(verb) }
     }

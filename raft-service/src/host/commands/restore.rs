@@ -62,8 +62,8 @@ pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
 }
 
 impl RestoreArgs {
-    /// Verifies the backup in `dir`. Returns the machine and the hosts of the group to create, and the
-    /// backup label.
+    /// Verifies the backup in `dir`. Returns two values: the new group's state machine name and hosts, and
+    /// the backup label.
     async fn plan(
         &self,
         dir: &Path,
@@ -187,7 +187,7 @@ async fn continue_restore(
     backup: &Path,
     kept: &Cell<usize>,
 ) -> Result<(), GroupError> {
-    // Choose the host that receives the backup by the group id. This spreads the groups over the hosts, and
+    // Use the group id to choose which host receives the backup. This spreads the groups over the hosts, and
     // a repeated command chooses the same host again.
     let first = on.iter().cycle().nth(usize::from(id.0.to_le_bytes()[0]));
     let first = *first.ok_or_else(|| GroupError::Refused("--on names no host".to_owned()))?;

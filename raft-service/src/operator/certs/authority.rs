@@ -162,8 +162,8 @@ impl Authority {
             }
             rows.push([dir.display().to_string(), owner.uri.clone(), state.to_owned()]);
         }
-        // Save the list of serial numbers before the certificates. After a crash, every certificate
-        // on the disk can then still be revoked.
+        // Save the serial numbers before writing the certificates, so that every certificate on the disk can
+        // still be revoked after a crash.
         self.save(out)?;
         files.iter().try_for_each(|(path, text)| replace(path, text))?;
         self.owners.values_mut().for_each(|owner| owner.needs_certificate = false);
