@@ -26,8 +26,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The lowest rate at which one upload succeeds, in bytes a second.
 const UPLOAD_RATE_MIN: u64 = 8 << 10;
 
-/// The time after its first attempt in which a failed request is repeated. It exceeds the time
-/// limit of a part, which is 11 minutes for 5 MiB. Otherwise a slow part would get no second attempt.
+/// How long a failed request keeps being retried, counted from its first attempt. This exceeds the time limit
+/// for one part of a multipart upload, which is 11 minutes for 5 MiB. Otherwise a slow part would get no
+/// second attempt.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Opens the store of `url`, and returns it with the path of `url` in the store. `settings` are
@@ -36,7 +37,7 @@ pub(super) fn open(
     url: &Url,
     settings: impl IntoIterator<Item = (String, String)>,
 ) -> object_store::Result<(Box<dyn ObjectStore>, Path)> {
-    // No value of a setting turns a time limit off.
+    // The setting `timeout` has no value that disables it, so use one year instead.
     let defaults = [
         ("timeout".to_owned(), "365days".to_owned()),
         ("read_timeout".to_owned(), format!("{}s", SILENCE_MAX.as_secs())),
