@@ -5,8 +5,8 @@
 //! | `args`, `starting` | the options of the command line |
 //! | `own_id` | the id of a node without `--id` |
 //! | `settings` | the checked settings, and the start of the replica |
-//! | `process` | the life of the process, from the log and the signals to the stop |
-//! | `signals`, `systemd` | the operating system's side of that |
+//! | `process` | runs the process: logging, signal handling, the HTTP port, readiness and shutdown |
+//! | `signals`, `systemd` | receive the operating system's signals, and report the node's state to systemd |
 
 pub(crate) mod args;
 pub(crate) mod own_id;

@@ -30,8 +30,8 @@ use crate::sync::{Pace, Permit, Permits, lock};
 const SNAPSHOTS_SENDING_MAX: usize = 16;
 /// The maximum number of distinct `Options` values that a host keeps for reuse: see [`HostParts::share`].
 const SHARED_OPTIONS_MAX: usize = 16;
-/// The maximum number of signals queued for one replica. The queue holds at most one signal per peer, and
-/// signals travel only between a leader and the other members of its group.
+/// The maximum number of signals queued for one replica. The queue keeps only each sender's latest signal, and
+/// the senders are normally members of the group. So `MEMBERS_MAX` would suffice, and the factor is a margin.
 const SIGNALS_MAX: usize = 4 * raft_core::Configuration::MEMBERS_MAX;
 
 /// The parts that all replicas of a host share.

@@ -78,9 +78,9 @@ impl ReplicaStorage {
     /// backup's entries are copied into the shared log, while its snapshot and its database stay in their
     /// files. The base is written last, so a crash leaves either a complete replica or no replica.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
-        // A later deletion of this group must not overtake `Clear`, because `Clear` would then erase the
-        // group label that the deletion has stored. On a full disk, changes with `Purpose::Deletion` do
-        // overtake all others. So `Clear` gets that purpose too, and stays ahead of the deletion.
+        // On a full disk, the writer stores queued changes with `Purpose::Deletion` before all others. A later
+        // deletion of this group could thus be written before `Clear`, which would then erase the group label
+        // that the deletion has stored. Giving `Clear` the same purpose keeps the two in order.
         let clear = || {
             Sections::default()
                 .with(self.claim.group, Change::Clear)

@@ -67,8 +67,8 @@ pub(crate) struct State {
     pub(crate) may_offer: bool,
     /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
     pub(crate) commit_notice_delay: Duration,
-    /// Whether the replica waits for its turn on a host. If so, this round retries no message. It retries
-    /// status requests only if the replica is starting and still waits for their answers.
+    /// Whether the replica waits for its turn on a host. If so, this round repeats no unanswered request. The
+    /// exception is a starting replica that waits for its peers: it still repeats its status requests.
     pub(crate) is_throttled: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
