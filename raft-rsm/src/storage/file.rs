@@ -197,9 +197,10 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
     /// `incarnation` that it has announced.
     ///
-    /// Such a node also writes its first configuration as entry 1, so that a leader can resend it to a node
-    /// that loses it in a repair. Without this write, the configuration would never appear in the log: it
-    /// already records every incarnation, so a leader has no reason to append a new one.
+    /// If such a node is a founder, it also writes `configuration` as entry 1. A leader can then resend the
+    /// configuration to a node that has lost it in a repair. Without this write, the first configuration
+    /// would never appear in the log. The configuration already records the incarnation of every voter, so a
+    /// leader has no reason to append a new configuration.
     pub(crate) async fn create_as(
         env: &Env,
         incarnation: Option<Incarnation>,

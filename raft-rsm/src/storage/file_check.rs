@@ -30,8 +30,9 @@ pub(crate) fn data_dir(
 
 /// Describes how a file was changed. `is_same` says whether the file is still as the node wrote it.
 ///
-/// Most errors give `None`, because they prove nothing about the file. For example, the process may have too
-/// many open files for a moment. The next check tries again.
+/// Returns `None` if the file is unchanged. Also returns `None` for most errors in `is_same`, because they
+/// prove nothing about the file. For example, the process may have too many open files for a moment. The next
+/// check tries again.
 pub(crate) fn change(is_same: io::Result<bool>) -> Option<&'static str> {
     match is_same.map_err(|error| error.kind()) {
         Ok(false) | Err(ErrorKind::NotADirectory | ErrorKind::IsADirectory) => {

@@ -118,8 +118,8 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     /// Makes the contents and the length of the file durable.
     ///
     /// # Errors
-    /// After an error, it is unknown which data is durable. Even if a later sync succeeds, it does
-    /// not show that this data is durable.
+    /// After an error, it is unknown which data is durable. Even a later sync that succeeds does not prove
+    /// that the data written before the error is durable.
     fn sync(&self) -> io::Result<()>;
 
     /// Asks the operating system to begin writing these bytes to the disk, so that the next sync

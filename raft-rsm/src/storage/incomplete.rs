@@ -1,9 +1,10 @@
 //! The marker file that flags a directory as an incomplete copy.
 //!
-//! Without the marker, an interrupted backup or restore would look like a node's interrupted first start, and
-//! the next start would replace the copy with an empty data directory. So the marker is durable before the
-//! first file of the copy exists, and is removed last. No node starts on a marked directory, and the next
-//! backup or restore into that directory replaces its contents.
+//! Taking a backup and restoring a backup both write a copy into a directory. Without the marker, an
+//! interrupted copy would look like a node's interrupted first start, and the next start would replace the
+//! copy with an empty data directory. So the marker is durable before the first file of the copy exists, and
+//! is removed last. No node starts on a marked directory, and the next copy into that directory replaces its
+//! contents.
 
 use std::io;
 use std::path::Path;

@@ -16,7 +16,7 @@
 //!
 //! | step | recorded by | ends when |
 //! |---|---|---|
-//! | create the storage of a new node | `own-storage.tmp` without `own-storage` | the file is renamed |
+//! | create a new node's storage | `own-storage.tmp` without `own-storage` | `own-storage.tmp` is renamed |
 //! | import the directory of a `FileStorage` | that directory's `identity` file | the file is renamed to `own-storage` |
 //! | discard the log after the loss of a database | `Owner::repair_term` in `own-storage` | the log has that term |
 //!
@@ -108,7 +108,7 @@ pub struct OwnStorage {
 /// rebuild its state.
 pub(crate) struct Loss {
     pub(crate) error: StorageError,
-    /// The last entry of the log.
+    /// The last entry that the node has held: in its log, in its snapshot, or before an unfinished repair.
     pub(crate) last: EntryId,
     /// The ids and addresses of the members of the snapshot's configuration and of the log's latest one.
     pub(crate) members: Vec<(NodeId, String)>,

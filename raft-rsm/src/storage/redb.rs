@@ -44,8 +44,8 @@ const CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// Stores the log, the hard state and the snapshots in one file, a [redb](https://www.redb.org)
 /// database. Pass [`RedbStorage::factory`] to [`crate::ServeOptions::own_storage`].
 ///
-/// [`FileStorage`](super::FileStorage) is faster, and only that storage repairs damage and survives
-/// a full disk. With this storage, damage or a full disk stops the node.
+/// [`FileStorage`](super::FileStorage) is faster, and it also repairs damage and survives a full disk. With
+/// `RedbStorage`, damage or a full disk stops the node.
 pub struct RedbStorage {
     shared: Arc<Shared>,
     written: Arc<Written>,

@@ -6,12 +6,12 @@
 //!
 //! 1. `scan.rs` finds the damage. `wal/damage.rs` finds the last term and entry that the log had.
 //! 2. `start/restart.rs` makes sure that another voter has the entries.
-//! 3. `Damage::repair` keeps copies of the affected log files, in case that voter fails too. It then records
-//!    the last entry (`lost`) and a new, higher term (`repair_term`) in the `identity` file. From then on,
-//!    each start continues the repair.
+//! 3. `Damage::repair` keeps copies of the affected log files, in case that voter fails too. The function
+//!    then records the last entry (`lost`) and a new, higher term (`repair_term`) in the `identity` file.
+//!    From then on, each start continues the repair.
 //! 4. `resume` removes the damaged data, and writes the new term into the log.
 //! 5. The node runs with [`raft_core::Node::set_lost`], and the leader sends it the missing entries
-//!    or a snapshot. When these are durable, `FileStorage` removes `lost` from `identity`.
+//!    or a snapshot. When these are durable, `FileStorage` removes `lost` from the `identity` file.
 //!
 //! A stub whose database is lost counts as a damaged snapshot, so the same steps also rebuild a lost
 //! database.

@@ -131,9 +131,9 @@ impl Reserve {
     }
 }
 
-/// Opens or creates the reserve file. `has_room` says whether a whole new reserve fits on the disk. If it
-/// does, and an older release has filled the file with zeroes, the file is emptied, so that the caller
-/// refills it with incompressible bytes.
+/// Opens or creates the reserve file. If an older release has filled the file with zeroes, this function
+/// empties the file, so that the caller refills it with incompressible bytes. The file is emptied only if
+/// `has_room` is `true`, which means that a whole new reserve fits on the disk.
 pub(crate) fn open_or_create(
     fs: &dyn FileSystem,
     dir: &Path,

@@ -63,8 +63,8 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-/// The log also writes zeroes ahead only if at least this many records of the segment's average length fit
-/// into `preallocate_bytes`. The same condition decides whether `spare.rs` prepares the next segment.
+/// A second condition for writing zeroes ahead: at least this many records of the segment's average length
+/// must fit into `preallocate_bytes`. `spare.rs` prepares the next segment only if this condition holds.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
 pub(super) struct Wal {
@@ -395,16 +395,16 @@ impl Writer {
             return Ok(());
         };
         let all_fit = append::write_zeroes(&*self.file, zeroes, end, || &self.path)?;
-        // If the disk fills up midway, the zeroes already written count as allocated. Otherwise the log would
-        // write them again after the next record. A copy-on-write file system needs new space for each such
-        // overwrite, so the repeated zeroes would use up the reserve.
+        // If the disk fills up midway, the zeroes already written count as allocated. If they did not count,
+        // the log would write them again after the next record. A copy-on-write file system needs new space
+        // for each such overwrite, so the repeated zeroes would use up the reserve.
         self.allocated = if all_fit { end + bytes } else { self.file.len_bytes().unwrap_or(end) };
         Ok(())
     }
 
     /// Writes the last record's sequence number into the sync marker. If the record has a new term or vote,
-    /// the marker is also synced. Otherwise, if the record were damaged later, a restarting node could
-    /// mistake it for a torn record and remove it, and so forget its vote.
+    /// the marker is also synced. Suppose that a power failure lost the marker, and the record was damaged. A
+    /// restarting node could then mistake the record for a torn one and remove it, and so forget its vote.
     fn mark(&mut self, synced: Synced) -> Result<(), AppendError> {
         let marker = SyncMarker { sequence: self.next_sequence - 1, end: self.state.end() };
         self.marker.write(marker)?;

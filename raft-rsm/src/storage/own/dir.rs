@@ -135,7 +135,7 @@ impl OwnDir {
         }
         if current.lost.is_some() {
             // The node may have crashed after the write that completed its repair, but before it removed
-            // `lost` from the owner.
+            // `lost` from the file `own-storage`.
             let last = inner.load_partial().await?.0.terms.last();
             current.lost.take_if(|lost| *lost <= last);
         }
@@ -296,9 +296,9 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
     let names = names(env)?;
     let has_owner = names.iter().any(|name| name == OWNER);
     if !has_owner {
-        // Without `own-storage`, the directory is refused if it has unknown files. They might belong to a
-        // `FileStorage` that has lost its file `identity`, and `tidy` would remove them as leftovers of an
-        // import.
+        // A directory that lacks the file `own-storage` is refused if it has unknown files. These files might
+        // belong to a `FileStorage` that has lost its file `identity`. If the node started, `tidy` would
+        // remove them as leftovers of an import.
         let is_ours = |name: &str| [FOLDER, STATE, OWNER_TEMPORARY].contains(&name);
         let others: Vec<_> = names.iter().filter(|name| !is_ours(name)).cloned().collect();
         refuse_unknown(path, &others, false)?;

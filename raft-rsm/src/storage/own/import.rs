@@ -1,5 +1,5 @@
-//! Moves the data of a [`FileStorage`] into a user-defined storage. A restore always creates a `FileStorage`
-//! directory, so a node with any other storage needs this import to start from a backup.
+//! Moves the data of a [`FileStorage`] into a user-defined storage. Restoring a backup always creates a
+//! `FileStorage` directory, so a node with any other storage needs this import to start from a backup.
 
 use std::io;
 use std::sync::Arc;

@@ -96,9 +96,9 @@ impl StorageBackend for Backend {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut expected = lock(&self.written.expected);
-        // The call fails if another program has truncated the file. Otherwise `set_len` would fill the
-        // missing part with zeroes, and `Written::check` could no longer detect the damage from the file's
-        // length.
+        // The call fails if another program has truncated the file. Without this refusal, `set_len` would
+        // fill the missing part with zeroes, and `Written::check` could no longer detect the damage from the
+        // file's length.
         if self.inner.len()? < expected.len_bytes {
             return Err(io::Error::other("the file was cut short while the node ran"));
         }

@@ -15,9 +15,9 @@ use raft_core::LogIndex;
 const EXTENT_BYTES: u64 = 64 * 1024;
 
 /// Keeps [`Positions::bytes`] accurate for a short log, by limiting an extent to the log's length divided by
-/// this number. That method counts a whole extent until all of its entries are compacted. So if a short log
-/// had long extents, the reported length would be far too high. The limit costs little: a growing log creates
-/// at most 200 of these shorter extents.
+/// this number. `Positions::bytes` counts a whole extent until all of the extent's entries are compacted. So
+/// if a short log had long extents, the reported length would be far too high. The limit costs little: a
+/// growing log creates at most 200 of these shorter extents.
 const EXTENT_SHARE: u64 = 16;
 
 /// An extent may grow to this length in bytes, however short the log is.

@@ -39,9 +39,9 @@ impl Spare {
         let (done, filled) = oneshot::channel();
         *spare = Some(filled);
         // The temporary name uses segment number 0, which no real segment has. The thread that fills the file
-        // might still be running after this node has unlocked the directory, and the next process might
-        // create a file with the same name. That is harmless, because the thread uses only its open handle,
-        // and never the path.
+        // might still be running after this node has unlocked the directory. The next process then removes
+        // the file, and might create a new file with the same name. The thread cannot harm the new file,
+        // because the thread uses only its open handle, and never the path.
         let path = segment::temporary_path(dir, 0);
         let has_room =
             fs.available_bytes(dir).is_some_and(|room| room / ROOM_SEGMENTS_MIN >= bytes);
