@@ -96,8 +96,8 @@ pub use crate::error::StorageError;
 #[async_trait]
 pub trait Storage: Send + Sync + 'static {
     /// Returns the stored state, always with the same incarnation. The node calls this method or
-    /// [`Storage::load_partial`] before all others. With [`crate::ServeOptions::own_storage`], it calls
-    /// them several times at its start, and again for each backup, perhaps during a write.
+    /// [`Storage::load_partial`] before all others. With [`crate::ServeOptions::own_storage`], the node loads
+    /// the state several times at startup, and again for each backup, perhaps during a write.
     async fn load(&self) -> Result<Restored, StorageError>;
 
     /// Like [`Storage::load`], but also succeeds if the storage has removed damaged entries. It then also
@@ -121,9 +121,9 @@ pub trait Storage: Send + Sync + 'static {
     /// the sum of [`Entry::cost_bytes`] would exceed `bytes_max`. The first entry is always
     /// returned, even if it alone exceeds `bytes_max`.
     ///
-    /// Returns `None` if the log does not hold the entry at `first`, for example because the entry
-    /// was compacted, or truncated by a concurrent `write`. A read may run at the same time as a
-    /// `write`. It sees the durable state before or after that write.
+    /// Returns `None` if the log does not hold the entry at `first`, for example because the entry was
+    /// compacted, or truncated by a concurrent `write`. A read may run at the same time as a `write`. The
+    /// read then sees the durable state from either before or after that write.
     async fn read(
         &self,
         first: LogIndex,
@@ -137,9 +137,9 @@ pub trait Storage: Send + Sync + 'static {
     /// limit this additional length.
     fn log_bytes(&self) -> u64;
 
-    /// Returns the free space: how many more bytes of entries or snapshots fit on the disk. The
-    /// storage should keep a reserve beyond this, because elections and followers write even if the
-    /// result is 0.
+    /// Returns the free space: how many more bytes of entries or snapshots fit on the disk. The storage
+    /// should keep a reserve that it does not report, because even when the result is 0, a node still stores
+    /// its term and vote, and a follower still appends entries.
     ///
     /// The node calls this method about twice a second, and refuses commands that do not fit
     /// ([`crate::ProposeError::DiskFull`]). The default implementation returns `None`: the node then
@@ -178,9 +178,9 @@ pub trait Storage: Send + Sync + 'static {
     /// Starts a new snapshot. Several snapshots may be written at the same time. This method
     /// blocks, so the node calls it within [`crate::Runtime::spawn_blocking`].
     ///
-    /// Snapshots use blocking I/O, because a state machine writes its state into a
-    /// [`std::io::Write`], which blocks a thread until the whole state is written. An async
-    /// interface would not avoid that.
+    /// Snapshots use blocking I/O, because a state machine writes its state into a [`std::io::Write`], which
+    /// blocks a thread until the whole state is written. That thread would be blocked even if this interface
+    /// were async.
     fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError>;
 
     /// Opens the newest complete snapshot. The reader can still read it after a newer snapshot has

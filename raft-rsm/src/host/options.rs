@@ -38,9 +38,9 @@ use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
 /// At startup, a host waits for its replicas to start before it accepts connections. The wait is limited to
-/// this duration times the number of stored replicas. The wait lets the leaders on other hosts sleep in the
-/// meantime. As soon as this host accepts connections, the other hosts begin host sessions with it, and wake
-/// their leaders. Each such leader then stays awake until its follower on this host has started.
+/// this duration times the number of stored replicas. The host waits so that the leaders on other hosts can
+/// keep sleeping. If it accepted connections at once, the other hosts would begin host sessions with it, and
+/// wake their leaders. Each such leader would then stay awake until its follower on this host had started.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
@@ -201,7 +201,7 @@ impl HostOptions {
         self
     }
 
-    /// Runs the host on a tokio runtime. By default, it starts its own threads.
+    /// Runs the host on a tokio runtime. By default, the host starts its own threads.
     #[cfg(feature = "tokio")]
     pub fn tokio(mut self, handle: tokio::runtime::Handle) -> HostOptions {
         self.sockets.runtime =

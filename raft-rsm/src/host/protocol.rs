@@ -32,7 +32,7 @@ pub(super) enum Request {
     /// Asks for the status of one replica.
     Describe(GroupId),
     /// Asks for the statuses of up to [`LISTED_MAX`] replicas, in ascending order of group id, starting at
-    /// the given one.
+    /// the given id.
     List(GroupId),
     Change(GroupId, Change),
     /// Asks for the host's [`HostStatus`].
@@ -44,8 +44,8 @@ pub(super) enum Request {
     Wake(GroupId),
 }
 
-/// The steps of a restore. `names` are the components of a path within the backup, and `bytes` is the total
-/// size of the backup's files.
+/// The steps in which a client sends a backup for the host to restore. `names` are the components of a path
+/// within the backup, and `bytes` is the total size of the backup's files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Upload {
     Begin { bytes: u64 },

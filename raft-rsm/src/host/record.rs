@@ -13,7 +13,7 @@ pub(super) enum Record {
     Replica(Stored),
     /// The host has deleted its replica, because the group has moved to other hosts.
     Moved,
-    /// The group was destroyed, so the host never accepts its id again.
+    /// The group was destroyed, so the host never accepts this group id again.
     Destroyed,
 }
 

@@ -116,7 +116,8 @@ pub(super) enum Need {
     Unknown,
     /// No running replica on another host needs this replica's vote.
     None,
-    /// Other replicas need this replica's vote. It has caught up once it has the entry at this index.
+    /// Other replicas need this replica's vote. This replica has caught up once it has the entry at this
+    /// index.
     UpTo(LogIndex),
 }
 

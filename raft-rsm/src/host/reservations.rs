@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use super::GroupId;
 
-/// The maximum number of reservations. Beyond it, the host evicts the oldest one, and the client that made it
-/// must start over.
+/// The maximum number of reservations. Beyond this number, the host evicts the oldest reservation, and the
+/// client that made that reservation must start over.
 const RESERVATIONS_MAX: usize = 4096;
 
 /// The latest reservation of each group.

@@ -47,8 +47,8 @@ impl Server {
     }
 
     /// Handles one request. If the request is for a running replica, calls `pass` to forward it to that
-    /// replica. Like [`Service::call_as`], it returns an error if the client is not authorized to make the
-    /// request.
+    /// replica. Like [`Service::call_as`], this method returns an error if the client is not authorized to
+    /// make the request.
     fn serve(
         &self,
         client: Option<&Principal>,

@@ -1,8 +1,9 @@
 //! Receives a backup from a client, and creates a group from it.
 //!
 //! The client sends the files in steps, and the host writes them into a folder. The host does not track these
-//! steps: the restore at the end verifies all files, so it notices if a step was lost or came late. An
-//! unfinished upload stays on the disk until the next upload for its group, or until the host restarts.
+//! steps: when it finally restores the backup, it verifies all files, and so notices if a step was lost or
+//! came late. An unfinished upload stays on the disk until the next upload for its group, or until the host
+//! restarts.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,8 +16,8 @@ use crate::runtime::Job;
 use crate::storage::export::EXPORT;
 use crate::storage::fs::FileSystem;
 
-/// A restore needs room for this many copies of the backup, which all exist at the same time: the upload, the
-/// restored directory, and the entries in the shared log.
+/// To restore a backup, a host needs room for this many copies of the backup. All copies exist at the same
+/// time: the upload, the restored directory, and the entries in the shared log.
 const COPIES: u64 = 3;
 
 /// Handles one step of an upload. The last step creates the group, and removes the uploaded files.

@@ -42,10 +42,11 @@
 //! The logs differ in the details, so each has its own function for this step:
 //!
 //! - A single node (`Tail::settle`) truncates the file only if it ends with a torn record, and otherwise
-//!   keeps the zeroes. It truncates before it writes the record again. Only the sync marker proves that the
-//!   record was synced.
-//! - A host (`Writer::open`) writes the record again first, and then always truncates the file after it. A
-//!   host also accepts its separate copy of the record's header (`host/log/lists.rs`) as proof.
+//!   keeps the zeroes. It truncates first, and then writes the last whole record again. It accepts only the
+//!   sync marker as proof that this record was synced.
+//! - A host (`Writer::open`) first writes the last whole record again, and then always truncates the file at
+//!   the end of that record. Besides the sync marker, a host also accepts its separate copy of the record's
+//!   header (`host/log/lists.rs`) as proof that the record was synced.
 
 use std::io;
 use std::ops::Range;
@@ -158,9 +159,10 @@ pub(crate) fn create_dir(
     }
 }
 
-/// Replaces the whole contents of a temporary file, and syncs it. `DataDir::finish_repair` uses this to
-/// update the `identity` file, which says during a repair that entries are missing. That update is a step of
-/// the append that brings back the last missing entry.
+/// Replaces the whole contents of a temporary file, and syncs it. During a repair, the `identity` file has a
+/// mark which says that entries are missing. `DataDir::finish_repair` uses this function to write a new
+/// `identity` file without that mark. It does so as a step of the append that brings back the last missing
+/// entry.
 ///
 /// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
 /// all bytes again, so it does not rely on any page of a failed attempt.

@@ -48,7 +48,7 @@ pub(crate) type OpenSource = Arc<dyn Fn() -> Result<Source, StorageError> + Send
 impl Inspection {
     /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns an `Inspection` of
     /// the copy. The node may be running. The copy is durable, and has all entries that were durable on the
-    /// node when this call began. To see whether it is current, compare [`Inspection::last`] with the
+    /// node when this call began. To see whether the copy is current, compare [`Inspection::last`] with the
     /// leader's commit index from before the call.
     ///
     /// The copy lists its files with their lengths and checksums. On Unix, all users can read the copy if all

@@ -239,7 +239,8 @@ impl DataDir {
     /// log must hold the configuration of the new cluster.
     pub(super) fn finish_recovery(&mut self, fs: &dyn FileSystem) -> Result<(), StorageError> {
         self.change_owner(fs, |owner| owner.is_unfinished = false)?;
-        // The recovery is the last step of a restore.
+        // If a backup is being restored, the directory is still marked as incomplete. The recovery is the
+        // last step of restoring a backup, so it removes the mark.
         incomplete::unmark(fs, &self.path)
     }
 
@@ -495,7 +496,7 @@ fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Creates a directory. If it exists already, removes all files in it.
+/// Creates a directory. If it exists already, removes all its files except clutter (`is_clutter`).
 fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), AppendError> {
     let is_new = append::create_dir(fs, dir, StorageError::io("create", dir))?;
     if is_new {

@@ -47,7 +47,7 @@ pub(super) struct Group {
     /// The total length of the pieces in `extents`.
     entry_bytes: u64,
     pub(super) snapshot: Option<Box<Snapshot>>,
-    /// The claim held by the replica that uses this data. `upgrade` returns `None` if there is no such
+    /// The claim held by the replica that uses this data. `Weak::upgrade` returns `None` if there is no such
     /// replica.
     pub(super) claim: Weak<GroupClaim>,
 }
@@ -139,8 +139,8 @@ impl Index {
         Ok(())
     }
 
-    /// Forgets the data of all groups that have no base. A restore writes the base last, so a crash during
-    /// a restore leaves such data.
+    /// Forgets the data of all groups that have no base. When a host restores a backup, it writes the group's
+    /// entries first and the base last, so a crash in between leaves such data.
     pub(super) fn remove_unfinished(&mut self) {
         self.groups.retain(|_, group| group.base.is_some());
         self.live_bytes = self.groups.values().map(|group| group.live_bytes()).sum();

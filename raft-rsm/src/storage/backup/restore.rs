@@ -47,7 +47,7 @@ impl Restore {
         Ok(Restore { dir: dir.to_owned(), found, lock: incomplete::mark(fs, dir)? })
     }
 
-    /// Verifies the directory `backup`, and copies it.
+    /// Verifies the directory `backup`, and copies it into the new data directory.
     ///
     /// # Errors
     /// As for [`Inspection::back_up`](crate::storage::Inspection::back_up).
