@@ -8,7 +8,7 @@
 // |---|---|
 // | `options.rs` | `HostOptions` starts a host |
 // | `server.rs` | receives the requests of clients |
-// | `routes.rs`, `connector.rs` | the transport and the connector of one group, on those of the host |
+// | `routes.rs`, `connector.rs` | one group's transport and connector, which wrap those of the host |
 // | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
 // | `beats.rs` | sends the beats to the other hosts, and wakes sleeping replicas |
 // | `log.rs` | the log that all replicas share, and the storage of each replica in it |

@@ -136,9 +136,9 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     }
 }
 
-/// Wakes the urgent replicas immediately, without permits. A replica is urgent if its timers are running. It
-/// is also urgent if it has a peer on one of `hosts` and has recently received a request. At most `turns_max`
-/// replicas are woken for this second reason, starting with the most recent request.
+/// Wakes the urgent replicas immediately, without permits. A replica is urgent if its timers are running. A
+/// sleeping replica is also urgent if it has a peer on one of `hosts` and has recently received a request. At
+/// most `turns_max` replicas are woken for this second reason, starting with the most recent request.
 ///
 /// Returns all replicas that have a peer on one of `hosts`, with their priorities. The caller wakes each of
 /// them with a permit. The result includes urgent replicas too, although they were just woken. They need the

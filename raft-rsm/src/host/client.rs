@@ -587,7 +587,7 @@ type Silent = BTreeMap<NodeId, String>;
 /// voter.
 ///
 /// A replica that still considers itself a voter has missed its removal. It cannot simply be added again,
-/// because a replica that knows none of the current voters rejects the leader's entries.
+/// because it may know none of the current voters, and would then reject the leader's entries.
 fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) -> bool {
     let (Some(incarnation), members) = (member.incarnation, &leader.configuration) else {
         return false;

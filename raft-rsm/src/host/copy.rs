@@ -11,8 +11,9 @@ use crate::{Identity, Runtime, ServeError};
 /// Fails if a process with the identity `own` answers at one of `addresses`. These are this host's addresses
 /// according to its groups' configurations.
 ///
-/// An `identify` call that times out is retried until the duration `silence` has passed. The original host
-/// may itself still be starting, in which case its port is open, but its answer can take that long.
+/// An `identify` call that times out is retried until the duration `silence` has passed. The reason is that
+/// the original host may itself still be starting. Its port is then already open, but the host may need up to
+/// `silence` to answer.
 pub(super) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,

@@ -207,7 +207,7 @@ impl Hosting for OnHost {
         self.link.host.contacts.opened_at(host)
     }
 
-    /// Returns whether this leader is withholding all messages from `host`, in order to delay the catch-up of
+    /// Returns whether this leader currently sends no messages to `host`, in order to delay the catch-up of
     /// the follower there: see `driver/returns.rs`.
     fn ignores(&self, host: NodeId) -> bool {
         self.returns.are_ignored() && self.sleeper.closed_session(host).is_some()
@@ -257,8 +257,8 @@ impl Hosting for OnHost {
         if self.sleeper.is_asleep() && has_queued_all(state) {
             self.evict(state);
         }
-        // If the replica's timers are still running, it will allocate again, so `shrink` must run once more
-        // later.
+        // If the replica's timers are still running, the replica will allocate memory again, so `shrink` must
+        // run once more later.
         self.has_worked = !self.sleeper.is_asleep() && !self.published.is_throttled;
     }
 
@@ -411,10 +411,10 @@ impl OnHost {
     /// Delays a leader's heartbeats and commit notices while the host has several *busy* leaders. A leader is
     /// busy if it is awake after a recent request, or has a commit notice to send.
     ///
-    /// If writes are spread over many groups, these messages would cost more than the writes. So with `n`
-    /// busy leaders, each leader delays its messages by `n` times `Options::batch_delay_max`. On average,
-    /// only one leader on the host then sends such messages per `batch_delay_max`. Call this after
-    /// [`OnHost::plan_sleep`].
+    /// If writes are spread over many groups, the heartbeats and commit notices would cost more than the
+    /// writes. So with `n` busy leaders, each leader delays its messages by `n` times
+    /// `Options::batch_delay_max`. On average, only one leader on the host then sends such messages per
+    /// `batch_delay_max`. Call this after [`OnHost::plan_sleep`].
     fn pace(&mut self, state: &mut State, has_commit_notices: bool) {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
         let is_awaited = !is_asleep && !is_throttled && state.now < awaited_until;
@@ -482,8 +482,8 @@ impl OnHost {
         }
     }
 
-    /// Decides whether the replica sleeps, is throttled or runs its timers, and tells the host. It runs after
-    /// the driver has taken the effects of the round.
+    /// Decides whether the replica sleeps, is throttled or runs its timers, and tells the host. This method
+    /// runs after the driver has taken the effects of the round.
     fn plan_sleep(&mut self, state: &mut State, duties: &Duties, has_callers: bool) {
         if has_callers {
             self.turn.exempt_briefly();
@@ -513,8 +513,8 @@ impl OnHost {
 
 /// Returns whether `packet` requests a vote that this replica will refuse, because this replica is the leader
 /// or has a newer log. If this replica is the leader, the candidate needs a heartbeat from it. Otherwise this
-/// replica may have to campaign itself. Both need running timers, so the caller stops throttling this
-/// replica.
+/// replica may have to campaign itself. In both cases this replica's timers must run, so the caller stops
+/// throttling it.
 fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }

@@ -14,10 +14,10 @@ pub enum ReplicaEvent {
     /// application still keeps for the group. If the listener panics, the host does not create the replica.
     Creating,
     /// The replica has started, either after its creation or after a restart of the host.
-    /// [`super::Host::group`] returns it.
+    /// [`super::Host::group`] now returns the replica.
     Started,
-    /// The replica has been deleted, because its group has moved or was destroyed. Its state machine has been
-    /// dropped. If the process ends just before this event, the event is lost.
+    /// The replica has been deleted, because its group has moved or was destroyed. The replica's state
+    /// machine has been dropped. If the process ends just before this event, the event is lost.
     Deleted,
 }
 

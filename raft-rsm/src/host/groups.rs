@@ -9,7 +9,7 @@
 //!   from which the host can restart it. After a crash during a deletion, the next start removes the
 //!   remaining files.
 //! - **A replica that joins a group gets a new incarnation.** Suppose that a host has lost its disk, and that its
-//!   empty replica took the old incarnation. It could vote a second time in the same term.
+//!   empty replica took the old incarnation. That replica could vote a second time in the same term.
 //! - **A move deletes no replica that may be a voter again.** Suppose that one move removes a replica, a
 //!   second move adds it again, and only then does the first move's `Delete` request arrive. Carrying it out
 //!   would destroy entries that the replica has acknowledged as a voter. [`Groups::delete`] has the check.
@@ -277,8 +277,8 @@ impl Groups {
     }
 
     /// Deletes a replica that is not a member in the configuration of the committed entry `at`. Refuses if
-    /// the replica has a later entry, or if a client has recently sent `Join` for it, and so may be about to
-    /// add it to the group again.
+    /// the replica has an entry later than `at`. Also refuses if a client has recently sent `Join` for the
+    /// replica, because that client may be about to add the replica to the group again.
     pub(super) async fn delete_left_over(
         self: &Arc<Self>,
         replica: &Replica,
@@ -332,7 +332,7 @@ impl Groups {
     }
 
     /// Returns the replica of the group if this host has one, and `None` if the host could add one. Fails if
-    /// the replica runs a different state machine, or if the host cannot add one.
+    /// the replica runs a different state machine, or if the host has no replica and cannot add one.
     pub(super) fn admit(
         &self,
         group: GroupId,
@@ -397,9 +397,9 @@ impl Groups {
     }
 
     /// Returns the incarnation of this host's founding replica. A repeated reservation must return the same
-    /// incarnation, even after a restart. A random number would have to be stored for that, so the
-    /// incarnation is a hash instead. The hash includes the host's own incarnation, so a host with a new disk
-    /// gets a different result.
+    /// incarnation, even after a restart. A random incarnation would have to be stored to survive a restart,
+    /// so the incarnation is a hash instead. The hash includes the host's own incarnation, so a host with a
+    /// new disk gets a different result.
     fn founder(&self, group: GroupId, hosts: &[NodeId]) -> Incarnation {
         let own = [self.parts.identity.incarnation.0, group.0];
         Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0))))
@@ -525,9 +525,9 @@ impl Groups {
             self.backup_work(group, move || storage.import(&record.encode()).map(|()| record)).await
         };
         let restored = restored.await;
-        // Remove the files of a failed restore, but only if the shared log still works. If the log has
-        // failed, the group label may have become durable despite the error, and the replica would need its
-        // files after a restart.
+        // If restoring the backup has failed, remove the group's files, but only if the shared log still
+        // works. If the log has failed, the group label may have become durable despite the error, and the
+        // replica would need its files after a restart.
         if restored.is_err() && self.parts.log.problem().is_none() {
             let _ = self.without_files(group).await;
         }

@@ -12,7 +12,7 @@
 //! - It fetches the other hosts' lists of replicas (`healing/survey.rs`). A host with an empty directory has
 //!   no other way to learn of its sleeping groups.
 //! - A packet arrives for a replica that the host does not have (`tombstones.rs`).
-//! - One of its replicas is not running, is not a voter, or is otherwise unhealthy (`health.rs`).
+//! - One of the host's replicas is not running, is not a voter, or is otherwise unhealthy (`health.rs`).
 //!
 //! None of these signs is proof. A sign only makes the group a *suspect*, and causes an *examination*: the
 //! host asks all other hosts about this group, and `healing/verdict.rs` decides from their answers.
@@ -300,8 +300,8 @@ impl Healer {
                 tracing::info!(%host, %group, "has deleted a replica that its group has removed");
                 Ok(Next::Examine)
             }
-            // Replace this replica with a new one, because it may otherwise wait for ever. This can happen in
-            // two ways if the host has restarted while the replica's log was still empty. First, with
+            // This replica may wait for ever, so replace it with a new one. The endless wait can arise in two
+            // ways if the host has restarted while the replica's log was still empty. First, with
             // `verify_start`, the replica waits for all members to answer, but one of them may be lost too.
             // Second, a snapshot that the replica had just received may be damaged. The replica then cannot
             // run until a voter that lists it as a member repairs it, but the leader adds only running
@@ -372,9 +372,9 @@ impl Healer {
             Err(error) => {
                 self.healing().note_obstacle(group, format!("group {group}: {error}"));
                 // An error in the second half of `ADMISSION_WAIT` is probably a timeout while the replica
-                // catches up, so examine the group again at once. An earlier error means that no catch-up is
-                // in progress. In that case, give up until a later tick, so that another group can be healed
-                // meanwhile.
+                // catches up, so examine the group again at once. An error in the first half means that no
+                // catch-up is in progress. In that case, give up until a later tick, so that another group
+                // can be healed meanwhile.
                 if self.runtime.now().saturating_sub(asked_at) < ADMISSION_WAIT / 2 {
                     return Ok(Next::Rest);
                 }
@@ -384,8 +384,8 @@ impl Healer {
     }
 
     /// Fails if the group's configuration has a different address for this host, and another process with
-    /// this host's id answers at that address. Otherwise each of the two processes would keep replacing the
-    /// other's replicas with its own.
+    /// this host's id answers at that address. Without this check, each of the two processes would keep
+    /// replacing the other's replicas with its own.
     async fn refuse_twin(&self, members: &Configuration) -> Result<(), GroupError> {
         let parts = &self.groups.parts;
         let known = members.member(self.host()).map(|member| &member.address);

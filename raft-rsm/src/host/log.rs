@@ -273,7 +273,7 @@ impl SharedLog {
 
     /// Returns whether the log has so much dead data that its oldest segment is worth freeing. Freeing a
     /// segment means writing its live data again, so the log normally waits until more than half of all data
-    /// is dead. If the disk is nearly full, it waits only until about a third is dead.
+    /// is dead. If the disk is nearly full, the log waits only until about a third is dead.
     fn may_free(&self) -> bool {
         let usage @ Usage { bytes, live_bytes, .. } = self.usage();
         let segment_bytes = self.env.options.segment_bytes;

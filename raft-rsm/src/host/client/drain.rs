@@ -4,8 +4,9 @@
 //! Invariant: a drain succeeds only if each drained host has either returned its list of replicas or is down.
 //! After a successful drain, the operator wipes the host. Suppose that only the link from the client to this
 //! host has failed, and that the host has the only replica of some group. No other host knows this group, so
-//! its data would be lost. A *silent* host, one that does not answer the client, is therefore considered down
-//! only if it stays silent, and no remaining host is in contact with it.
+//! the drain cannot find it. If the drain still succeeded, the group's data would be lost. A *silent* host,
+//! one that does not answer the client, is therefore considered down only if it stays silent, and no
+//! remaining host is in contact with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -38,8 +39,8 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// keeps adding groups to the drained hosts, and the call fails.
 const SEARCHES_MAX: usize = 8;
 
-/// The hosts that are not drained, and can receive replicas. Each [`HostStatus::replicas`] includes the
-/// replicas that this call plans to move there.
+/// The hosts that are not drained, and can receive replicas. Each host's [`HostStatus::replicas`] also counts
+/// the replicas that the drain plans to move to that host.
 type Targets = BTreeMap<NodeId, HostStatus>;
 
 /// The result of asking all hosts.

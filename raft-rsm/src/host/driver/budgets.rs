@@ -32,7 +32,7 @@ impl OnHost {
     }
 
     /// Refuses new entries while the host's memory budget for entries is exceeded. Once there is room again,
-    /// a follower asks its leader to resend the entries that it has dropped.
+    /// a follower that has dropped entries asks its leader to resend them.
     pub(super) fn refuse_entries_over_budget(&mut self, state: &mut State, batch: &mut Batch) {
         let budget = &self.link.host.tail;
         if budget.is_exceeded() {

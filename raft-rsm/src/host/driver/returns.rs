@@ -10,7 +10,7 @@
 //! would lose most of their throughput. So a leader that has a quorum without the follower acts as if the
 //! host session were still closed, and sends nothing to this follower. To the follower, this looks like lost
 //! messages, which Raft tolerates. The host has a limited number of permits for wake-ups, and a leader begins
-//! its catch-up when it gets one. So only a few catch-ups run at a time.
+//! the follower's catch-up when the leader gets a permit. So only a few catch-ups run at a time.
 
 use raft_core::NodeId;
 use raft_core::sleep::{Session, Sleeper};

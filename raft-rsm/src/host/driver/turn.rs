@@ -9,8 +9,8 @@
 //! too late, more leaders would step down, and the host would never recover. Without the time limit, a few
 //! groups that cannot elect a leader would hold all permits for ever.
 //!
-//! `Sleeper::throttle` makes an exception for a leader that must keep its timers running, for example during
-//! a read or a leadership transfer.
+//! `Sleeper::throttle` makes an exception to the invariant for a leader that must keep its timers running,
+//! for example during a read or a leadership transfer.
 
 use std::future::poll_fn;
 use std::sync::Arc;

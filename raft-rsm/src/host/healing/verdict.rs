@@ -249,10 +249,11 @@ impl Findings {
         if !voters.iter().any(|voter| self.is_own(voter)) {
             return true;
         }
-        // A leader that is a sole voter may itself run on an old copy, so two stricter rules apply to it.
-        // First, some other voter must have given the replica up. The leader alone proves nothing, because it
-        // always follows itself. Second, a voter is not counted just because its host does not know the
-        // group, since that host may merely have lost its disk.
+        // `voters` comes from the local replica's configuration. If the leader's configuration has only one
+        // voter, the leader may itself run on an old copy of its directory, so two stricter rules apply.
+        // First, one of `voters` other than the leader must have given the local replica up. The leader alone
+        // proves nothing, because it always follows itself. Second, a voter is not counted just because its
+        // host does not know the group, since that host may merely have lost its disk.
         let leads_alone = leader.status.configuration.voters().len() == 1;
         let has_given_up = |voter: &&Member| match self.answers.get(&voter.id) {
             Some(Ok(status)) => follows(status, leader),

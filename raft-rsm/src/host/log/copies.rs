@@ -78,9 +78,10 @@ impl ReplicaStorage {
     /// backup's entries are copied into the shared log, while its snapshot and its database stay in their
     /// files. The base is written last, so a crash leaves either a complete replica or no replica.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
-        // On a full disk, the writer stores queued changes with `Purpose::Deletion` before all others. A later
-        // deletion of this group could thus be written before `Clear`, which would then erase the group label
-        // that the deletion has stored. Giving `Clear` the same purpose keeps the two in order.
+        // On a full disk, the writer stores queued changes with `Purpose::Deletion` before all others. A
+        // later deletion of this group could thus be written before this `Change::Clear`, which would then
+        // erase the group label that the deletion has stored. Giving `Clear` the same purpose keeps the two
+        // in order.
         let clear = || {
             Sections::default()
                 .with(self.claim.group, Change::Clear)
@@ -121,7 +122,8 @@ impl ReplicaStorage {
             sections = sections.with(group, Change::Snapshot(meta));
         }
         self.log.write_now(sections, &self.claim)?;
-        // On Windows, a folder with an open file may be impossible to remove.
+        // Close the backup's files first, because on Windows a folder with an open file may be impossible to
+        // remove.
         drop(found);
         // The import is complete, so a failure to remove the backup's leftover files only causes a warning.
         let remove = |name| empty_if_missing(fs.remove(&dir.join(name)));

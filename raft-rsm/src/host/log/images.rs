@@ -75,7 +75,7 @@ pub(super) struct Writer {
     meta: SnapshotMeta,
     /// Buffers the image while it is still small enough for the shared log.
     small: Vec<u8>,
-    /// Writes the image into a file, once it has become too long for the shared log.
+    /// Writes the image into a file, once the image has become too long for the shared log.
     large: Option<ImageWriter>,
     /// The temporary path that `large` writes to. `None` again once the file has been renamed.
     temporary: Option<PathBuf>,
