@@ -50,7 +50,8 @@ pub struct Principal {
     pub name: String,
     /// The role of the client.
     pub access: Access,
-    /// The id of the node, if this principal is a node or a host. It may take part in Raft only under this id.
+    /// The id of the node, if this principal is a node or a host. The principal may take part in Raft only
+    /// under this id.
     pub(crate) node: Option<NodeId>,
 }
 
@@ -62,8 +63,9 @@ impl Principal {
     }
 
     /// Creates the principal of the node or host `id`, for
-    /// [`Streams::accept_as`](crate::transport::Streams::accept_as). It may take part in Raft under this
-    /// id, and forward the commands of any client. For other requests, it has the role [`Access::Read`].
+    /// [`Streams::accept_as`](crate::transport::Streams::accept_as). The node or host may take part in Raft
+    /// under this id, and forward the commands of any client. For other requests, it has the role
+    /// [`Access::Read`].
     #[must_use]
     pub fn of_node(id: NodeId) -> Principal {
         // A starting node acts as a client when it asks the other nodes for their status, so it needs the

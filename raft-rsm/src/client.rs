@@ -295,8 +295,8 @@ impl<M: StateMachine> Client<M> {
         }
     }
 
-    /// Applies `command` exactly once, even if several clients send it with the same `name`
-    /// (idempotency key). Each of them gets the same response.
+    /// Applies `command` exactly once, even if several clients send it with the same `name` (idempotency
+    /// key). Each of these clients gets the same response.
     ///
     /// The replicas remember a name for [`crate::Options::name_age_max`]. If the command is sent
     /// again after that time, it takes effect again. A name has 1 to 255 bytes. It should contain a
@@ -408,9 +408,9 @@ impl<M: StateMachine> Client<M> {
     /// Changes the members of the cluster, as [`crate::Raft::change_membership`] does. The client
     /// waits for at most `patience`. This includes the time in which new voters catch up.
     ///
-    /// If the change adds a member with an address but without an incarnation, the client asks the
-    /// node at that address for its incarnation. So a node that has lost its disk replaces its
-    /// former incarnation.
+    /// If the change adds a member with an address but without an incarnation, the client asks the node at
+    /// that address for its incarnation. So if a node has lost its disk and is added again, its new
+    /// incarnation replaces the former one.
     ///
     /// # Errors
     /// [`ClientError::Membership`] contains the error of the leader.
@@ -496,8 +496,9 @@ impl<M: StateMachine> Client<M> {
         self.router.connector.nodes()
     }
 
-    /// Asks the listed nodes once for their ids and for the members, and returns [`Client::nodes`]. It
-    /// needs one running node, and no leader. The result includes the members that are down.
+    /// Asks the listed nodes once for their ids and for the members, and returns [`Client::nodes`]. One
+    /// running node is enough, and the cluster needs no leader. The result includes the members that are
+    /// down.
     ///
     /// Call this method before you go through all nodes, for example to show their status. Other operations
     /// discover the nodes automatically.

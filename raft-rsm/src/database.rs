@@ -10,7 +10,8 @@ use std::time::Duration;
 ///
 /// The machine keeps its changes in an open transaction, where [`StateMachine::query`] sees them. Once the
 /// applied entries are durable in the node's own log, the node ends the transaction with a *commit*, which
-/// needs no sync, or with a *save*, which must be durable. The responses to the commands wait for neither.
+/// needs no sync, or with a *save*, which must be durable. The node sends the responses to the commands
+/// without waiting for the commit or the save.
 ///
 /// Both calls pass bytes for the *bookmark*, which names the cluster and the last applied entry,
 /// and holds the sessions. The state and the bookmark must change in one atomic step. After a crash,
@@ -36,7 +37,7 @@ pub trait Database<Query, Answer> {
     /// node leaves out hidden files and empty subfolders.
     ///
     /// `None` asks for a new in-memory database. The node passes `None` to make the machine close its files.
-    /// It also does so if [`crate::Raft::start`] gets a storage without a
+    /// The node also passes `None` if [`crate::Raft::start`] gets a storage without a
     /// [data directory](crate::Storage::data_dir). The snapshots of such a node contain the whole state.
     ///
     /// # Errors
@@ -76,8 +77,8 @@ pub trait Database<Query, Answer> {
     /// once, after [`Database::open`].
     ///
     /// With `false`, each panic in a query stops the node, because the database may be damaged. With `true`,
-    /// only a panic whose payload is an [`io::Error`] does so: see [`std::panic::panic_any`]. Other panics then
-    /// end only their query, as in a machine without a database.
+    /// only a panic whose payload is an [`io::Error`] stops the node: see [`std::panic::panic_any`]. Other
+    /// panics then end only their query, as in a machine without a database.
     fn marks_failures(&self) -> bool {
         false
     }
@@ -86,8 +87,8 @@ pub trait Database<Query, Answer> {
     /// The node calls this method once, after [`Database::open`]. By default there is no such function, so a
     /// query never runs at the same time as a command.
     ///
-    /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] do not use the function, except
-    /// in `raft-sqlite`. They run between the commands. While a full or stuck disk keeps the node from
+    /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] run between the commands,
+    /// and do not use the function, except in `raft-sqlite`. While a full or stuck disk keeps the node from
     /// committing the transaction, all other queries run between the commands too.
     fn reader(&self) -> Option<Reader<Query, Answer>> {
         None
@@ -111,15 +112,15 @@ pub trait Database<Query, Answer> {
 
     /// Returns the versions of the machine whose migrations need [`crate::Context::date`], in ascending
     /// order. Such a migration would stop all nodes if no date were available. So while a node keeps the
-    /// cluster at a library version that provides no dates, it does not announce support for these state
-    /// machine versions.
+    /// cluster at a library version that provides no dates, the node does not announce support for the
+    /// returned state machine versions.
     #[doc(hidden)]
     fn dated_versions(&self) -> Vec<u32> {
         Vec::new()
     }
 
-    /// A host calls this method before [`Database::open`]. It tells the database that thousands of others may
-    /// share its process, so it should use few resources.
+    /// A host calls this method before [`Database::open`]. The call tells the database that thousands of
+    /// other databases may share its process, so it should use few resources.
     #[doc(hidden)]
     fn share_process(&mut self) {}
 
@@ -143,7 +144,7 @@ pub struct PlainFiles {
 /// A function that answers a query from a read view (a read transaction) of a [`Database`]. The view
 /// must show the latest commit or save at the time of the call. Up to eight calls run at once.
 ///
-/// The arguments are those of [`crate::StateMachine::query_with_time`]. [`Database::marks_failures`] tells the
-/// effect of a panic.
+/// The arguments are those of [`crate::StateMachine::query_with_time`]. [`Database::marks_failures`]
+/// describes what happens if the function panics.
 #[doc(alias = "read view")]
 pub type Reader<Query, Answer> = Arc<dyn Fn(Query, Duration) -> Answer + Send + Sync>;

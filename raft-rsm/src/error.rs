@@ -60,8 +60,8 @@ pub enum ProposeError {
     /// *Definitely not*: the node had stopped before the command was proposed.
     #[error("the node has stopped")]
     Stopped,
-    /// *Not by this transmission*: the session has ended, or never existed. Later transmissions in
-    /// this session have no effect either. The replicas have forgotten whether an earlier one took
+    /// *Not by this transmission*: the session has ended, or never existed. Later transmissions in this
+    /// session have no effect either. The replicas have forgotten whether an earlier transmission took
     /// effect.
     #[error("the session has ended")]
     SessionExpired,
@@ -184,7 +184,7 @@ pub enum QueryError {
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped,
-    /// The state machine has panicked at this query. Another node would do the same.
+    /// The state machine has panicked at this query. It would panic on any other node too.
     #[error("{problem}")]
     #[non_exhaustive]
     Failed {
@@ -340,8 +340,8 @@ pub enum TransferError {
         /// The node that takes over.
         to: NodeId,
     },
-    /// Leadership can only go to another voter that has responded to the leader within the last
-    /// election timeout. There is no such voter, or the requested node is not one.
+    /// Leadership can only go to another voter that has responded to the leader within the last election
+    /// timeout. There is no such voter, or the requested node is not such a voter.
     #[error(
         "no suitable voter can take over leadership: the node is not another voter, or was not heard lately"
     )]
@@ -485,9 +485,9 @@ impl From<StorageError> for StopReason {
     }
 }
 
-/// Returns the text of an error, followed by the texts of its causes, for a log or a terminal. The
-/// errors of this crate leave their cause to [`std::error::Error::source`], so their own text does
-/// not contain it.
+/// Returns the text of an error, followed by the texts of its causes, for a log or a terminal. The errors of
+/// this crate leave their cause to [`std::error::Error::source`], so their own text does not contain the
+/// cause.
 #[must_use]
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let errors = std::iter::successors(Some(error), |error| (*error).source());

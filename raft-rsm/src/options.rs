@@ -76,11 +76,13 @@ pub struct Options {
     /// [never blocks](crate::StateMachine::never_blocks), 0 means 1 ms. For any other machine, 0 means that
     /// the machine always runs on another thread.
     ///
-    /// A value above 0 applies to both kinds of machine. So set such a value only if your machine does not
-    /// wait for a disk, a channel or a future. While the machine runs in the task, the node sends no
-    /// heartbeats and times out no requests. The node reads the clock after every eight commands or queries,
-    /// and moves the remaining work to another thread once twice `apply_inline_max` has passed. Snapshots
-    /// always use another thread.
+    /// A value above 0 applies whether or not the machine declares that it never blocks. So set such a value
+    /// only if your machine does not wait for a disk, a channel or a future. The option has no effect on a
+    /// machine with a `Database`, which always runs on another thread.
+    ///
+    /// While a machine runs in the node's task, the node sends no heartbeats and times out no requests. The
+    /// node reads the clock after every eight commands or queries, and moves the remaining work to another
+    /// thread once twice `apply_inline_max` has passed. Snapshots always use another thread.
     pub apply_inline_max: Duration,
     /// How long a busy node may delay work to do it in larger batches. Default: 2 ms. An idle node
     /// delays nothing, and 0 turns the delays off. Most runtimes round the time up to a millisecond.
@@ -96,8 +98,8 @@ pub struct Options {
     /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
     /// commands enter the log in the order of their arrival.
     ///
-    /// While short commands arrive, the leader takes large ones in portions of about 512 KiB. Short commands
-    /// then wait less, and large ones wait up to 200 ms more.
+    /// While short commands arrive, the leader appends large commands to the log in portions of about
+    /// 512 KiB. Short commands then wait less, and large ones wait up to 200 ms more.
     pub large_command_bytes: Option<usize>,
     /// The longest time that a caller of [`crate::Raft::snapshot`] waits until the snapshot is
     /// durable. Default: 10 minutes.
@@ -192,10 +194,10 @@ pub struct Options {
     /// applied, and connections that are being closed. Default: 5 s.
     pub shutdown_timeout: Duration,
     /// Whether a node that restarts waits for answers from all other members before it takes part in Raft.
-    /// Default: `false`, which limits the wait to a second. If the option is set and there are several
-    /// voters, the node does not wait for a learner that has never answered a leader. If the option is set on
-    /// a sole voter, the node waits for at least three seconds, so that members which are missing from its
-    /// data have time to connect to it.
+    /// Default: `false`, which limits the wait to a second, or to the election timeout if that is longer. If
+    /// the option is set and there are several voters, the node does not wait for a learner that has never
+    /// answered a leader. If the option is set on a sole voter, the node waits for at least three seconds, so
+    /// that members which are missing from its data have time to connect to it.
     ///
     /// Set this option if the data directory may be an old copy. An old copy then cannot cause the loss of an
     /// acknowledged command. In return, the node does not begin to work while another member is down. Also,
@@ -212,9 +214,9 @@ pub struct Options {
     /// timeout, and grow with it.
     ///
     /// - The voter must have been healthy for 4 s without a break.
-    /// - Each time that it has led, or that a hand-over to it has failed, this wait about doubles, up
-    ///   to 97 s. The count is forgotten 10 minutes after the last of these attempts began. So a node
-    ///   that crashes in a loop soon stops getting the leadership.
+    /// - Each time that the voter has led, or that a hand-over to it has failed, this wait about doubles, up
+    ///   to 97 s. So a node that crashes in a loop soon stops getting the leadership. The wait returns to 4 s
+    ///   when 10 minutes have passed since the last of these attempts began.
     /// - No hand-over begins during a change of the members.
     /// - The target of [`crate::Raft::transfer_leadership`] keeps the leadership for a minute. To move
     ///   it for longer, change the priorities.

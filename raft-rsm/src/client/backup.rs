@@ -33,8 +33,8 @@ const CHUNK_WITHIN: Duration = Duration::from_secs(2 * 60);
 /// How many chunks the client requests at the same time.
 const CHUNKS_IN_FLIGHT: usize = 4;
 
-/// Why [`Client::back_up`] has failed. The target directory may hold an unfinished copy. No restore accepts
-/// that copy, and a second call replaces it.
+/// Why [`Client::back_up`] has failed. The target directory may hold an unfinished copy. That copy cannot be
+/// restored as a backup, and a second call to `back_up` replaces it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -62,11 +62,12 @@ impl<M: StateMachine> Client<M> {
     ///
     /// On Unix, only the backup's owner can read it. If the state is only in the state machine's
     /// [own database](StateMachine::database), the node takes a snapshot first. A group's backup records the
-    /// group and the name of its state machine. It can also be taken from a replica that has stopped.
+    /// group and the name of its state machine. Such a backup can also be taken from a replica that has
+    /// stopped.
     ///
-    /// `progress` gets the number of bytes that have arrived, and the total. The copy needs a few megabytes
-    /// of memory, and continues after a lost connection. Until the copy ends, the node cannot free the disk
-    /// space of the copied files. Dropping the future ends the copy.
+    /// `progress` gets the number of bytes that have arrived, and the total. The transfer needs a few
+    /// megabytes of memory, and continues after a lost connection. Until the transfer ends, the node cannot
+    /// free the disk space of the copied files. Dropping the future ends the transfer.
     ///
     /// # Errors
     /// Those of [`Inspection::back_up`]. The call also fails if the node stops, runs release 0.1.1 or

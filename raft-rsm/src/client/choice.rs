@@ -88,7 +88,8 @@ impl Router {
                 Err(tally) => tally,
             };
             let now = self.runtime.now();
-            // If the deadline has cut this round short, the previous round gives the better error text.
+            // If the deadline has cut this round short, its answers are incomplete. So the client keeps the
+            // error text of the previous round, if there was one.
             if now < ends_at || reason.is_none() {
                 let problem = tally.problem(None);
                 self.note_if_tls_refusal(None, &problem);
@@ -190,7 +191,8 @@ impl Router {
             .with_plain(self.connector.plain_addresses())
     }
 
-    /// Returns the result of a round that is newer than round number `seen`. Runs one if necessary.
+    /// Returns the result of a round that is newer than round number `seen`. Runs a new round if no such
+    /// result is available.
     async fn shared_round(&self, seen: &mut u64, ends_at: Duration) -> Choice {
         let left = ends_at.saturating_sub(self.runtime.now());
         let Some(mut undecided) = within(&*self.runtime, left, self.rounds.undecided.lock()).await
@@ -253,7 +255,7 @@ impl Router {
         self.connector.stay_in(chosen);
     }
 
-    /// Collects answers until they allow the choice of a cluster, or until no further one is expected.
+    /// Collects answers until they allow the choice of a cluster, or until no further answer is expected.
     async fn ask(&self, tally: &mut Tally, ends_at: Duration) -> Option<ClusterId> {
         let timeout = self.options.call_timeout.min(self.options.deadline);
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
@@ -301,7 +303,7 @@ impl Router {
             }
         }
         // If the deadline has shortened the wait, the silent nodes have not had enough time to answer. In
-        // that case, the client ignores the result of `concluded`.
+        // that case, the client must not assume that they are down, so it ignores the result of `concluded`.
         let is_cut_short = left < wait && self.runtime.now() >= ends_at;
         tally.decided().or(tally.concluded().filter(|_| !is_cut_short))
     }

@@ -36,8 +36,9 @@ pub(super) struct LeaderCache {
     /// The node to call first for requests that followers can carry out, too. If it is `None`,
     /// `leader` is called first.
     reader: Option<NodeId>,
-    /// The node to call first for linearizable queries: the leader, because a follower needs one more
-    /// round trip. It is set when the client first learns the members, and cleared if a call fails.
+    /// The node to call first for linearizable queries: the leader, because a follower needs one more round
+    /// trip. This field is set when the client first learns the members, and cleared if a call to that node
+    /// fails.
     preferred: Option<NodeId>,
     /// When the client last asked for the members.
     asked_at: Option<Duration>,
@@ -57,7 +58,7 @@ pub(super) struct LeaderCache {
     pub(super) disagreement: Option<String>,
     /// The latest TLS refusal: the refusing node, and the reason. It is cleared when an operation succeeds,
     /// or when that node answers. The node is `None` if the refusal happened while the client was choosing
-    /// its cluster. In that case, an answer from any node clears it.
+    /// its cluster. In that case, an answer from any node clears the field.
     pub(super) tls_refusal: Option<(Option<NodeId>, String)>,
     /// The number of members that the client knew before [`LeaderCache::start_over`].
     members_before: usize,
@@ -205,7 +206,8 @@ mod tests {
         assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(3)));
         cache.forget(NodeId(3), &NODES);
         assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(1)));
-        // A query first goes to the leader. After another node has answered one, it goes to that node.
+        // A query first goes to the leader. After another node has answered a query, later queries go to that
+        // node.
         cache.remember(RequiredNode::Leader, NodeId(2));
         assert_eq!(cache.first(RequiredNode::AnyMember, &NODES), Some(NodeId(2)));
         cache.forget(NodeId(2), &NODES);

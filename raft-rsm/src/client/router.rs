@@ -119,8 +119,8 @@ impl Router {
 
     /// Finds a node that carries out `request`, and returns its answer.
     ///
-    /// The first call goes to the node that the client remembers from earlier operations. If a node
-    /// names another one as the leader, the client calls that one next. If a node cannot help, the
+    /// The first call goes to the node that the client remembers from earlier operations. If the called node
+    /// names another node as the leader, the client calls the named node next. If a node cannot help, the
     /// client calls the next node of its list. [`Route`] decides on the order and the pauses.
     pub(super) async fn execute(
         &self,
@@ -226,7 +226,8 @@ impl Router {
                 let chosen = self.cluster(ends_at).await;
                 let chosen = chosen.map_err(|error| maybe_or(maybe.clone(), error))?;
                 // The client may have chosen another cluster meanwhile. A request of a session must not go
-                // there. Nor must a command that may already have taken effect in the previous cluster.
+                // there. A command that may already have taken effect in the previous cluster must not go
+                // there either.
                 let is_bound =
                     session_of.is_some() || (maybe.is_some() && required == RequiredNode::Leader);
                 if is_bound && chosen != cluster {
@@ -381,10 +382,10 @@ impl Router {
     /// `left`. Returns `false` if the operation should try another node.
     async fn await_room(&self, node: NodeId, plan: &Plan, left: Duration) -> bool {
         let Some(room) = self.connector.await_room(node) else { return false };
-        // The wait ends while there is still time for an answer. Otherwise, under a lasting overload, each
-        // operation would send its request just before its deadline. The answer would arrive too late, and
-        // the cluster's work would be wasted. An operation that still cannot send when the wait ends sleeps
-        // until its deadline, and fails without sending.
+        // The wait ends before the deadline, while there is still time for an answer. Otherwise, under a
+        // lasting overload, each operation would send its request just before its deadline. The answer would
+        // arrive too late, and the cluster's work would be wasted. An operation that still cannot send when
+        // the wait ends sleeps until its deadline, and fails without sending.
         let for_answer = plan.call_timeout.min(plan.deadline / 2);
         let wait = left.saturating_sub(for_answer);
         if let Some(has_room) = within(&*self.runtime, wait, room).await {

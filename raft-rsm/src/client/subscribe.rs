@@ -24,7 +24,8 @@ struct Requests {
     poll: Bytes,
     /// The same query for a node that does not support subscriptions.
     when_ready: Bytes,
-    /// Like `when_ready`, but the node answers at once. It measures how long the query itself takes.
+    /// Like `when_ready`, but the node answers at once. The client uses this request to measure how long the
+    /// query itself takes.
     at_once: Bytes,
 }
 
@@ -84,7 +85,8 @@ impl Router {
             if index < seen.index {
                 // The subscription's index may have come from a node of a newer release. Such a node reports
                 // `Context::index`, which in a restored cluster is far ahead of the log index. This old node
-                // reports its commit index, which will not catch up. So the client tries another node.
+                // reports its commit index, which will therefore not catch up with the subscription's index.
+                // So the client tries another node.
                 let members = self.members();
                 lock(&self.cache).forget(node, &members);
                 let reason = format!(
@@ -126,8 +128,9 @@ impl Router {
     }
 
     /// Returns how long a node of an earlier release may hold a query until its state machine is ready. This
-    /// time is longer than a usual call takes, so that `was_ready` can tell the two apart. It is shorter than
-    /// the default request timeout, because the node ends every wait at that timeout.
+    /// time is longer than a usual call takes, so that `was_ready` can tell a held query from one that was
+    /// answered at once. The time is shorter than the default request timeout, because the node ends every
+    /// wait at that timeout.
     fn ready_wait(&self) -> Duration {
         self.options.call_timeout.min(Duration::from_secs(5))
     }

@@ -65,8 +65,9 @@ pub enum Exceeded {
     Memory(usize),
 }
 
-/// The limits for decoding one value. A thread must drop one budget before it uses the next, because the budget
-/// of a large value holds a process-wide lock, and a second one would wait for that lock forever.
+/// The limits for decoding one value. A thread must drop one budget before it uses the next, because the
+/// budget of a large value holds a process-wide lock, and a second budget on the same thread could wait for
+/// that lock forever.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
@@ -396,9 +397,9 @@ impl<T> Limited<'_, T> {
         }
     }
 
-    /// Saves the time to decode a collection that cannot fit: fails at once if its `count` remaining items
-    /// would exceed the budget. The check runs only once the value has exceeded [`LARGE_BYTES`]. The estimate
-    /// assumes that all items have the type `Item`.
+    /// Fails at once if the `count` remaining items of a collection would exceed the budget, so that no time
+    /// is spent on decoding them. The check runs only once the value has exceeded [`LARGE_BYTES`]. The
+    /// estimate assumes that all items have the type `Item`.
     #[inline]
     fn check_rest<Item, E: Error>(&self, count: impl FnOnce() -> Option<usize>) -> Result<(), E> {
         let Budget { bytes, bytes_max, .. } = self.budget;

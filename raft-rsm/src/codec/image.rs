@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The first byte is the format number. Format 5 lacks the state machine version and the skipped indexes.
-//! That format is written as long as both are 0, so that older releases, which know only format 5, can still
-//! read the image.
+//! Format 5 is written as long as both values are 0 and no library version is in force, so that older
+//! releases, which know only format 5, can still read the image.
 //!
 //! The *library version* numbers this library's own entries, images and rules. Once such a version is in
 //! force, the image has format 7, in which the library version (u32 LE) follows the first byte. From library
@@ -41,8 +41,8 @@ pub(crate) struct ImageHeader {
     pub(crate) library: u32,
     /// The value of [`versions::Rules::date_offset`] at the snapshot's last entry.
     pub(crate) date_offset: u64,
-    /// The number of indexes that were skipped by recoveries and restores. [`crate::Context::index`] is an
-    /// entry's index in the log plus this number.
+    /// The number of indexes that were skipped when the cluster was recovered, or restored from a backup.
+    /// [`crate::Context::index`] is an entry's index in the log plus this number.
     pub(crate) skipped: u64,
     /// The log time ([`crate::Context::time`]) at the last entry of the snapshot.
     pub(crate) time: Duration,

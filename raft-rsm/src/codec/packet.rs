@@ -112,8 +112,8 @@ pub enum SnapshotStatus {
     },
 }
 
-/// A checksum of a replica's state, or another short message. The other messages are marked by reserved values
-/// of `index`, which are higher than any real log index.
+/// A checksum of a replica's state, or a short message of another kind. Messages of the other kinds are
+/// marked by reserved values of `index`, which are higher than any real log index.
 ///
 /// | `index` | meaning of `checksum` | answer of the receiver |
 /// |---|---|---|

@@ -68,7 +68,7 @@ const HAS_DATE: u8 = 0x40;
 /// How replicas recognize a command that arrives twice.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Deduplicated<'a> {
-    /// They do not recognize it, and apply each copy of the command.
+    /// The replicas do not recognize a repetition, and apply each copy of the command.
     Not,
     InSession(SessionRequest),
     /// By a name that the client chose. It has at most [`ONCE_KEY_BYTES_MAX`] bytes.
@@ -260,7 +260,7 @@ pub(crate) struct Payload<'a> {
     /// yet.
     pub(crate) time: Duration,
     /// The leader's wall clock, in nanoseconds since 1970. The replicas derive the date from the log time, so
-    /// the leader includes its clock only when their date needs a correction.
+    /// the leader includes its clock only when the derived date needs a correction.
     pub(crate) date: Option<u64>,
     /// The version of the state machine with which the command was serialized.
     pub(crate) version: u32,

@@ -78,7 +78,7 @@ pub(crate) enum Kind {
     Propose,
     /// The body is a query.
     Query(Consistency),
-    /// The body is empty.
+    /// The body is empty, or is a `CopyNotice`.
     Status,
     /// The body is a [`crate::MembershipChange`].
     Change,
@@ -245,8 +245,8 @@ impl From<QueryError> for Failure {
             QueryError::Superseded => Failure::Superseded,
             QueryError::TimedOut => Failure::TimedOut,
             QueryError::Stopped => Failure::Stopped,
-            // The query would fail at each node, so the client must not retry it. `NotAdmitted` has this effect
-            // in every release of the client.
+            // The query would fail at each node, so the client must not retry it. No release of the client
+            // retries after `NotAdmitted`.
             QueryError::Failed { problem } => Failure::NotAdmitted { problem },
         }
     }

@@ -188,12 +188,12 @@ impl Symptom {
     }
 }
 
-/// The part of an error message that tells a programmer which item of this crate to use. A command-line program
-/// replaces it with advice that its operators can follow, such as a flag. The replacement does not affect
-/// behaviour.
+/// The part of an error message that tells a programmer which item of this crate to use. A command-line
+/// program replaces this part with advice that its operators can follow, such as a flag. The replacement does
+/// not affect behaviour.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// Found a new cluster.
+    /// Create a new cluster.
     BeginAnew,
     /// Join a running cluster.
     BeginJoin,

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::SnapshotView;
 
 /// The `size_hint` that [`Reader`] gives to postcard. A sequence preallocates memory for its items only if
-/// its length is at most this, so a damaged length cannot cause a huge allocation.
+/// its length is at most this number, so a damaged length cannot cause a huge allocation.
 const RESERVED_ITEMS_MAX: usize = 4096;
 
 /// The minimum size of a [`Block`], in bytes.

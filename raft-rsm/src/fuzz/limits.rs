@@ -22,8 +22,8 @@ enum Request {
     Large(Vec<Option<[[u64; 32]; 8]>>),
 }
 
-/// Decodes the input with and without limits. If the input is within the limits, both must give the same
-/// result, and equal values must have the same fingerprint.
+/// Decodes the input with and without limits. If the input is within the limits, both decodings must return
+/// the same result, and equal values must have the same fingerprint.
 pub fn limits(input: &[u8]) {
     let read = || decode_limited::<Request>(1, input, &Budget::for_request(input.len()));
     match read() {

@@ -2,7 +2,7 @@
 //! command delays no heartbeat. With `StateMachine::never_blocks`, the driver runs short work in its
 //! own task.
 //!
-//! The applier does one piece of work after the other, so the machine needs no lock. It knows no
+//! The applier does one piece of work after the other, so the machine needs no lock. The applier knows no
 //! callers: it returns each result to the driver.
 //!
 //! | file | job |
@@ -80,9 +80,9 @@ pub(crate) struct Applier {
     waiting: Vec<Query>,
     /// The value of `applied` at the latest check whether the queries in `waiting` can be answered.
     waited_for: LogIndex,
-    /// The last entry that the core has handed out to be applied or restored. The state may be
-    /// ahead of this entry for a while, because a restore uses the newest stored snapshot, which
-    /// may be newer than the requested one. The machine's own database may be ahead too.
+    /// The last entry that the core has handed out to be applied or restored. The state may be ahead of this
+    /// entry for a while, because the applier always restores the newest stored snapshot, which may be newer
+    /// than the snapshot that the core has requested. The machine's own database may be ahead too.
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
@@ -96,8 +96,8 @@ pub(crate) struct Applier {
     due: Option<Duration>,
     /// The number of entries and queries in the current work so far.
     items: usize,
-    /// When the applier must give back the driver's task, or a thread that it shares with other replicas.
-    /// `None` if it may run until its queue is empty.
+    /// The time at which the applier must yield, because it runs in the driver's task, or on a thread that it
+    /// shares with other replicas. `None` if the applier may run until its queue is empty.
     until: Option<Duration>,
     /// A reused buffer for a serialized response.
     response: Vec<u8>,

@@ -92,10 +92,10 @@ impl Tally {
     /// Returns the cluster if the client need not wait for further answers.
     pub(super) fn decided(&self) -> Option<ClusterId> {
         if let Some((current, members)) = self.current {
-            // The client already has a cluster, so this method never returns another one. Nodes of another
-            // cluster may have taken over the listed addresses, while the client's cluster runs at other
-            // addresses. Only `concluded` can change the cluster, after the members have had the time to
-            // answer.
+            // The client already has a cluster, so this method never returns a different cluster. The reason
+            // is that foreign nodes may have taken over the listed addresses, while the client's cluster
+            // still runs at other addresses. Only `concluded` can change the cluster, after the members have
+            // had the time to answer.
             let found = self.found().filter(|identity| identity.cluster == current);
             let nodes: BTreeSet<NodeId> = found.map(|identity| identity.node).collect();
             let has_its_members = members > 0 && nodes.len() * 2 > members;
@@ -112,7 +112,8 @@ impl Tally {
     pub(super) fn concluded(&self) -> Option<ClusterId> {
         let current = self.current.map(|(current, _)| current);
         let current = current.filter(|current| self.clusters().contains(current));
-        // A busy node may belong to another cluster. It will probably answer in the next round.
+        // A busy node may belong to another cluster, so the client does not choose `only` while a node is
+        // busy. That node will probably answer in the next round.
         let is_complete = !self.has_busy_node();
         let only = self.only().filter(|only| is_complete && !self.foreign.contains(only));
         self.majority().or(current).or(only)

@@ -20,8 +20,8 @@ impl Draft {
         if shared.capacity() < self.bytes.len() {
             let capacity = if is_alone { ALONE_BYTES } else { SHARED_BYTES };
             if self.bytes.len() > capacity / 8 {
-                // The payload keeps its own buffer. Payloads of this size could leave a large part of the
-                // shared buffer unused.
+                // The payload keeps its own buffer. If payloads of this size were shared, a large part at the
+                // end of the shared buffer could remain unused.
                 return None;
             }
             *shared = BytesMut::with_capacity(capacity);
