@@ -37,7 +37,8 @@ pub use self::tokio::TokioRuntime;
 /// exception: it starts a thread that watches its files, and uses the clocks and random numbers of the
 /// system.
 ///
-/// The conformance suite [`crate::testing::runtime`] tests each sentence of the methods below.
+/// The conformance suite [`crate::testing::runtime`] tests each rule in the documentation of the methods
+/// below.
 pub trait Runtime: Send + Sync + 'static {
     /// Runs `task` concurrently with the caller until the task completes. A task may run as long as
     /// the node. It never blocks its thread for long.
@@ -63,11 +64,12 @@ pub trait Runtime: Send + Sync + 'static {
     /// The time since a fixed origin, which the runtime chooses. This clock never goes back.
     fn now(&self) -> Duration;
 
-    /// Returns whether the clock of [`Runtime::now`] also runs while the machine is suspended.
+    /// Returns whether the clock of [`Runtime::now`] also runs while the computer is suspended.
     ///
     /// The default is `false`, which is always safe. The leader then does not use its lease, and confirms
-    /// even a [`Consistency::Lease`](crate::Consistency::Lease) query with a heartbeat round. A runtime that
-    /// wraps another one, and uses its clock, should return the other one's result.
+    /// even a [`Consistency::Lease`](crate::Consistency::Lease) query with a heartbeat round. If a runtime
+    /// wraps an inner runtime and uses the inner runtime's clock, it should return the inner runtime's
+    /// result.
     fn counts_suspension(&self) -> bool {
         false
     }

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `serve.rs` | `serve` and `ServeOptions` |
-//! | `launch.rs` | the steps of that start |
+//! | `launch.rs` | the steps by which `ServeOptions` starts a node |
 //! | `connect.rs` | `connect` and `ConnectOptions`, which create clients |
 //! | `begin.rs` | `Begin` opens or creates the data directory, as the caller says |
 //! | `auto.rs` | automatic starts, at which the node finds out whether to restart, to found a cluster or to join one |

@@ -34,7 +34,7 @@ use crate::{Database, Principal, versions};
 /// | Let a query wait for a change | [`is_ready`](StateMachine::is_ready) |
 /// | Save switches of threads | [`never_blocks`](StateMachine::never_blocks) |
 /// | Notice that the states of nodes differ | [`digest`](StateMachine::digest) |
-/// | Learn of a restore or a recovery | [`recovered`](StateMachine::recovered) |
+/// | Learn that a backup was restored or the cluster recovered | [`recovered`](StateMachine::recovered) |
 pub trait StateMachine: Send + 'static {
     /// A command that changes the state.
     ///
@@ -160,11 +160,11 @@ pub trait StateMachine: Send + 'static {
     /// connection did not come through [`Streams::accept_as`](crate::transport::Streams::accept_as).
     ///
     /// The node calls the function after it has checked the client's role, and before the function from
-    /// [`StateMachine::admission`]. The rules documented for that function apply to this one too. Commands
-    /// from the node's own process ([`crate::Raft::propose`]) have no client and skip this check. If a node
-    /// [forwards](crate::Forwarding::for_client) a command, the function gets the original client, both on
-    /// the forwarding node and on the leader. By default, the function accepts every command, so only the
-    /// role is checked.
+    /// [`StateMachine::admission`]. The rules documented for the admission function also apply to the
+    /// authorization function. Commands from the node's own process ([`crate::Raft::propose`]) have no client
+    /// and skip this check. If a node [forwards](crate::Forwarding::for_client) a command, the function gets
+    /// the original client, both on the forwarding node and on the leader. By default, the function accepts
+    /// every command, so only the role is checked.
     fn authorization(&self) -> Authorization<Self::Command> {
         Arc::new(|_, _| Ok(()))
     }
@@ -283,7 +283,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// With `true`, the node applies commands and answers queries in its own task, which saves two
     /// switches of threads. Work that the node expects to take 1 ms or more still runs on another thread
-    /// ([`crate::Options::apply_inline_max`]), and so do snapshots, restores and saves.
+    /// ([`crate::Options::apply_inline_max`]), and so does the work of taking a snapshot, restoring a
+    /// snapshot, or saving a database.
     ///
     /// The node estimates how long the work will take from the duration of the previous batch. It cannot
     /// interrupt a call that turns out to block or to compute for long. Such a call occupies a thread of the
@@ -374,9 +375,9 @@ pub struct Context {
     /// The index of the command's entry. It increases with each entry, so it can serve as a
     /// revision or a fencing token.
     ///
-    /// When a cluster is restored or recovered ([`crate::storage::Recovery`]), the index skips ahead, because
-    /// the lost nodes may have used the next numbers. From then on, this field is greater than the entry's
-    /// real log index, which [`crate::Status`] reports.
+    /// When a cluster is restored from a backup or recovered ([`crate::storage::Recovery`]), the index skips
+    /// ahead, because the lost nodes may have used the next numbers. From then on, this field is greater than
+    /// the entry's real log index, which [`crate::Status`] reports.
     pub index: LogIndex,
     /// The term of the entry.
     pub term: Term,

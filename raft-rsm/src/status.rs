@@ -84,8 +84,8 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
     /// The members that have started from an old copy of their disk, as far as this node has noticed since
-    /// its own start. A leader can detect this for any of its followers. A follower can detect it only for
-    /// itself. Such a member neither votes nor counts for a majority while its own status shows
+    /// its own start. A leader can detect an old copy at any of its followers, but a follower can detect only
+    /// its own. A forgetful member neither votes nor counts for a majority while its own status shows
     /// [`Status::lost`].
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "rolled back", alias = "amnesia")]
@@ -163,8 +163,8 @@ pub struct CatchUp {
     pub entries_behind: u64,
     /// How many bytes of a snapshot have arrived, or `None` if the follower needs only entries.
     pub snapshot_received_bytes: Option<u64>,
-    /// The size of that snapshot in bytes. `None` if no transfer is in progress, or if the size is not
-    /// known.
+    /// The size in bytes of the snapshot that the follower is receiving. `None` if no transfer is in
+    /// progress, or if the size is not known.
     pub snapshot_bytes: Option<u64>,
     /// A human-readable text that says why the follower is not catching up although it answers, and what to
     /// do about it. `None` while the follower is gaining on the leader. Only a leader sets this field, and it
@@ -194,9 +194,10 @@ pub struct TlsStatus {
 }
 
 impl Status {
-    /// Returns whether the cluster has removed this node, as far as the node's log shows. Two conditions must
-    /// hold. First, the latest configuration has voters, but lacks this incarnation of the node. Second, the
-    /// node either hears no leader, or knows that its removal is committed.
+    /// Returns whether the cluster has removed this node, as far as the node's log shows. Three conditions
+    /// must hold. First, the latest configuration has voters, but lacks this incarnation of the node. Second,
+    /// the node either hears no leader, or knows that its removal is committed. Third, the node is not
+    /// waiting for entries that it has lost (`Status::lost` is `None`).
     ///
     /// The result is also `true` for a new node that has lost the leader before it has received the entry
     /// that adds it.
@@ -296,8 +297,8 @@ pub struct Refused {
     /// Misrouted packets: they were meant for another node, or did not come from another member.
     #[doc(alias = "misrouted packets")]
     pub packets_senseless: u64,
-    /// Chunks of a snapshot with a wrong checksum: a machine or the network has damaged them. The
-    /// leader sends them again.
+    /// Chunks of a snapshot with a wrong checksum: a computer or the network has damaged them. The leader
+    /// sends these chunks again.
     pub chunks_damaged: u64,
     /// Snapshots of a leader that this node refused because their images are longer than
     /// [`crate::Options::snapshot_bytes_max`]. This node cannot catch up without them.

@@ -22,7 +22,7 @@ use crate::Runtime;
 use crate::panics::catch;
 
 /// The longest time that a poll waits at a node. The limit lets the subscriber notice soon if its node is cut
-/// off, because the next poll succeeds only if a majority confirms it.
+/// off: each new poll is a linearizable query, so it succeeds only if the node is in contact with a majority.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(2);
 
 /// After a poll without a new answer, the subscriber pauses. The pause doubles from `PAUSE_MIN` to
@@ -71,8 +71,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 ///
 /// Nodes of release 0.1.1 and earlier do not support subscriptions. With such a node, a client instead
 /// repeats the query a few times a second, and [`Update::index`] may be lower than the index of the answer.
-/// In a restored cluster, such an old node reports much lower indexes than a newer node does. So once a
-/// stream has used a newer node of that cluster, the stream no longer uses old nodes.
+/// In a cluster that was restored from a backup, such an old node reports much lower indexes than a newer
+/// node does. So once a stream has used a newer node of that cluster, the stream no longer uses old nodes.
 #[must_use = "a subscription does nothing unless it is polled"]
 pub struct Subscription<A> {
     /// The subscriber's state as of the latest item. `None` once the stream has ended.

@@ -83,7 +83,8 @@ impl Latencies {
         self.sum = self.sum.saturating_add(took.saturating_mul(times));
     }
 
-    /// Returns the bounds in ascending order, each with the number of all durations up to it.
+    /// Returns a pair for each bucket, in ascending order: the bucket's upper bound, and the number of all
+    /// durations that are at most this bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
         BOUNDS_MICROS.into_iter().zip(self.counts).scan(0, |total, (bound, count)| {
             *total += count;

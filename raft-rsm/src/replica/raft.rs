@@ -103,8 +103,8 @@ impl<M: StateMachine> Raft<M> {
     }
 
     /// Does the same as [`Raft::start`], but the replica can also ask the other nodes for their status. Their
-    /// answers keep the replica from following another cluster with the same id. They also keep it from
-    /// voting as if an old copy of its data were up to date.
+    /// answers keep the replica from following another cluster that has the same id. The answers also keep
+    /// the replica from voting as if an old copy of its data were up to date.
     ///
     /// [`crate::ServeOptions`] supersedes this method, which remains supported.
     ///
@@ -112,8 +112,8 @@ impl<M: StateMachine> Raft<M> {
     /// answered or failed to answer. It waits for at most a second or an election timeout, whichever is
     /// longer, unless [`Options::verify_start`] is set.
     ///
-    /// `connector` must reach only the cluster of this replica, so create it with the cluster's id.
-    /// The replica keeps it, and tells it the addresses of the members ([`Connector::learn`]).
+    /// `connector` must reach only the cluster of this replica, so create the connector with the cluster's
+    /// id. The replica keeps the connector, and passes the members' addresses to it ([`Connector::learn`]).
     ///
     /// # Errors
     /// The same as those of [`Raft::start`].
@@ -145,9 +145,8 @@ impl<M: StateMachine> Raft<M> {
     /// Proposes a command of a session, which takes effect exactly once even if it is sent several
     /// times (diss. §6.3).
     ///
-    /// Only the first transmission that is committed is applied. Later ones get the same response,
-    /// for as long as the session lives. In all other respects, this method behaves like
-    /// [`Raft::propose`].
+    /// Only the first transmission that is committed is applied. Later transmissions get the same response,
+    /// for as long as the session lives. In all other respects, this method behaves like [`Raft::propose`].
     ///
     /// # Errors
     /// [`ProposeError::may_take_effect`] tells whether this transmission may still take effect.
@@ -307,8 +306,10 @@ impl<M: StateMachine> Raft<M> {
     }
 
     /// Transfers the leadership to `to` (diss. §3.10). If `to` is `None`, the leader chooses the healthy
-    /// voter with the highest [priority](Options::priority). Failing that, it chooses among the voters that
-    /// it has heard from lately, and takes the one with the longest log. Returns the new leader.
+    /// voter with the highest [priority](Options::priority). If there is no such voter, the leader chooses
+    /// the voter with the longest log among those that have room on their disks. If this choice fails too, or
+    /// if the chosen voter has not answered lately, the leader takes the voter with the longest log among
+    /// those that have answered lately. Returns the new leader.
     ///
     /// The leader refuses proposals during the transfer, which takes at most one election timeout.
     ///
@@ -402,8 +403,8 @@ impl<M: StateMachine> Raft<M> {
         self.handle.listens.get().map(|(_, cluster)| *cluster)
     }
 
-    /// Returns how much of the log each other member has, and when it has last answered, sorted by id. The
-    /// list is empty unless this node leads.
+    /// Returns, for each other member, how much of the log the member has and when the member last answered.
+    /// The list is sorted by id, and is empty unless this node leads.
     ///
     /// The call asks no other node, and does not wake a sleeping group. To learn when a member falls
     /// silent or returns, watch [`Status::silent`] in [`Raft::status_changes`].

@@ -114,7 +114,7 @@ impl Request {
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Refusal {
     Busy,
-    /// The node has no data yet.
+    /// The node has no data yet, or a forwarded command was meant for a leader with another incarnation.
     NoLeader,
     Stopped,
 }

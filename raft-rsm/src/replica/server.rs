@@ -54,8 +54,8 @@ impl<'c> Caller<'c> {
 }
 
 impl Server {
-    /// Passes a request on, or sends the client a refusal. Returns an error only if the client lacks the
-    /// right to send the request.
+    /// Passes a request to the driver, or answers or refuses it directly. Returns an error only if the client
+    /// lacks the right to send the request.
     fn serve(&self, caller: Caller<'_>, request: &[u8], mut reply: Reply) -> Result<(), String> {
         let (failure, authorized) = match self.take(caller, request, &mut reply) {
             Ok(()) => return Ok(()),

@@ -47,9 +47,9 @@ const KEPT_OVERHEAD_BYTES: u64 = 64;
 /// plus this overhead.
 const NAME_OVERHEAD_BYTES: u64 = 136;
 
-/// Keeps unused sessions from filling the table. They arise when commits are slow: a client gives up waiting
-/// for its new session, and opens another one. A session that has never had a command expires after this much
-/// log time, in nanoseconds, or sooner if the limit for all sessions is shorter.
+/// A session that has never had a command expires after this much log time, in nanoseconds, or sooner if the
+/// age limit for all sessions is shorter. This keeps unused sessions from filling the table. Such sessions
+/// arise when commits are slow: a client gives up waiting for its new session, and opens another one.
 const UNUSED_AGE_MAX_NANOS: u64 = 60_000_000_000;
 
 impl TableLimits {
@@ -208,8 +208,9 @@ impl SubAssign for Size {
 struct Open {
     /// The log time of the last command, or of the opening if there was no command yet.
     active_at_nanos: u64,
-    /// The greatest [`SessionRequest::answered_below`] so far. Commands below it are refused, because their
-    /// responses are gone, so the table cannot tell whether they were applied.
+    /// The greatest [`SessionRequest::answered_below`] so far. A command with a lower sequence number is
+    /// refused: the table has dropped its records of such commands, so it cannot tell whether the command was
+    /// applied.
     answered_below: u64,
     /// One record for each applied command whose sequence number is at least `answered_below`.
     kept: SmallVec<[Kept; 1]>,
@@ -229,8 +230,8 @@ struct Kept {
 struct Named {
     /// The log time at which the name was first used. A repetition does not change it.
     came_at_nanos: u64,
-    /// The fingerprint of the command, or the CRC of its bytes if its entry had no fingerprint. It shows
-    /// whether a later command with this name is the same command.
+    /// The fingerprint of the command, or the CRC of its bytes if its entry had no fingerprint. This value
+    /// shows whether a later command with this name is the same command.
     command_crc: u32,
     answer_version: u32,
     answer_bytes: Option<ResponseBytes>,

@@ -22,7 +22,8 @@ pub(crate) struct Tasks {
 }
 
 /// Counts a task as running until the runtime drops it. If the task has not ended by then, it has
-/// panicked or could not start. The node stops, because it would wait for the task for ever.
+/// panicked or could not start. The guard then stops the node, which would otherwise wait for the task for
+/// ever.
 struct Guard {
     tasks: Tasks,
     has_ended: bool,

@@ -1,7 +1,7 @@
 //! A worker is one task that owns the drivers of many replicas. A single node is a worker with one replica.
 //!
 //! The replicas of a worker share its mailbox, its timer, and the buffers that a driver round needs
-//! (`Lists`). So an idle replica costs no task and no timer, and a busy one finds these buffers in the
+//! (`Lists`). So an idle replica costs no task and no timer, and a busy replica finds these buffers in the
 //! processor's cache.
 //!
 //! A replica is *ready* if it has inputs, was woken, or has reached its deadline. The worker visits the
@@ -111,8 +111,8 @@ impl Worker {
         (worker, WorkerHandle { mailbox, drivers })
     }
 
-    /// The future blocks its thread only while it calls a state machine inline, and not on another thread
-    /// (see `StateMachine::never_blocks`).
+    /// The returned future blocks its thread only during an inline call of a state machine, which is a call
+    /// that runs on the worker's own thread (see `StateMachine::never_blocks`).
     pub(crate) fn run(mut self) -> impl Future<Output = ()> {
         poll_fn(move |cx| self.poll(cx))
     }
@@ -163,8 +163,8 @@ impl Worker {
             };
             match catch_unwind(AssertUnwindSafe(|| self.visit(replica, &next))) {
                 // The callers that have just got their answers should send their next commands before this
-                // replica's next visit, so that these commands form one batch. To give them time, the worker
-                // visits only the other ready replicas, and then yields.
+                // replica's next visit, so that these commands form one batch. To give the callers time, the
+                // worker visits only the other ready replicas, and then yields.
                 Ok(Outcome::AnsweredSeveral) => visits_left = visits_left.min(next.others),
                 Ok(Outcome::Runs) => {}
                 Ok(Outcome::Stopped) => self.forget(next.slot),

@@ -1,7 +1,8 @@
 //! The kinds of blocking work that a replica starts, apart from the I/O of its log.
 //!
-//! A user-defined runtime sees only the name of each kind. A runtime with a limited number of threads uses the
-//! kind to choose a pool, so that slow snapshots, for example, cannot occupy the threads that commands need.
+//! A user-defined runtime sees only the name of each kind. A host's runtime, which has a limited number of
+//! threads, uses the kind to choose a pool, so that slow snapshots, for example, cannot occupy the threads
+//! that commands need.
 
 use futures::channel::oneshot;
 

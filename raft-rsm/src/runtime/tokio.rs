@@ -16,8 +16,8 @@ use super::suspension::Suspension;
 /// tokio runtime must be enabled. The TCP transport on tokio also needs the I/O driver.
 ///
 /// Blocking work may run as long as the node. So it runs on a separate pool of threads, not on the
-/// blocking threads of tokio: tokio limits their number, and a tokio runtime that is dropped waits
-/// until they have ended.
+/// blocking threads of tokio: tokio limits their number, and dropping a tokio runtime waits until its
+/// blocking threads have ended.
 ///
 /// The clock follows tokio's clock, which tests can pause. On Linux, Android and Windows, it also counts the
 /// time for which the machine is suspended.

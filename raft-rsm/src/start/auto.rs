@@ -56,7 +56,7 @@ pub struct Automatic {
 
 impl Automatic {
     /// Waits until the node knows its cluster, and creates its data directory. Returns `None` if the directory
-    /// has data already. Whenever the node has to wait, it calls `waits_for` with the reason.
+    /// has data already. Whenever the node has to wait, this method calls `waits_for` with the reason.
     ///
     /// # Errors
     /// The directory does not exist or cannot be written, or the port is not available.

@@ -86,8 +86,9 @@ impl Start {
         Ok(raft)
     }
 
-    /// Checks for errors before an automatic start waits for its cluster, so that the wait does not delay
-    /// them. `has_state` says whether the state machine has opened a database that already contains a state.
+    /// Runs some checks before an automatic start waits for its cluster, so that their errors are reported at
+    /// once, and not only after the wait. `has_state` says whether the state machine has opened a database
+    /// that already contains a state.
     fn check_automatic<M: StateMachine>(
         &self,
         starting: &Starting<M>,
@@ -104,8 +105,8 @@ impl Start {
         Ok(())
     }
 
-    /// Fails if the user's connector cannot tell which node runs at an address. The start would then
-    /// never find its cluster.
+    /// Fails if the user's connector cannot tell which node runs at an address. With such a connector, an
+    /// automatic start, or a join without a cluster id, would never find its cluster.
     async fn check_connector(&self) -> Result<(), ServeError> {
         let (feature, instead) = match (self.begin, self.storage.cluster) {
             (None, _) => ("auto", "start the node with a `Begin`"),

@@ -166,9 +166,9 @@ impl ServeOptions {
     /// its data directory. The [guide](crate::guide::embedding#what-each-plug-in-keeps) lists the features that
     /// remain available.
     ///
-    /// If the directory contains the built-in storage's files, for example after a restore, the replica moves
-    /// their contents into your storage. To switch back to the built-in storage, restore a backup, or let the
-    /// node join again.
+    /// If the directory contains the built-in storage's files, for example after a backup was restored, the
+    /// replica moves their contents into your storage. To switch back to the built-in storage, restore a
+    /// backup, or let the node join again.
     #[must_use]
     pub fn own_storage(mut self, factory: impl StorageFactory) -> ServeOptions {
         self.own_storage = Some(Arc::new(factory));

@@ -1,4 +1,4 @@
-//! Limits the combined rate of all snapshot transfers that a node sends.
+//! Limits the combined rate of all snapshot transfers that a single node or a host sends.
 
 use std::sync::Mutex;
 use std::time::Duration;

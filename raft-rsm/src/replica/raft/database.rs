@@ -147,7 +147,7 @@ fn open_or_replace(
     let found = open(machine, own_version, Some(folder));
     if was_empty && matches!(found, Ok(None)) && has_stub(storage)? {
         // The stub refers to a database that is gone. `open` has just created an empty database in its place.
-        // That one is deleted again, because otherwise the next start would not notice the loss.
+        // The empty database is deleted again, because otherwise the next start would not notice the loss.
         machine.open(None).map_err(StorageError::io("close", &folder.path))?;
         folder.clear()?;
         let problem = format!(

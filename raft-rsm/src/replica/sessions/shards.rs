@@ -55,7 +55,7 @@ pub(super) trait Key: Ord + Hash + Clone + Borrow<Self::Borrowed> {
     /// The form in which the key is looked up.
     type Borrowed: Eq + Hash + ?Sized;
 
-    /// Returns the part of the map that holds `key`. It is the same in every process.
+    /// Returns the number of the part that holds `key`. The result is the same in every process.
     fn shard(key: &Self::Borrowed) -> usize;
 }
 

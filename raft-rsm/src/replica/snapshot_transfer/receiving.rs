@@ -132,8 +132,8 @@ struct Incoming {
     meta: SnapshotMeta,
     image_bytes: u64,
     /// A random id for the part of the image that has arrived so far. This part is lost when the node stops
-    /// or another transfer begins. If the receiver then starts over, it draws a new id, by which the sender
-    /// notices the loss.
+    /// or another transfer begins. If the receiver then starts over, it draws a new id. The sender sees that
+    /// the id has changed, and so notices the loss.
     reception: u64,
     written: u64,
     writer: Box<dyn SnapshotWriter>,
@@ -143,8 +143,8 @@ struct Incoming {
 }
 
 /// Remembers transfers that have ended, so that a late chunk from one of them does not begin a new transfer.
-/// There are three: the latest one that finished, the latest one that was given up, and the latest one that
-/// was refused as too long.
+/// Three transfers are remembered: the latest one that finished, the latest one that was given up, and the
+/// latest one that was refused as too long.
 #[derive(Debug, Default)]
 struct Over {
     finished: Option<Name>,
@@ -284,8 +284,8 @@ impl Receiving {
         }
     }
 
-    /// Returns the disk space that receiving an image needs. A database in the data directory doubles it,
-    /// because the image is restored into that database.
+    /// Returns the disk space that receiving an image needs. If the data directory has a database, this is
+    /// twice the size of the image, because the image is also restored into that database.
     fn needed_bytes(&self, image_bytes: u64) -> u64 {
         let copies = if self.has_folder { 2 } else { 1 };
         image_bytes.saturating_mul(copies)

@@ -123,7 +123,7 @@ pub(crate) struct Sending {
     pub(crate) transfer: u64,
     pub(crate) chunk_bytes_max: usize,
     pub(crate) election_timeout: Duration,
-    /// Whether the newest snapshot can be a stub.
+    /// Whether the state machine has a database. Only then can the newest snapshot be a stub.
     pub(crate) has_database: bool,
     pub(crate) answers: Arc<Answers>,
     pub(crate) pace: Arc<Pace>,

@@ -174,8 +174,8 @@ impl<S: Source> Registered<S> {
     }
 
     /// Returns whether the task must wait for an event. Otherwise the task may make one call on the
-    /// socket. The flag `must_wait` is set before that call, and an event clears it. If the flag were set after
-    /// the call, it would overwrite an event that has arrived during the call.
+    /// socket. The flag `must_wait` is set before that call, and an event clears the flag. If the flag were
+    /// set after the call, the task would miss an event that has arrived during the call.
     fn must_wait(&self, side: Side, waker: &Waker) -> bool {
         let waiter = &mut lock(&self.readiness).sides[side as usize];
         if waiter.must_wait {

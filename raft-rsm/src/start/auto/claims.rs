@@ -3,8 +3,8 @@
 //!
 //! Suppose that a cluster began with only this node and has grown since, but the node's list of nodes
 //! (`Cluster`) still contains only the node itself. If the node loses its disk, it founds a second cluster,
-//! which has none of the data. Its former peers keep dialling it, and so reveal that they still consider it a
-//! member. This file calls that a *claim*.
+//! which has none of the data. The node's former peers keep dialling the node, and so reveal that they still
+//! consider it a member of their cluster. This file calls such a connection attempt a *claim*.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -51,8 +51,8 @@ impl Claim {
 
 /// Whether the node is the only member of a cluster that it has founded. The cluster id reveals this, because
 /// a founder derives the id from the first configuration. The result is `false` for a recovered node,
-/// although it is alone too and its former peers also dial it. A recovery does not derive the cluster id from
-/// the configuration.
+/// although it is alone too and its former peers also dial it. The reason is that a recovery does not derive
+/// the cluster id from the configuration.
 fn is_sole_founder(status: &Status, own: Identity) -> bool {
     let members = &status.configuration;
     let listed = Cluster::new(members.voters().iter().map(|it| (it.id, it.address.as_str())));
@@ -62,8 +62,8 @@ fn is_sole_founder(status: &Status, own: Identity) -> bool {
 }
 
 impl Automatic {
-    /// Starts a task that checks for claims. A node that calls [`Automatic::keep_place`] does not need it,
-    /// because that method's task does the same check.
+    /// Starts a task that checks for claims. A node that calls [`Automatic::keep_place`] does not need this
+    /// task, because the task of `keep_place` does the same check.
     pub(crate) fn watch_claims<M: StateMachine>(self, raft: Raft<M>, own: Identity) {
         if !is_sole_founder(&raft.status(), own) {
             return;

@@ -70,8 +70,8 @@ impl EmptyNode {
     ///
     /// Returns `false` if this node has answered a founder since the call to [`EmptyNode::foundings`]. The
     /// node must then discard the answers that it has collected meanwhile. Suppose that one of these answers
-    /// came from a member of an old cluster, and was delayed. Since that answer was sent, all nodes of the
-    /// old cluster have lost their disks. The founder finds all nodes empty, and creates a new cluster. If
+    /// came from a member of an old cluster, and was delayed. While that answer was in transit, all nodes of
+    /// the old cluster lost their disks. The founder finds all nodes empty, and creates a new cluster. If
     /// this node acted on the delayed answer, it would revive the old cluster alongside the new one.
     pub(super) fn leave(&self, foundings: u64) -> bool {
         let mut state = lock(&self.state);

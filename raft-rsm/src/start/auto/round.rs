@@ -95,12 +95,13 @@ impl Asker {
     }
 
     /// Returns the voters that the next round must ask at an address that is not in the list. An answer may
-    /// come from a removed node, which knows the voters but not the current leader. So all voters in the
-    /// answers' configurations are considered, not only the leader.
+    /// come from a removed node, which knows the voters but not the current leader. So this method considers
+    /// not only the leader, but all voters of each reported configuration that contains this node.
     fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
         // A voter can have two addresses: the listed one, and the one in the reported configurations. If the
-        // voter has answered in this round, the next round uses the same address. Otherwise it tries the
-        // other one. This closure returns whether the next round uses the listed address.
+        // voter has answered with its status in this round, the next round uses the same address. Otherwise
+        // the next round tries the other address. This closure returns whether the next round uses the listed
+        // address.
         let is_listed_next = |id: NodeId| {
             let (Some(listed), Some((address, answer))) = (self.list.address(id), round.get(&id))
             else {

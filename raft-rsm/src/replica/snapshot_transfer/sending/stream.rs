@@ -88,7 +88,7 @@ impl Stream {
 }
 
 impl Drop for Stream {
-    /// Waits until the thread has dropped the view, which may keep the files of a database open.
+    /// Waits until the thread has dropped the view, because the view may keep the files of a database open.
     fn drop(&mut self) {
         if let Some((pieces, thread)) = self.writer.take() {
             drop(pieces);

@@ -49,9 +49,9 @@ pub(super) struct Window {
     /// retransmit chunks that are not lost. These copies would delay the later chunks, which would then time
     /// out and be retransmitted too.
     timeout: Duration,
-    /// Keeps one delay from shrinking the send window several times. This is the value of `transmissions`
-    /// when `link` last judged an answer to be late. The answers to the chunks that were in flight at that
-    /// moment will be late for the same reason, so their latencies are not passed to `link`.
+    /// The value of `transmissions` when `link` last judged an answer to be late. The answers to the chunks
+    /// that were in flight at that moment will be late for the same reason, so their latencies are not passed
+    /// to `link`. Otherwise one delay would shrink the send window several times.
     late_at: u64,
     /// The number of chunks that were confirmed since the last loss. `None` without a loss.
     chunks_since_loss: Option<usize>,
@@ -284,8 +284,8 @@ impl Window {
 
     fn arrived(&mut self, sent: Sent, now: Duration) {
         // If the chunk was retransmitted, the answer does not show which transmission has arrived. This code
-        // assumes the first one, so that no other chunk counts as overtaken too early. For the same reason, the
-        // latency of such a chunk is unknown, and is not measured.
+        // assumes the first transmission, so that no other chunk counts as overtaken too early. The latency
+        // of a retransmitted chunk is not measured, because it is unknown from which transmission to count.
         self.overtaken_below = self.overtaken_below.max(sent.first);
         if sent.repetitions > 0 {
             return;
