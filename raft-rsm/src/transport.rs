@@ -155,9 +155,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Stops delivery and closes all connections. Returns when all tasks of the transport have
     /// ended. The transport sends nothing afterwards. A second call does nothing.
     ///
-    /// The transport should first refuse new calls, and give the open ones a moment to end, because the
-    /// service answers them at once. Otherwise clients do not learn the outcome of their commands, even
-    /// though the stop was planned.
+    /// The transport should first refuse new calls, and give the open calls a moment to end. A moment is
+    /// enough, because the service of a stopping node answers them at once. Without this wait, clients do not
+    /// learn the outcome of their commands, even though the stop was planned.
     async fn shutdown(&self);
 }
 
@@ -213,7 +213,7 @@ pub trait Service: Send + Sync + 'static {
     /// later, on any thread.
     fn call(&self, request: Bytes, reply: Reply);
 
-    /// Like [`Service::call`], for a request from another node of the cluster, which may also be a
+    /// Like [`Service::call`], for a request from another node of the cluster. Such a request may also be a
     /// [forwarded](crate::Forwarding) command. The service believes whatever the sender says about the client
     /// behind such a command. So a sender could bypass the roles and [`crate::StateMachine::authorization`].
     ///
@@ -330,14 +330,14 @@ impl std::fmt::Debug for Reply {
 /// Sends a client's requests to nodes.
 #[async_trait]
 pub trait Connector: Send + Sync + 'static {
-    /// Sends one request to one node and waits for the answer, for at most `deadline`. Any number
-    /// of calls may be in flight at once. Dropping the future discards the answer, but does not
-    /// cancel the request. The node must get the request at most once. A request or an answer may have
-    /// 1 MiB, and more if the options allow longer commands.
+    /// Sends one request to one node and waits for the answer, for at most `deadline`. Any number of calls
+    /// may be in flight at once. Dropping the future discards the answer, but does not cancel the request.
+    /// The node must get the request at most once. The connector must carry requests and answers of up to
+    /// 1 MiB, and longer ones if the node's options allow longer commands.
     ///
     /// # Errors
-    /// [`CallError::NotSent`] if the node is unknown, or once the connector has noticed that it does not
-    /// run. Once the node may have got the request, the error is [`CallError::MaybeSent`]. The call does
+    /// [`CallError::NotSent`] if the node is unknown, or once the connector has noticed that the node does
+    /// not run. Once the node may have got the request, the error is [`CallError::MaybeSent`]. The call does
     /// not wait for its deadline if the node drops its [`Reply`] or shuts down.
     async fn call(
         &self,

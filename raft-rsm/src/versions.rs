@@ -170,7 +170,8 @@ pub fn encode_row<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, postcard:
     write_in_lowest(|version| postcard::to_allocvec(&(version, value))).0
 }
 
-/// Deserializes a row from [`encode_row`]. Fields of later versions get their default values.
+/// Deserializes a row from [`encode_row`]. Fields that were added after the row's version get their default
+/// values.
 ///
 /// # Errors
 /// The row does not contain exactly one `T`.

@@ -15,7 +15,8 @@ use crate::addresses::host_in;
 /// Debian maps a machine's own name to 127.0.1.1 in `/etc/hosts`, where other machines cannot reach it. So if
 /// the host name resolves only to loopback addresses, and `cluster` has nodes on other machines, the port is
 /// opened on all interfaces. Only in that case does the function also return a string: the `HOST:PORT` that
-/// other machines can dial.
+/// other machines can dial. An IP address, or a name that contains `localhost`, is never replaced in this
+/// way.
 ///
 /// # Errors
 /// The address cannot be resolved, or the port is in use.

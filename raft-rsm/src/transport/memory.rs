@@ -1,7 +1,7 @@
 //! An in-memory network, for tests. It can lose, delay, duplicate and reorder messages, and partition nodes.
 //!
-//! `node` implements the transport, and `connector` the connector. `faults` chooses each message's random
-//! faults, and `transit` delivers the message when it is due.
+//! The module `node` implements the transport, and the module `connector` implements the connector. The
+//! module `faults` chooses each message's random faults, and `transit` delivers the message when it is due.
 
 mod connector;
 mod faults;

@@ -18,7 +18,7 @@ pub struct TcpOptions {
     ///
     /// On some systems, `/etc/hosts` maps the machine's own name to a loopback address, where other machines
     /// cannot reach the node. If the host name resolves only to such addresses, and `peers` includes other
-    /// machines, the node listens on all interfaces.
+    /// machines, the node listens on all interfaces. This does not apply to a name that contains `localhost`.
     pub listen: String,
     /// The address at which peers can dial this node back, `HOST:PORT`. The node reports it to each
     /// peer that it dials. With `None`, the node reports its listen address. If that is a wildcard

@@ -124,9 +124,9 @@ impl Tls {
     /// Reads the files in `dir`. A thread watches them until the last clone is dropped.
     ///
     /// # Errors
-    /// A file is missing or invalid, or no handshake can ever succeed with the files, for example because of an
-    /// unsupported key or hash. An expired certificate is not an error. Before it fails, the function waits 250
-    /// ms and reads the files again, because a renewal may be replacing them.
+    /// A file is missing or invalid, or no handshake can ever succeed with the files, for example because of
+    /// an unsupported key or hash. An expired certificate is not an error. Before the function returns an
+    /// error, it waits 250 ms and reads the files again, because a renewal may be replacing them.
     pub fn open(dir: impl Into<PathBuf>) -> Result<Tls, TlsError> {
         let dir = dir.into();
         let load = || {
@@ -162,8 +162,8 @@ impl Tls {
         Tls { accepts_plain, ..self }
     }
 
-    /// Sets the function that gives a client its name and role. `None` refuses the client. The default
-    /// function returns [`Certificate::principal`].
+    /// Sets the function that gives a client its name and role. If the function returns `None`, the node
+    /// refuses the client. The default function returns [`Certificate::principal`].
     ///
     /// The node calls the function when a client connects, after it has verified the certificate. The
     /// function must not block. It never gets the certificate of a node or of another cluster.

@@ -238,9 +238,10 @@ impl Accepted {
         Ok(())
     }
 
-    /// Adds a connection, which replaces any older one of the same node id. Either that node has dialled
-    /// again, possibly after a restart, or a process with another incarnation has replaced it. The older
-    /// connection is closed, unless it stays open as the `predecessor` of a TLS connection.
+    /// Adds a connection, which replaces any older one of the same node id. An older connection exists if the
+    /// peer has dialled again, possibly after a restart, or if a process with another incarnation has taken
+    /// the peer's place. The older connection is closed, unless it stays open as the `predecessor` of a TLS
+    /// connection.
     fn add_peer(&mut self, mut new: PeerConnection) {
         match self.peers.remove(&new.peer.node) {
             Some(old) if new.connection.is_tls() && old.peer == new.peer => {

@@ -1,5 +1,5 @@
-//! A client's connections to nodes. It dials a node when a call needs it, and keeps one connection
-//! to each node.
+//! A client's connections to nodes. The client dials a node when a call needs a connection, and keeps one
+//! connection to each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -27,8 +27,8 @@ use crate::transport::TcpLimits;
 /// The minimum time between two warnings of the same kind.
 const WARN_AGAIN: Duration = Duration::from_secs(10);
 
-/// The settings of a transport or connector. It also tracks their tasks and connections, so that a
-/// shutdown can end them.
+/// The settings of a transport or connector. The context also tracks the running tasks and the open
+/// connections, so that a shutdown can end them.
 pub(crate) struct Context {
     pub(crate) network: Network,
     pub(crate) runtime: Arc<dyn Runtime>,

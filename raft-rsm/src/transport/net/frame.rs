@@ -25,8 +25,9 @@ const GROUP_AT: usize = 12;
 const READ_BYTES_MIN: usize = 8 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
 
-/// A frame below this length is copied out of the read buffer, so that a small payload does not
-/// keep a large buffer in memory. The payloads of longer frames are slices of the buffer.
+/// A frame below this length is copied out of the read buffer, so that a small payload does not keep a large
+/// buffer in memory. The payloads of longer frames are slices of the buffer, except in a `GroupPacket`, which
+/// is always copied.
 const COPY_BYTES_MAX: usize = 1 << 10;
 
 /// The body of a keep-alive frame by which the accepting side asks the dialling side to move to a new
@@ -307,8 +308,8 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            // If the changed bit increases the body length in the header, the decoder waits for
-            // more bytes. Any other change is an error.
+            // The decoder must never return a frame. It is allowed to wait for more bytes only if the changed
+            // bit is in the header's body length. Any other change must be an error.
             if let Ok(frames) = decode(&damaged, 4096) {
                 assert!(frames.is_empty(), "bit {bit}");
                 assert!((4..8).contains(&(bit / 8)), "bit {bit}");

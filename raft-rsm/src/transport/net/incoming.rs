@@ -75,8 +75,8 @@ async fn serve(endpoint: Arc<Endpoint>, mut reader: FrameReader, handshake_slot:
     drop(run);
     log_end(&endpoint, &reader.connection, &format!("peer {node}"), &error);
     // Call `peer_left` before `drop(admission)`. Dropping the admission lets another peer connect, and that
-    // peer may need a link of its own. If the limit for links is reached, `make_room` must then remove the
-    // link to this peer, which it can do only after `peer_left`.
+    // peer may need a link of its own. If the limit for links is reached, `Links::make_room` must then remove
+    // the link to the peer that has just left, which is possible only after `peer_left`.
     endpoint.peer_left(node, admission.serial);
     drop(admission);
     // Tell the node that packets from this peer may be lost, except in two cases. If the peer list specifies a

@@ -1,10 +1,10 @@
 //! The outgoing connection to one peer. [`Link::run`] dials the peer, writes packets, and dials
 //! again when the connection ends.
 //!
-//! A link may lose packets, because Raft sends them again. But when a connection ends, or a failed dial drops
-//! queued packets, the link must tell the node through `Endpoint::disconnected`. Otherwise a leader would
-//! notice lost entries only at a later heartbeat, and a follower would notice a dead leader only at its
-//! election timeout.
+//! A link is allowed to lose packets, because Raft sends them again. But when a connection ends, or a failed
+//! dial drops queued packets, the link must tell the node through `Endpoint::disconnected`. Otherwise a
+//! leader would notice lost entries only at a later heartbeat, and a follower would notice a dead leader only
+//! at its election timeout.
 
 use std::collections::VecDeque;
 use std::pin::pin;

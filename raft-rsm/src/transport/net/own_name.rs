@@ -1,8 +1,8 @@
 //! Reopens the port when the node's host name starts to resolve to a different IP address.
 //!
-//! A port is bound to an IP address, not to a name, whereas the peers resolve the name on each dial. So after
-//! the address has changed, they could no longer reach the node, although it is up and passes its health
-//! checks.
+//! A port is bound to an IP address, not to a name, whereas the peers resolve the name on each dial. If the
+//! port stayed on the old address, the peers could no longer reach the node, although the node is up and
+//! passes its health checks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

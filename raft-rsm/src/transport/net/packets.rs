@@ -28,9 +28,10 @@ const REPEAT_AFTER: Duration = Duration::from_millis(100);
 /// Delivers the packets of a peer and answers its keep-alive frames, until the connection ends.
 ///
 /// On a slow link, the peer's heartbeats and keep-alive frames are stuck behind its bulk data. So while such
-/// data arrives, this function does two things. It sends keep-alive frames without waiting for the peer's. And
-/// it delivers the peer's last heartbeat again. That resets this node's election timer, and the node's response
-/// keeps the leader from timing out. This is safe because Raft tolerates duplicated messages.
+/// data arrives, this function does two things. It sends keep-alive frames even though it has received none
+/// to answer. And it delivers the peer's last heartbeat again. The repeated heartbeat resets this node's
+/// election timer, and the node's response keeps the leader from timing out. This is safe because Raft
+/// tolerates duplicated messages.
 pub(super) async fn receive_packets(
     endpoint: &Endpoint,
     reader: &mut FrameReader,

@@ -86,8 +86,8 @@ pub(crate) struct Socket {
 struct Waiter {
     closed: Closed,
     /// A timer, and the time at which it fires. Creating a timer for each wait would be slow, so a wait with
-    /// a later deadline reuses this timer. Only if the timer fires while that wait is still going on is a new
-    /// one created for the remaining time.
+    /// a later deadline reuses this timer. If the timer fires before that later deadline, and the wait is
+    /// still going on, the wait creates a new timer for the remaining time.
     timer: Mutex<Option<(Duration, BoxFuture<'static, ()>)>>,
 }
 

@@ -94,7 +94,8 @@ impl<'a, T> FrameWriter<'a, T> {
         }
     }
 
-    /// Passes each taken item to `encode`, which adds its frame to the batch. Returns their number.
+    /// Passes each taken item to `encode`, which adds the item's frame to the batch. Returns the number of
+    /// items.
     pub(crate) fn encode(&mut self, mut encode: impl FnMut(T, &mut WriteBatch)) -> usize {
         let count = self.taken.len();
         self.frames += count;

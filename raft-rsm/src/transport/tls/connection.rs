@@ -65,10 +65,10 @@ impl TlsConnection {
         })
     }
 
-    /// Moves data from `plain` into new records, and returns its length.
+    /// Moves data from `plain` into new records, and returns the number of bytes moved. rustls takes at most
+    /// 64 KiB in one call.
     fn take_plain(&mut self, plain: &mut impl Buf) -> io::Result<usize> {
-        // Return early if there is no data, because after an error rustls refuses even an empty write. The
-        // write below takes at most 64 KiB at once.
+        // Return early if there is no data, because after an error rustls refuses even an empty write.
         if !plain.has_remaining() {
             return Ok(0);
         }

@@ -15,7 +15,8 @@ use crate::runtime::event_loop::{EventLoop, Registered, Side};
 /// A connection's task yields to the other tasks after this many bytes have been read or written.
 const TURN_BYTES: usize = 256 << 10;
 
-/// Each read or write counts as at least this many bytes, to account for the cost of the system call.
+/// Each read or write counts as at least this many bytes towards `TURN_BYTES`, to account for the cost of the
+/// system call.
 const CALL_BYTES: usize = 8 << 10;
 
 /// With epoll, a short read shows that no data is left. On other systems, the next readiness event might not

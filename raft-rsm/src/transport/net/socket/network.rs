@@ -32,7 +32,8 @@ pub(crate) struct LazyLoop {
     created: Mutex<Option<EventLoop>>,
 }
 
-/// A node's open port, or its equivalent on the application's streams.
+/// A node's listener, with its addresses. The listener is either an open TCP port, or the queue of the
+/// streams that the application passes to `Streams::accept`.
 pub(crate) struct Port {
     pub(crate) listener: Box<dyn Listener>,
     /// `None` if the application accepts the connections.

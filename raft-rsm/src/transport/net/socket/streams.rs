@@ -54,19 +54,21 @@ type Dial = dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>
 
 struct Shared {
     dial: Box<Dial>,
-    /// Passes accepted streams to the node that most recently started on this value. The channel closes when
-    /// that node stops.
+    /// Passes accepted streams to the node that most recently started on this `Streams`. The channel closes
+    /// when that node stops.
     backlog: Mutex<Option<mpsc::Sender<Box<dyn ByteStream>>>>,
 }
 
 impl Streams {
-    /// Creates a `Streams` that opens its outgoing connections by calling `dial`. The argument is an address
-    /// from the [`Cluster`](crate::Cluster), which may be any string that `dial` understands.
+    /// Creates a `Streams` that opens its outgoing connections by calling `dial`. The argument of `dial` is
+    /// an address from the [`Cluster`](crate::Cluster), which may be any string that `dial` understands.
     ///
-    /// The library calls `dial` in a task on its runtime, for several addresses concurrently. It drops the
-    /// future after the sum of [`connect_timeout`](crate::transport::TcpLimits::connect_timeout) and
-    /// [`handshake_timeout`](crate::transport::TcpLimits::handshake_timeout). If `dial` fails, the library logs
-    /// the error, and tries again later. If `dial` uses tokio, also call the `tokio` method on the options.
+    /// The library calls `dial` in a task on its runtime, for several addresses concurrently. The library
+    /// drops the future of `dial` if it has not completed within the sum of
+    /// [`connect_timeout`](crate::transport::TcpLimits::connect_timeout) and
+    /// [`handshake_timeout`](crate::transport::TcpLimits::handshake_timeout). If `dial` fails, the library
+    /// logs the error, and tries again later. If `dial` uses tokio, also call the method `tokio` of
+    /// `ServeOptions`, `HostOptions` or `ConnectOptions`.
     pub fn new<F, S>(dial: impl Fn(String) -> F + Send + Sync + 'static) -> Streams
     where
         F: Future<Output = io::Result<S>> + Send + 'static,
