@@ -1,7 +1,7 @@
 //! Serves the backups of remote clients ([`crate::Client::back_up`]).
 //!
-//! Each backup has a task that keeps the files open, so they stay readable if the node removes them.
-//! The task ends when the client ends the backup or falls silent, or when the node stops.
+//! Each backup has a task that keeps the backup's files open, so these files stay readable even if the node
+//! removes them. The task ends when the client ends the backup or falls silent, or when the node stops.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -74,8 +74,8 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    /// `own` is set if `storage` is a user-defined storage with a data directory. Both then refer to the same
-    /// storage.
+    /// `own` is set if `storage` is a user-defined storage with a data directory. `own` and `storage` then
+    /// refer to the same storage.
     pub(crate) fn new(
         storage: &dyn Storage,
         own: Option<&Arc<OwnStorage>>,

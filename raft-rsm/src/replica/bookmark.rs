@@ -11,8 +11,8 @@
 //! ignores the id when it reads a bookmark.
 //!
 //! A [`crate::Database`] gets the bookmark as a series of frames. Each save starts a new series, with a frame
-//! that holds the base. Each database commit appends a frame that holds a change. Each checksum continues
-//! that of the previous frame, so a missing frame is noticed.
+//! that holds the base. Each database commit appends a frame that holds a change. The checksum of each frame
+//! continues from the checksum of the previous frame, so a missing frame is noticed.
 //!
 //! ```text
 //! frame  = [checksum: u32 LE][length: varint] (base | change)
@@ -199,14 +199,14 @@ impl Bookmark {
         // Whether the bookmark was written before the recovery. A former cluster id alone does not prove
         // this: a save writes the new id, but a database commit does not. So the bookmark keeps the former id
         // until the first save after the recovery. Therefore the bookmark's configuration must also differ
-        // from the log's latest one.
+        // from the log's latest configuration.
         let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster)
             && self.meta.configuration != *configuration_at(log, log.terms.last().index);
         // Several recoveries can follow each other, and `cut` is the last entry before the first of them.
-        // Moving the bookmark forward means that the entries in between are never applied. Skipping the
-        // entries that the recoveries appended is harmless. So is skipping entries that the bookmark's own
-        // cluster had replaced. But if the database is an old copy, the move could skip commands of a later
-        // cluster. `skips_no_command` excludes that case.
+        // Moving the bookmark forward means that the entries in between are never applied. It is harmless to
+        // skip the entries that the recoveries appended, or entries that the bookmark's own cluster had
+        // replaced. But if the database is an old copy, the move could skip commands of a later cluster.
+        // `skips_no_command` excludes that case.
         let cut = std::iter::successors(Some(last), |it| before_recovery(it.index)).last()?.index;
         let was_voter = |it: &Member| {
             it.incarnation.is_some() && configuration_at(log, cut).voters().contains(it)
@@ -218,7 +218,8 @@ impl Bookmark {
             .then(|| SnapshotMeta::new(last, configuration_at(log, last.index).clone()))
     }
 
-    /// Gives the bookmark another entry and cluster. Returns the bytes for a save.
+    /// Replaces the bookmark's last entry, configuration and cluster id. Returns the encoded bookmark, for
+    /// the caller to save in the database.
     pub(crate) fn move_to(
         &mut self,
         meta: SnapshotMeta,
@@ -293,9 +294,9 @@ impl Bookmark {
     /// Raises the commit index of `log` to the entry of the bookmark. This entry was applied, so it is
     /// committed, but the stored commit index can lag behind it.
     ///
-    /// Without this, the state would be ahead of the commit index, and the node could take no snapshot until
-    /// the commit index rises. But the commit index may be able to rise only with the help of a follower that
-    /// waits for a snapshot. The cluster would then be stuck.
+    /// Without this call, the state would be ahead of the commit index, and the node could take no snapshot
+    /// until the commit index rises. But the commit index may be able to rise only with the help of a
+    /// follower that waits for a snapshot. The cluster would then be stuck.
     pub(crate) fn raise_commit(&self, log: &mut Restored) {
         if log.terms.contains(self.meta.last) {
             log.hard_state.commit = log.hard_state.commit.max(self.index());

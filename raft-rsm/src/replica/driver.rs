@@ -149,9 +149,10 @@ pub(crate) struct Driver {
     meter: Meter,
     /// `None` for a single node.
     hosting: Option<Box<dyn Hosting>>,
-    /// The role and the term that the handles see.
+    /// The role and the term that the driver has last published in the status.
     published_role: Option<(Role, Term)>,
-    /// The fencing number that the handles see. This copy lets each round check for a change without locking.
+    /// The fencing number that the driver has last published. This copy lets each round check for a change
+    /// without locking.
     published_leadership: Option<u64>,
     /// Whether the last call of [`Intake::set_pending`] has reported any requests.
     had_pending: bool,
@@ -240,7 +241,7 @@ impl Driver {
             tracing::error!(%node, %reason, "stopped");
         }
         // The actions that are still queued start before the node stops. If the node stops because it has
-        // diverged, they include the message that sends its checksum to the other nodes.
+        // diverged, these actions include the message that sends its checksum to the other nodes.
         self.start_actions();
         for notice in self.notices.take_all() {
             self.io.send(Packet::Raft(notice));
@@ -281,7 +282,8 @@ impl Driver {
             self.round(cx, lists)?;
         }
         // The worker reuses this batch for its next replica. If no round has run, the batch still holds this
-        // replica's counts of refusals. They are taken here, so that the next replica does not count them.
+        // replica's counts of refusals. The driver takes these counts here, so that they are not added to the
+        // counts of the next replica.
         self.count_refused(&mut lists.batch);
 
         // The callers are answered after the round, so that the published status usually shows the effect of
@@ -301,8 +303,8 @@ impl Driver {
     }
 
     /// The order of the phases matters. The core gets the time before any other input. The duties follow the
-    /// requests, so that they see a new operation at once. They precede the effects, so that the entries
-    /// which they propose are written in the same round.
+    /// requests, so that they see a new operation at once. The duties precede the effects, so that the
+    /// entries which the duties propose are written in the same round.
     fn round(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Result<(), StopReason> {
         self.take_inputs(lists)?;
         self.count_refused(&mut lists.batch);
@@ -359,8 +361,9 @@ impl Driver {
     }
 
     /// Tells the intake how many requests wait in the driver. This takes a lock, so it is skipped if no request
-    /// waits now and none waited at the previous call. `is_estimated` forces the update. It is set after the
-    /// driver has taken or answered requests, because the intake's own count is then only an estimate.
+    /// waits now and none waited at the previous call. `is_estimated` forces the update. The caller sets it
+    /// after the driver has taken or answered requests, because the intake's own count is then only an
+    /// estimate.
     fn report_pending(&mut self, is_estimated: bool) {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
@@ -387,7 +390,7 @@ impl Driver {
 
     /// Returns whether the driver needs another visit, either to take the result of a finished write or to
     /// poll a new future. A new future cannot wake the driver until it has been polled once. The round may
-    /// have created one for an I/O call or for a permit (a share of a host-wide limit).
+    /// have created a future for an I/O call or for a permit (a share of a host-wide limit).
     fn has_futures(&self) -> bool {
         self.io.has_calls()
             || self.io.has_written()
@@ -406,7 +409,7 @@ impl Driver {
         hosting.next_deadline(&self.state, &self.duties)
     }
 
-    /// Returns the next deadline for which a light step suffices, because it concerns no duty.
+    /// Returns the next deadline that concerns no duty. At such a deadline, a light step suffices.
     fn light_step_deadline(&self) -> Duration {
         let shrinks = self.hosting.as_ref().is_some_and(|it| it.may_shrink(&self.state));
         let deadlines = [

@@ -246,7 +246,8 @@ impl<T> Forward<'_, T> {
                 Err(Miss::Unreadable) => return Err(ProposeError::Maybe(Uncertain::NoAnswer)),
             }
             // The first retry follows without a pause. The first attempt may have failed only because the
-            // connector lacked the leader's address, which `call` gives it before each retry.
+            // connector lacked the leader's address. `call` passes that address to the connector before each
+            // retry.
             if is_retry {
                 let pause = forwarder.heartbeat_interval.min(left());
                 within(runtime, pause, self.until(|now| now != view)).await;
@@ -303,8 +304,8 @@ impl<T> Forward<'_, T> {
                 return Err(match error {
                     CallError::NotSent { reason, .. } => match NotSent::of(&reason) {
                         // TLS has refused the connection, so a retry would fail too, until an operator replaces
-                        // the certificates. The caller gets `NotLeader`, because it may be able to reach the
-                        // leader itself.
+                        // the certificates. The caller gets `NotLeader`, because the caller may be able to
+                        // reach the leader directly.
                         NotSent::Denied => not_leader(),
                         NotSent::TooLong => {
                             Miss::Failed(ProposeError::NotAdmitted { problem: reason })

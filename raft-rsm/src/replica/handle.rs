@@ -38,8 +38,8 @@ pub(crate) struct Handle {
     pub(crate) request_timeout: Duration,
     /// Whether the driver has a [`Hosting`](super::driver::Hosting).
     is_hosted: bool,
-    /// Why the node waits. [`Status::waits_for`] gives the same reason as a text. It is read and written only
-    /// under the lock of `published`, so that the kind and the text always belong together.
+    /// Why the node waits. [`Status::waits_for`] holds the same reason as a text. This field is read and
+    /// written only under the lock of `published`, so that the kind and the text always belong together.
     wait_kind: AtomicWaitKind,
     pub(crate) forwarder: Forwarder,
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
@@ -84,8 +84,8 @@ impl Handle {
         self.transport.get()?.upgrade()
     }
 
-    /// Tells a replica on a host that a caller waits for its leader. When the host lets its replicas look for
-    /// their leaders, it then prefers this replica to those without callers.
+    /// Tells a replica on a host that a caller waits until the replica knows a leader. When the host chooses
+    /// which replicas may look for their leaders, it then prefers this replica to replicas without callers.
     pub(crate) fn mark_awaited(&self) {
         if self.is_hosted && self.transport().is_some() {
             self.intake.complete(Completion::Awaited);

@@ -226,8 +226,8 @@ impl Intake {
         }
         let (batch, queued) = slot.batch();
         // `_emptied` holds the draft's former buffer, so that the buffer is freed only after the lock is
-        // released. The buffer is not passed on to the driver, because freeing is fastest on the thread that
-        // has allocated it.
+        // released. The buffer is not passed on to the driver, because a buffer is freed fastest by the
+        // thread that has allocated it.
         let mut _emptied = None;
         if let Request::Propose { draft, .. } = &mut request {
             _emptied = draft.move_into(&mut queued.payloads, batch.requests.is_empty());

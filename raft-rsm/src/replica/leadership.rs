@@ -30,21 +30,22 @@ impl Leadership {
 
     /// Returns a number that is greater than that of each earlier leadership in the cluster.
     ///
-    /// Send it with each call to an outside receiver. The receiver stores the greatest number that
-    /// it has seen, and refuses calls with a smaller one. A former leader then cannot interfere with
-    /// its successor, even if its process was paused or its call was delayed.
+    /// Send this number with each call to an outside receiver. The receiver stores the greatest number that
+    /// it has seen, and refuses calls with a smaller one. A former leader then cannot interfere with its
+    /// successor, even if its process was paused or its call was delayed.
     ///
-    /// The number is the [`crate::Context::index`] of an entry of this leader. So, unlike the term, it also
-    /// grows across a recovery or a restore, if the computer that runs the recovery or the restore has a
-    /// correct clock ([`crate::storage::Recovery::begin_cluster`]). The number stays below 2^53, so JSON
-    /// carries it exactly.
+    /// The number is the [`crate::Context::index`] of an entry of this leader. So, unlike the term, the
+    /// number also grows when you recover a cluster or restore a backup, provided that you do so on a
+    /// computer with a correct clock ([`crate::storage::Recovery::begin_cluster`]). The number stays below
+    /// 2^53, so JSON carries it exactly.
     #[must_use]
     pub fn fencing_number(&self) -> u64 {
         self.fencing_number
     }
 
     /// Confirms with a majority of the voters that no later leadership had begun when this method
-    /// was called. It costs a round of heartbeats, which concurrent calls share, and no write.
+    /// was called. The confirmation needs no write, only one round of heartbeats. Concurrent calls share that
+    /// round.
     ///
     /// The leadership can end right after the confirmation. So only a receiver that checks the
     /// [fencing number](Leadership::fencing_number) can refuse every stale call.

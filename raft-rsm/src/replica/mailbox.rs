@@ -19,12 +19,13 @@ use crate::sync::lock;
 /// The maximum number of empty batches that a mailbox keeps, to reuse their allocations.
 const SPARE_BATCHES_MAX: usize = 1024;
 
-/// This many spare batches may keep a large capacity, which suffices for one busy replica. The other spare
-/// batches shrink to [`SMALL_BATCH_ITEMS`] items.
+/// The maximum number of spare batches that keep a large capacity. Two are enough for one busy replica. The
+/// other spare batches shrink to [`SMALL_BATCH_ITEMS`] items.
 const LARGE_BATCHES_MAX: usize = 2;
 const SMALL_BATCH_ITEMS: usize = 16;
 
-/// The number of a replica within its worker. It is reused after the replica's intake has been dropped.
+/// The number of a replica within its worker. The number is reused after the replica's intake has been
+/// dropped.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot(pub(super) usize);
 

@@ -1,6 +1,6 @@
 //! Applies log entries. Each entry advances the log time, the clock of the replicated state, which
-//! lets idle sessions expire. The machine then gets the command of the entry, but only once even if
-//! the command is in the log twice (diss. §6.3).
+//! lets idle sessions expire. The machine then gets the command of the entry. The sessions ensure that the
+//! machine gets a command only once, even if the command is in the log twice (diss. §6.3).
 //!
 //! Invariant: the effect of an entry depends only on the log up to that entry, and never on this node's clock
 //! or options, or on whether a caller waits here. Suppose that sessions expired by the local clock. One
@@ -50,7 +50,7 @@ enum Step<'a> {
 }
 
 impl Applier {
-    /// Applies entries. Returns the remaining work if the time `until` passes first.
+    /// Applies entries. Returns the remaining work if the time `Applier::until` passes first.
     pub(super) fn apply(
         &mut self,
         Applies { entries, configuration }: Applies,
@@ -120,8 +120,8 @@ impl Applier {
     }
 
     /// Reports a checksum point, combined with the result of `StateMachine::digest`. The digest changes only
-    /// this point, and is not added to the running checksum. If it were added, nodes that make their points
-    /// at different indexes would add different digests, and their running checksums would differ.
+    /// this point, and is not added to the running checksum. If the digest were added, nodes that make their
+    /// points at different indexes would add different digests, and their running checksums would differ.
     #[cold]
     fn report_checksum(&self, mut point: ChecksumPoint) {
         let index = self.machine_index(point.index);

@@ -6,7 +6,8 @@
 //! have, and the node would refuse to run.
 //!
 //! The driver queues a save only when the log on disk has all queued entries. But the applier also commits by
-//! itself, and saves after a restore. In these cases it checks [`super::Queue::durable`] first.
+//! itself, and saves after it has restored a snapshot. In these cases the applier checks
+//! [`super::Queue::durable`] first.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,7 +51,8 @@ pub(super) struct Commits {
     /// appending.
     frames: Option<Frames>,
     /// Limits the bookmark's growth, in bytes. Each commit appends a change to the bookmark. Once the changes
-    /// exceed both this size and that of the bookmark's base, the applier rewrites the bookmark with a save.
+    /// together exceed both this limit and the size of the bookmark's base, the applier rewrites the bookmark
+    /// with a save.
     change_bytes_max: u64,
     /// The result of [`crate::Database::marks_failures`].
     marks_failures: bool,
@@ -248,7 +250,7 @@ impl Applier {
         }
     }
 
-    /// Commits within a batch, because the database has asked for it.
+    /// Commits the database in the middle of a batch of entries, because the database has asked for a commit.
     #[cold]
     pub(super) fn commit_early(&mut self) -> Result<(), StopReason> {
         let Some(commits) = self.commits.as_mut().filter(|it| !it.is_full) else { return Ok(()) };
@@ -290,7 +292,8 @@ impl Applier {
                 }
                 (Read::Query(query) | Read::Waited(query), None) => self.answer_here(query),
                 (Read::Freeze(sender), _) if is_committed => drop(sender.send(self.freeze())),
-                // Dropping the sender lets the snapshot transfer fail. The core then begins another one.
+                // Dropping the sender makes the snapshot transfer fail. The core then begins another
+                // transfer.
                 (Read::Freeze(_), _) => {}
             }
         }

@@ -2,7 +2,8 @@
 //! The poll of a subscription also waits for a state that its subscriber has not seen: see `subscription.rs`.
 //!
 //! If the machine's database has a [`crate::Reader`], that reader answers the queries that never wait, on
-//! other threads. If the database also uses a [`crate::ReadScope`], the reader answers the other queries too.
+//! other threads. If the database also uses a [`crate::ReadScope`], the reader also answers the queries that
+//! may wait.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -156,7 +157,7 @@ impl Applier {
         self.waiting = waiting;
     }
 
-    /// Converts an index of the log into the one that the machine sees.
+    /// Converts a log index into the index that the machine sees in `Context::index`.
     pub(super) fn machine_index(&self, index: LogIndex) -> LogIndex {
         LogIndex(index.0.saturating_add(self.skipped))
     }
@@ -168,8 +169,8 @@ impl Applier {
             // cluster. The poll is answered at once, so that the subscriber notices the mismatch.
             Ordering::Less => true,
             // The subscriber has seen this state, so the poll waits. The exception is a subscriber that has
-            // resumed with `Subscription::after`: it lacks the digest of the answer, and gets the digest at
-            // once.
+            // resumed with `Subscription::after`: such a subscriber lacks the digest of the answer, so the
+            // poll returns the digest at once.
             Ordering::Equal => seen.digest.is_none(),
             Ordering::Greater => self.machine.is_ready(&query.value, since.max(seen.index)),
         }

@@ -28,7 +28,7 @@ const READERS_MAX: usize = 8;
 /// A piece of work for the applier, which does all work in the order of the queue.
 #[derive(Debug)]
 pub(crate) enum Work {
-    /// Replace the state with the newest stored snapshot, which is this one or a later one.
+    /// Replace the state with the newest stored snapshot. That is either the given snapshot or a later one.
     Restore(SnapshotMeta),
     /// Apply these entries. The list holds, in ascending order, the index of each entry whose caller waits.
     Apply(Applies, VecDeque<(LogIndex, Form)>),
@@ -42,7 +42,7 @@ pub(crate) enum Work {
     Stub,
     /// Save the state in the machine's own database, and leave the snapshot as it is.
     Save,
-    /// Commit the state in the [`crate::Database`], if the log on disk has all its entries.
+    /// Commit the state in the [`crate::Database`], if the log on disk has all applied entries.
     Commit,
     /// Commit, and send back a frozen view of the state, for a snapshot transfer to a follower.
     Freeze(oneshot::Sender<Frozen>),
@@ -98,7 +98,8 @@ pub(crate) enum Report {
     SnapshotTaken { meta: SnapshotMeta, image_bytes: u64 },
     /// No snapshot was taken, because there was nothing new to store.
     SnapshotSkipped,
-    /// The snapshot did not fit on the disk, and was discarded after this many bytes.
+    /// The snapshot did not fit on the disk, and was discarded. `written_bytes` is the free space that the
+    /// driver should wait for before its next attempt: see `write_image` in `snapshot.rs`.
     SnapshotDoesNotFit { written_bytes: u64 },
     /// The [`crate::Database`] has found the disk full, or has room again.
     DatabaseFull(bool),
@@ -127,10 +128,10 @@ pub(crate) struct Summary {
 /// The queues in both directions, and the applier itself while it is idle.
 ///
 /// The queued work is limited. The core hands out only a limited number of entries that are not
-/// applied yet, and a received snapshot replaces all of them. The intake limits the queries, and
-/// those that time out are removed. Each [`Work::Save`] follows a batch of entries, and each [`Work::Freeze`]
-/// belongs to a transfer. There are at most two of [`Work::Commit`], and one [`Work::EndWaits`]. Reports
-/// and answers are limited by the work.
+/// applied yet, and a received snapshot replaces all queued entries. The intake limits the queries, and
+/// queries that time out are removed. Each [`Work::Save`] follows a batch of entries, and each
+/// [`Work::Freeze`] belongs to a transfer. There are at most two of [`Work::Commit`], and one
+/// [`Work::EndWaits`]. Reports and answers are limited by the work.
 #[derive(Default)]
 pub(crate) struct Queue {
     inner: Mutex<Inner>,
@@ -155,14 +156,15 @@ struct Inner {
     idle: Option<Box<Applier>>,
     driver: Option<Waker>,
     closed: bool,
-    /// Whether the first piece of work is a restore that waits for the log.
+    /// Whether the applier is paused, because the first piece of work is a `Work::Restore` that must wait
+    /// until the log is committed and on disk up to the last entry of the stored snapshot.
     is_paused: bool,
     /// The queries for the reader of the database.
     reads: VecDeque<Query>,
     /// The number of threads that answer `reads`.
     readers: usize,
-    /// The queries that the database is answering now, each with the scope through which it can be ended
-    /// early.
+    /// The queries that the database is answering now, each with the scope through which the driver can end
+    /// that query early.
     scopes: Vec<(QueryId, ReadScope)>,
     /// The version in force at the latest commit of the database, which may still be in progress.
     committed_version: u32,
@@ -197,9 +199,9 @@ impl Queue {
                 queued.push_front(work);
             }
             Work::EndWaits if queued.iter().any(|old| matches!(old, Work::EndWaits)) => {}
-            // Of the queued `Work::Commit`s, only the first one and the new one stay. If the first one were
-            // removed too, each new commit would move to the end of the queue, and an applier with a backlog
-            // would never reach a commit.
+            // Of the queued `Work::Commit`s, only the oldest one stays, and the new one is added. If the
+            // oldest one were removed too, the only queued commit would move to the end of the queue with
+            // each push, and an applier with a backlog would never reach a commit.
             Work::Commit => {
                 let mut is_first = true;
                 queued.retain(|old| !matches!(old, Work::Commit) || mem::take(&mut is_first));
@@ -425,9 +427,9 @@ impl Queue {
         Some((query, inner.committed_time.max(self.log_time())))
     }
 
-    /// Returns the applier and the number of queued pieces of work. If no work is queued, the queue
-    /// keeps the applier until [`Queue::take_idle`]. A closed queue drops it. In all cases, the
-    /// driver is woken to take the queued answers.
+    /// Returns the applier and the number of queued pieces of work. If no work is queued or the applier is
+    /// paused, returns `None`, and the queue keeps the applier until [`Queue::take_idle`]. A closed queue
+    /// drops the applier instead of keeping it. In all cases, the driver is woken to take the queued answers.
     pub(super) fn park(&self, applier: Box<Applier>) -> Option<(Box<Applier>, usize)> {
         let mut inner = lock(&self.inner);
         let mut applier = Some(applier);
@@ -458,8 +460,8 @@ impl Queue {
     }
 
     /// Returns unfinished work to the front of the queue. On a host, the applier may run on another thread than
-    /// the driver, so the driver may have queued a restore meanwhile. The unfinished work then precedes that
-    /// restore. This cannot happen while the applier runs in the driver's task.
+    /// the driver, so the driver may have queued a `Work::Restore` meanwhile. The unfinished work then
+    /// precedes that `Work::Restore`. This cannot happen while the applier runs in the driver's task.
     pub(super) fn put_back(&self, work: Work) {
         lock(&self.inner).work.push_front(work);
     }
@@ -558,7 +560,7 @@ mod tests {
     }
 
     /// Snapshots may arrive faster than a slow machine restores them, with entries between them.
-    /// Queries that wait for these entries are answered from the snapshot, which contains them.
+    /// Queries that wait for these entries are answered from the snapshot, because it covers the entries.
     #[test]
     fn received_snapshot_replaces_queued_entries() {
         let queue = Queue::default();

@@ -44,7 +44,8 @@ impl Frozen {
         self.header.write_to(image)?;
         self.sessions.as_ref().ok_or(io::ErrorKind::NotFound)?.write_to(image)?;
         // The frozen sessions are dropped as early as possible, because they share memory with the live
-        // session table. While they exist, the table must copy each shared part before changing it.
+        // session table. While the frozen sessions exist, the live table must copy each shared part before
+        // changing it.
         if is_last {
             self.sessions = None;
         }
@@ -133,8 +134,9 @@ impl Applier {
     /// Saves the machine's database, if it has one. Returns whether a snapshot may follow. If not, reports
     /// the reason to the driver.
     fn save_for_snapshot(&mut self, after: LogIndex) -> Result<bool, StopReason> {
-        // After a restore, the state may be ahead of the last entry that the core has handed out. A
-        // snapshot must not end after that entry, because the core's log would not reach that far.
+        // After the applier has restored a snapshot, the state may be ahead of the last entry that the core
+        // has handed out. A snapshot must not end after that entry, because the core's log would not reach
+        // that far.
         let report = if self.applied.index <= after || self.applied.index > self.handed_out {
             Report::SnapshotSkipped
         } else if self.save_if_room()? {

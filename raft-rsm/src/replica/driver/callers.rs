@@ -56,11 +56,13 @@ enum Operation {
     Change(ChangeCaller),
     /// A leadership transfer, with its target node.
     Transfer(TransferCaller, NodeId),
-    /// The caller waits for the next snapshot, because the one in progress could lack recent entries.
+    /// The caller waits for the next snapshot to begin, because a snapshot that is already in progress could
+    /// lack recent entries.
     NextSnapshot(SnapshotCaller),
     /// The caller waits for the snapshot in progress.
     Snapshot(SnapshotCaller),
-    /// The caller wants to know whether this node still leads. The result of this read gives the answer.
+    /// The caller wants to know whether this node still leads. The node still leads if the core confirms the
+    /// read with this id.
     Confirm(ConfirmCaller, ReadId),
 }
 

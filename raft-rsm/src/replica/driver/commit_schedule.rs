@@ -1,10 +1,10 @@
 //! Decides when a machine with a [`crate::Database`] commits. In this file, a *commit* is always a database
 //! commit, and not the commit of an entry in Raft.
 //!
-//! A commit includes all applied entries, and may happen only when the log on disk has all of them. But a
-//! leader applies entries before they are on its own disk (*early apply*). Under steady load, the disk may
-//! therefore always be behind the applier, and no commit would ever be allowed. So if a commit is overdue, the
-//! leader suspends early apply until its disk has caught up.
+//! A commit includes all applied entries, and may happen only when the log on disk has all these entries. But
+//! a leader applies entries before they are on its own disk (*early apply*). Under steady load, the disk may
+//! therefore always be behind the applier, and no commit would ever be allowed. So if a commit is overdue,
+//! the leader suspends early apply until its disk has caught up.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use raft_core::LogIndex;
 
 use super::state::State;
 
-/// The shortest time between two commits, unless a query waits for one. A commit writes whole pages, so
-/// commits of single commands would take most of the disk's bandwidth.
+/// The shortest time between two commits, unless a query waits for one. A commit writes whole pages, so a
+/// commit after each command would take most of the disk's bandwidth.
 const PAUSE: Duration = Duration::from_millis(5);
 /// How long a durable entry may wait for a commit before the leader stops applying early.
 const LAG_MAX: Duration = Duration::from_millis(100);

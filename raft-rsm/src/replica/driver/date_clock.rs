@@ -1,10 +1,10 @@
 //! Decides into which entries a leader writes the date, which is the time on its wall clock.
 //!
-//! Most entries have no date. For these, the replicas take the latest date in the log, and add the log time
-//! that has passed since. This result can be wrong, because the log time stands still without a leader, and a
-//! wall clock can be set. So a leader writes its date into its first entry of the term. It writes the date
-//! again whenever the date that the replicas would compute differs from its own wall clock. A node with a
-//! wrong clock therefore causes a wrong date only while that node leads.
+//! Most entries have no date. For such an entry, the replicas take the latest date in the log, and add the
+//! log time that has passed since that date was written. This result can be wrong, because the log time
+//! stands still without a leader, and a wall clock can be set. So a leader writes its date into its first
+//! entry of the term. It writes the date again whenever the date that the replicas would compute differs from
+//! its own wall clock. A node with a wrong clock therefore causes a wrong date only while that node leads.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

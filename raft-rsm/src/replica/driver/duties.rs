@@ -1,9 +1,9 @@
 //! Everything that a node does by itself, apart from Raft.
 //!
-//! A duty owns its state, and may log, but performs no other I/O. [`Duties::run`] calls it in each review
-//! (`review.rs`). A duty reads the [`State`], may call the core, requests actions (`State::actions`), and
-//! returns the time at which it must run again at the latest.
-//! `warnings.rs` is a short example, and `storage_check.rs` one with I/O.
+//! A duty owns its state, and may log, but performs no other I/O. [`Duties::run`] calls the duty in each
+//! review (`review.rs`). A duty reads the [`State`], may call the core, requests actions (`State::actions`),
+//! and returns the time at which it must run again at the latest. `warnings.rs` is a short example, and
+//! `storage_check.rs` is an example that requests I/O.
 //!
 //! To add a duty, write its file in `duties/`. In this file, add its module, its row in the table, its
 //! field in [`Duties`] and `Duties::new`, and its call in [`Duties::run`]. If entries or reads can give it
@@ -217,9 +217,9 @@ impl Duties {
             callers.queries.send_elsewhere();
         }
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
-        // A restore, a planned snapshot and a full disk need regular reviews, but their duties set no timer.
-        // They rely on the timer of the storage check. So in these cases that timer is set even if there are no
-        // files to check.
+        // The node needs regular reviews while it restores a snapshot, plans a snapshot or has a full disk.
+        // But the duties concerned set no timer, and rely on the timer of the storage check. So in these
+        // cases that timer is set even if there are no files to check.
         let needs_rounds =
             self.snapshots.is_restoring() || self.snapshots.has_plans || self.disk_space.is_full();
         let check_at = if needs_rounds || state.has_files { check_at } else { NEVER };
@@ -238,8 +238,8 @@ impl Duties {
     }
 
     /// Returns the voter that should take over if this leader gives up its leadership voluntarily. The first
-    /// choice is the healthy voter with the highest priority. If no such voter has made an offer, it is the
-    /// voter with the longest log among those with room on their disks.
+    /// choice is the healthy voter with the highest priority. If no such voter has made an offer, the choice
+    /// is the voter with the longest log among those with room on their disks.
     pub(super) fn successor(&self, state: &State) -> Option<NodeId> {
         let stays = |id: NodeId| state.node.configuration().voters().iter().any(|it| it.id == id);
         let by_log = || {
@@ -251,8 +251,8 @@ impl Duties {
         self.priorities.successor(state, stays).or_else(by_log)
     }
 
-    /// Returns whether the node knows that its removal is committed. Its former leader then sends it no more entries,
-    /// although it still sends heartbeats for some time.
+    /// Returns whether the node knows that its removal is committed. The leader then sends this node no more
+    /// entries, but still sends it heartbeats for some time.
     pub(super) fn is_removed(&self) -> bool {
         self.warnings.is_removed
     }

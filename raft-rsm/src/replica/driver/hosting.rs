@@ -96,7 +96,8 @@ pub(crate) trait Hosting: Send + Sync {
     fn next_deadline(&self, state: &State, duties: &Duties) -> Duration;
 
     /// Returns whether the driver should free its unused memory now. This is so if the replica has been
-    /// active since it last freed memory, and expects no follow-up work, such as a commit.
+    /// active since it last freed memory, and expects no follow-up work, such as applying an entry that is
+    /// not committed yet.
     fn may_shrink(&self, state: &State) -> bool;
 
     /// Frees the log entries that a sleeping replica holds in memory.

@@ -271,8 +271,8 @@ impl Driver {
             duties.tick_entries.heard(from, state);
             if let Some(hosting) = &mut self.hosting {
                 // A host that has lost a voter's data may run a new replica with the same id. `hosting` is
-                // not told of that replica's answers. It would credit them to the lost voter, because sleep
-                // promises name only a host, and no incarnation.
+                // not told of that replica's answers. Otherwise `hosting` would credit these answers to the
+                // lost voter, because sleep promises name only a host, and no incarnation.
                 let members = state.node.configuration();
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
                     hosting.answered(from, state.now);
@@ -327,14 +327,14 @@ impl Driver {
 
     fn take_chunk(&mut self, chunk: SnapshotChunk) {
         let state = &mut self.state;
-        // A chunk is accepted from the leader and from any member. It is not enough to accept
-        // members: a node that joins has no members in its configuration, and the configuration of
-        // a node that was away for long may lack the current leader.
+        // A chunk is accepted from the leader and from any member. It is not enough to accept chunks only
+        // from members: a node that joins has no members in its configuration, and the configuration of a
+        // node that was away for long may lack the current leader.
         if state.node.leader() != Some(chunk.from) && !state.is_member(chunk.from) {
             state.refused.packets_senseless += 1;
         } else if chunk.meta.last.index <= state.node.handed_out() {
-            // All entries in the snapshot are committed and in this node's log, so it does not
-            // need the snapshot.
+            // All entries in the snapshot are committed and in this node's log, so this node does not need
+            // the snapshot.
             self.io.send(Packet::SnapshotResponse(SnapshotResponse {
                 from: chunk.to,
                 to: chunk.from,

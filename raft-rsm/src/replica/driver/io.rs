@@ -204,8 +204,9 @@ impl Io {
     /// which `freeze` requests from the applier. Otherwise it sends the newest stored snapshot.
     ///
     /// A database cannot free old data while a read view of it exists, so the view should not be opened long
-    /// before the transfer. A replica on a host must first wait for a permit to send. So it does not call
-    /// `freeze`, but requests the view after that wait, through a [`Completion::MayFreeze`].
+    /// before the transfer. A replica on a host must first wait for a permit to send. So on a host, this
+    /// method does not call `freeze`. Instead, the task requests the view after that wait, through a
+    /// [`Completion::MayFreeze`].
     pub(super) fn send_snapshot(
         &self,
         to: NodeId,

@@ -39,8 +39,8 @@ pub(crate) struct LogClock {
     disturbed_at: Option<Duration>,
 }
 
-/// If a tick entry has had no effect after this time, another one is proposed. The core may have
-/// refused the first one, or it was lost when the leader changed.
+/// If a tick entry has had no effect after this time, another one is proposed. The core may have refused the
+/// first tick entry, or that entry may have been lost when the leader changed.
 const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
 /// The interval between early tick entries is the time left until the machine's deadline, divided by this
@@ -55,8 +55,9 @@ const TICK_EACH_MAX: Duration = Duration::from_secs(5);
 
 /// Keeps the log time advancing even if all nodes restart at intervals shorter than [`TICK_EACH_MIN`]. A
 /// *disturbance* is a sign of a restart: a change of leader or the return of a follower
-/// ([`LogClock::disturbed`]). After one, early tick entries come more often. Their interval is capped at the
-/// time since the disturbance divided by this number. This cap never falls below [`DISTURBED_TICK_EACH_MIN`].
+/// ([`LogClock::disturbed`]). After a disturbance, early tick entries come more often. Their interval is
+/// capped at the time since the disturbance divided by this number. This cap never falls below
+/// [`DISTURBED_TICK_EACH_MIN`].
 const DISTURBED_TICK_EACH_PART: u32 = 10;
 
 const DISTURBED_TICK_EACH_MIN: Duration = Duration::from_millis(100);

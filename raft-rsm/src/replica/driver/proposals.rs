@@ -195,7 +195,8 @@ impl Proposals {
     }
 }
 
-/// Returns the number of uncommitted batches at which the next batch has to wait.
+/// Returns the limit for uncommitted batches. Once this many batches are uncommitted, the next batch has to
+/// wait.
 fn quick_batches_max(state: &State) -> usize {
     state.options.core.limits.inflight_messages_max.div_ceil(2)
 }

@@ -22,8 +22,8 @@ use crate::versions;
 /// times are on the runtime's clock.
 pub(crate) struct State {
     pub(crate) node: Node,
-    /// Replicas of a host share this value if their options are equal. Their priorities often differ, so the
-    /// priority in here is always 0, and the next field has the real one.
+    /// Replicas of a host share this value if their options are equal. Their priorities often differ, so
+    /// `Options::priority` is always 0 here, and the field `priority` holds the real priority.
     pub(crate) options: Arc<Options>,
     pub(crate) priority: u32,
     /// The time at which the current round began.
@@ -146,8 +146,8 @@ impl State {
     }
 
     /// Returns the versions that this node offers. If the node keeps the cluster at an older library version,
-    /// entries might lack a date. The node then offers only the state machine versions before the first one
-    /// whose migration needs a date.
+    /// entries might lack a date. The node then offers only the state machine versions before the first
+    /// version whose migration needs a date.
     pub(super) fn program(&self) -> Program {
         let holds_library_back = self.options.holds_library_back();
         let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
@@ -203,8 +203,8 @@ impl State {
     }
 
     /// Whether this node leads a new cluster that must not accept commands yet. The incarnations of the
-    /// voters must be committed first. Without them, a node that has stored a command could not tell its own
-    /// cluster from another one with the same id.
+    /// voters must be committed first. Without these incarnations, a node that has stored a command could not
+    /// tell its own cluster from another one with the same id.
     pub(super) fn is_founding(&self) -> bool {
         !self.is_founded && self.leads()
     }
@@ -240,9 +240,9 @@ impl State {
 
     /// Stamps an entry with the log time, and gives it to the core.
     pub(super) fn propose(&mut self, draft: Draft) -> Result<EntryId, raft_core::ProposeError> {
-        // A leader that is no longer a voter accepts no proposal, because it steps down as soon as that change
-        // is committed. Only the next leader could commit a later entry, and the next leader sends nothing to a
-        // removed node. So the caller would never learn the outcome.
+        // A leader that is no longer a voter accepts no proposal, because it steps down as soon as its
+        // removal from the voters is committed. Only the next leader could commit a later entry, and the next
+        // leader sends nothing to a removed node. So the caller would never learn the outcome.
         if self.is_retiring() {
             return Err(raft_core::ProposeError::NotLeader { leader: None });
         }
@@ -255,7 +255,8 @@ impl State {
         Ok(id)
     }
 
-    /// Returns whether all members can read a date in this entry, and whether the entry has room for one.
+    /// Returns whether this entry may carry a date: all members must be able to read the date, and the entry
+    /// must have room for it.
     fn may_date(&self, draft: &Draft) -> bool {
         let has_room =
             draft.payload().len() + size_of::<u64>() <= self.options.core.limits.command_bytes_max;

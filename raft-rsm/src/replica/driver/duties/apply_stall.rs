@@ -1,5 +1,6 @@
 //! Notices that the state machine takes too long for an entry. A leader then transfers its leadership.
-//! Otherwise its heartbeats would keep the other nodes from electing a leader whose state machine works.
+//! Otherwise that leader's heartbeats would keep the other nodes from electing a leader whose state machine
+//! works.
 //!
 //! If the entry takes long on every node, leadership must not move around for ever:
 //!

@@ -136,9 +136,9 @@ impl CatchUps {
                 None => Vec::from_iter(self.sample_own(state, chunks.and_then(Chunks::reception))),
             };
         } else if !self.shown.is_empty() {
-            // While the status lists a node, a timer ensures another sample. The node may have caught up since
-            // the last sample, and the group may fall asleep after this round. Without the timer, the status
-            // would then list the node for ever.
+            // While the status lists a node as catching up, a timer ensures another sample. The node may have
+            // caught up since the last sample, and the group may fall asleep after this round. Without the
+            // timer, the status would then list the node for ever.
             return self.sample_at;
         }
         NEVER

@@ -18,7 +18,8 @@ use crate::storage::room::Claim;
 
 const MEASURE_EACH: Duration = Duration::from_millis(500);
 /// The node measures the free space again once its writes have used an eighth of the space last measured.
-/// Subtracting its own writes is not enough, because snapshots and other programs use the same disk.
+/// It is not enough to subtract the node's own writes from the last measurement, because snapshots and other
+/// programs use the same disk.
 const MEASURE_EACH_PART: u64 = 8;
 /// How long a member's report that its disk is full stays valid. A node repeats its report after each
 /// measurement.
@@ -32,8 +33,8 @@ const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub(crate) struct DiskSpace {
     /// The latest result of [`crate::Storage::room_bytes`].
     measured_bytes: Option<u64>,
-    /// This replica's share of a disk that it uses together with other replicas. If it is set, it provides
-    /// the free space, and the replica measures nothing itself.
+    /// This replica's share of a disk that it uses together with other replicas. If there is a claim, the
+    /// replica reads the free space from the claim, and measures nothing itself.
     claim: Option<Claim>,
     /// The size of the entries that were written since the measurement of `measured_bytes` began.
     written_bytes: u64,
@@ -164,7 +165,7 @@ impl DiskSpace {
     }
 
     /// Measures the free space if that is due, and acts on a full disk. No timer is set for the next
-    /// measurement, because an idle node writes nothing and so needs none.
+    /// measurement, because an idle node writes nothing and so needs no measurement.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         let now = state.now;
         let node = state.node.id();

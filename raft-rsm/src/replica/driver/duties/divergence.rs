@@ -130,9 +130,9 @@ impl Comparison {
         let points = self.heard.entry(peer).or_default();
         let is_news = points.insert(told.index, told.checksum) != Some(told.checksum);
         // If there are too many checksums at indexes that this node has not reached yet, the checksum with
-        // the highest index is dropped, because this node reaches the other indexes first. If the
-        // lowest were dropped instead, a node that lags would never find a checksum to compare its own
-        // with.
+        // the highest index is dropped, because this node reaches the lower indexes first. If the checksum
+        // with the lowest index were dropped instead, a node that lags would never have a peer's checksum to
+        // compare with its own.
         if points.range(self.last.next()..).count() > POINTS_MAX {
             points.pop_last();
         }
@@ -245,11 +245,11 @@ fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
     [configuration.voters(), configuration.outgoing()].into_iter().filter(|set| !set.is_empty())
 }
 
-/// Given a member that differed from this node at the index `since` and agrees with it at `own`, returns
-/// whether the divergence is really over. Once the checksums of two nodes differ, they stay different while
-/// both nodes only apply entries. So if the checksums agree again, one of the two nodes must have replaced
-/// its state, for example by restoring a snapshot. If the checksum was reset between the two indexes, the
-/// agreement does not prove this, and the divergence is not over.
+/// Returns whether a divergence is really over. A member's checksum differed from this node's checksum at the
+/// index `since`, and the two agree at `own`. Once the checksums of two nodes differ, they stay different
+/// while both nodes only apply entries. So if the checksums agree again, one of the two nodes must have
+/// replaced its state, for example by restoring a snapshot. If the checksum was reset between the two
+/// indexes, the agreement does not prove this, and the divergence is not over.
 fn is_over(since: LogIndex, own: ChecksumPoint) -> bool {
     let run = |index: LogIndex| index.0.saturating_sub(1) / ANEW_EACH_ENTRIES;
     since <= own.index && run(since) == run(own.index)

@@ -117,10 +117,10 @@ impl Membership {
         }
     }
 
-    /// Is called when a replica on `host` has answered. If that replica is a voter, cancels a change that
-    /// would replace it with a new incarnation. A host has only one replica of a group. So if the old
-    /// incarnation runs, the new one does not, and the change is outdated. If the change went on, the leader
-    /// would ignore the running voter for `catch_up_max`.
+    /// The driver calls this when a replica on `host` has answered. If that replica is a voter, this method
+    /// cancels a change that would replace the voter with a new incarnation. A host has only one replica of a
+    /// group. So if the old incarnation is running, the new incarnation cannot be running, and the change is
+    /// outdated. If the change went on, the leader would ignore the running voter for `catch_up_max`.
     pub(crate) fn keep_running_voter(
         &mut self,
         host: NodeId,

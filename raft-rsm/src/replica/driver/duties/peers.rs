@@ -29,7 +29,8 @@ use crate::replica::wait::{Wait, WaitKind};
 use crate::status::Status;
 use crate::transport::Packet;
 
-/// How long the node waits for a peer's status. If the election timeout is longer, it is used instead.
+/// How long the node waits for a peer's status. If the election timeout is longer, the node waits for one
+/// election timeout instead.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 /// This node's knowledge of the other nodes. Only a node with a connector can ask them.
@@ -117,10 +118,10 @@ impl Peers {
             return false;
         }
         // If the leader does not know a new member's incarnation yet, it takes the incarnation from that
-        // member's first response. An `AppendResponse` is not safe for this: it may be a late one, meant for
-        // the leader of another cluster that has the same id, terms and indexes. So it is dropped here. The
-        // leader learns the incarnation from a `HeartbeatResponse`, which echoes a random number of this
-        // leader.
+        // member's first response. An `AppendResponse` is not safe for this: it may be a late response, meant
+        // for the leader of another cluster that has the same id, terms and indexes. So this node drops an
+        // `AppendResponse` from such a member. The leader learns the incarnation from a `HeartbeatResponse`,
+        // which echoes a random number of this leader.
         if let Packet::Raft(Envelope { from, message: Message::AppendResponse(_), .. }) = packet
             && state.node.awaits_incarnation_of(*from)
         {
@@ -158,7 +159,8 @@ impl Peers {
     }
 
     /// Whether this node may lack committed entries. That is the case while it waits for the other nodes'
-    /// statuses, and then while its leader has yet to send the entries that they have reported as committed.
+    /// statuses, and then while its leader has yet to send the entries that those nodes have reported as
+    /// committed.
     pub(crate) fn may_be_behind(&self, state: &State) -> bool {
         let (_, reported_commit) = self.check.vote_limit();
         self.check.is_waiting()

@@ -68,8 +68,8 @@ impl Routes {
     ///
     /// While no leader is known, the peers are returned without incarnations, so that the transport
     /// accepts every incarnation. The next leader may be a node that was admitted again under a new
-    /// incarnation, which this configuration does not contain yet. Once a message of the leader has
-    /// arrived, the leader is returned with the incarnation in that message, even if the
+    /// incarnation, and this node's configuration may not contain that incarnation yet. Once a message of the
+    /// leader has arrived, the leader is returned with the incarnation in that message, even if the
     /// configuration contains another one.
     fn follow(
         &mut self,

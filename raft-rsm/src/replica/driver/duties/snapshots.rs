@@ -73,8 +73,8 @@ impl Snapshots {
         let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
         let database = (stored.home != Home::Snapshots)
             .then(|| Database::new(&state.options, program_version, is_new));
-        // A machine with a database usually stores a stub instead of a whole snapshot. A stub costs little, so
-        // the log need not grow further between two of them, and the ratio is 1.
+        // A machine with a database usually stores a stub instead of a whole snapshot. A stub costs little,
+        // so there is no reason to let the log grow longer between two stubs. The ratio is therefore 1.
         let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };
         Snapshots {
             compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
@@ -94,7 +94,8 @@ impl Snapshots {
         }
     }
 
-    /// Begins a snapshot if one is due. A machine with a database also saves its state meanwhile.
+    /// Begins a snapshot if one is due. Between snapshots, also makes a machine with a database save its
+    /// state when a save is due.
     pub(super) fn run(
         &mut self,
         state: &mut State,
@@ -117,11 +118,12 @@ impl Snapshots {
             }
         }
         state.actions.extend(work.map(|work| Action::Queue(Box::new(work))));
-        // This duty needs no timer: its pauses last seconds, and the storage check runs it every second.
+        // This duty needs no timer: its pauses last seconds, and the timer of the storage check causes a
+        // review every second.
         NEVER
     }
 
-    /// Returns whether a snapshot or a save may be due, or a restore is in progress.
+    /// Returns whether a snapshot or a save may be due, or the applier is restoring a snapshot.
     pub(super) fn has_work(&mut self, state: &State, disk: &DiskSpace) -> bool {
         let log = self.measure_log(state, disk);
         self.has_plans
@@ -213,8 +215,8 @@ impl Snapshots {
         Some(work)
     }
 
-    /// Returns whether the applier may store the state that it has after its queued work. If not,
-    /// begins to wait for the disk.
+    /// Returns whether the applier may store the state that it will have after its queued work. If not,
+    /// records that this duty waits for the log on disk to catch up.
     fn may_store(&mut self, state: &State) -> bool {
         self.waits_for_disk = state.is_ahead_of_disk();
         !self.waits_for_disk

@@ -71,9 +71,9 @@ impl TickEntries {
             state.clock.disturbed(term, now);
         }
         // The expiry of client sessions and command names needs no regular tick entries, because any later
-        // entry triggers it. But a node that restarts forgets how much log time has passed since the last
-        // entry, because it measures that time only in memory. So after a change of leader or the return of a
-        // follower, the leader proposes one tick entry, which gives all nodes the current log time.
+        // entry triggers the expiry. But a node that restarts forgets how much log time has passed since the
+        // last entry, because it measures that time only in memory. So after a change of leader or the return
+        // of a follower, the leader proposes one tick entry, which gives all nodes the current log time.
         let passes_time_on = is_disturbed
             && state.usage.sessions + state.usage.names > 0
             && state.clock.is_ahead_of_log(term, now);

@@ -55,9 +55,9 @@ pub(super) struct Progress {
 
 struct Waiting {
     to: NodeId,
-    /// Until this time, the follower counts as alive. It is zero when the transfer is queued, so only later
-    /// answers of the follower count. An earlier answer would prove nothing, because the core also requests a
-    /// snapshot for a follower whose connection has just failed.
+    /// Until this time, the follower counts as alive. This field is zero when the transfer is queued, so only
+    /// the follower's answers after that moment count. An earlier answer would prove nothing, because the
+    /// core also requests a snapshot for a follower whose connection has just failed.
     alive_until: Duration,
 }
 
@@ -152,8 +152,8 @@ impl Transfers {
         let is_streamed = snapshots.home == Home::Folder;
         let offer = match is_streamed {
             // `Refusals::holds_back` ends the pause after a refusal early if the offered snapshot is newer. A
-            // streamed image is always newer, because each transfer uses a new read view, but it is unlikely to
-            // be shorter. So the offer has `EntryId::ZERO`, which never counts as newer.
+            // streamed image is always newer, because each transfer uses a new read view. But the newer image
+            // is unlikely to be shorter. So the offer has `EntryId::ZERO`, which never counts as newer.
             true => Offer { last: EntryId::ZERO, image_bytes: None },
             false => Offer { last: snapshots.last(), image_bytes: snapshots.image_bytes() },
         };

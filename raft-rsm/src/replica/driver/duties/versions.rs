@@ -1,12 +1,12 @@
-//! Raises the active versions of the state machine and of the library, once all members have a later one.
-//! The public interface calls an active version the version "in force".
+//! Raises the active versions of the state machine and of the library, once all members support a later
+//! version. The public interface calls an active version the version "in force".
 //!
-//! The leader asks the members for their versions. When it knows them all, it proposes an entry
-//! that activates the lowest of them. The active version never goes back: the log and the snapshots
-//! then contain values that earlier programs cannot read.
+//! The leader asks the members for their versions. When all members have answered, it proposes an entry that
+//! activates the lowest of these versions. The active version never goes back: the log and the snapshots then
+//! contain values that earlier programs cannot read.
 //!
-//! Old releases without version support never answer the question. So as long as a member runs one, no
-//! version is activated.
+//! Old releases without version support never answer the question. So as long as a member runs such a
+//! release, no version is activated.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ pub(crate) struct Versions {
     /// The term in which this node has asked the other members.
     term: Term,
     /// The versions that each member has reported, and whether the report came after the latest question.
-    /// Only such a report can raise the version, because the member may have restarted with another program
-    /// since an earlier report.
+    /// Only a report after the latest question can raise the version, because the member may have restarted
+    /// with another program since an earlier report.
     told: NodeMap<(Program, bool)>,
     /// When the leader asks next.
     ask_at: Duration,

@@ -15,7 +15,7 @@ const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// How long short commands have the log to themselves after each portion.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Large commands are delayed only for this long after the latest short command has arrived.
+/// Large commands are delayed only if a short command has arrived within this time.
 const SHARED: Duration = Duration::from_millis(100);
 
 /// The large commands that wait to enter the log. All times are on the runtime's clock.

@@ -1,7 +1,8 @@
 //! Decides whether one follower is keeping up, is catching up, or is making no progress.
 //!
 //! All times here are on a clock that runs only while the follower responds to heartbeats. So a dead follower
-//! causes no warning. If a follower is often disconnected, the warning comes later.
+//! causes no warning. If a follower is often disconnected, the clock is often stopped, so the warning comes
+//! later.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::replica::snapshot_transfer::sending::TransferResult;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The speed of the slowest link that is expected: half of 250 kbit/s. The leader sees no progress while one
-/// message is in transit, so it allows each message the time that it takes at this speed.
+/// message is in transit, so the leader allows each message its transit time at this speed.
 const LINK_BYTES_PER_SECOND_MIN: u64 = 16_000;
 
 /// The time that a follower is allowed for making a fully received snapshot durable.

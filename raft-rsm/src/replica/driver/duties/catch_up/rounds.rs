@@ -56,8 +56,8 @@ impl Rounds {
 
     /// Whether the lag grows. Two conditions must both hold: the long rounds have not become shorter, and the
     /// node still lacks as many entries as at the start of this round. Either condition alone would cause false
-    /// warnings. The rounds also get longer after a burst of commands. And the number of lacking entries also
-    /// fails to shrink while the node works through large entries.
+    /// warnings. A burst of commands makes the rounds longer even if the node is catching up. Likewise, the
+    /// number of lacking entries fails to shrink while the node works through large entries.
     pub(super) fn lag_grows(&self, lacks: u64, now: Duration) -> bool {
         let [later, earlier] = self.took;
         earlier >= LONG_ROUND

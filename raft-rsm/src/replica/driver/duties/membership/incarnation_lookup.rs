@@ -3,8 +3,9 @@
 //! An incarnation identifies one data directory of a node. A node that has lost its disk runs with a new
 //! incarnation, but the configuration still names the old one. Suppose that an operator asks to add this node
 //! again. If the leader compared only the ids, it would find the node in the configuration, and report
-//! success without changing anything. So the leader first waits for a message from the node, which contains
-//! its incarnation. Meanwhile, the transport accepts any incarnation of the node.
+//! success without changing anything. So the leader first waits for a message from the node, because each
+//! Raft message contains the sender's incarnation. Meanwhile, the transport accepts any incarnation of the
+//! node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +23,9 @@ const HEARD_WITHIN: Duration = Duration::from_secs(5);
 /// A membership change that waits until the leader has heard from the nodes in `asked`.
 pub(super) struct IncarnationLookup {
     pub(super) change: MembershipChange,
-    /// The nodes that the leader waits to hear from. These are the members that have an incarnation in the
-    /// configuration, but none in the change. Each item holds only the node's id and address.
+    /// The nodes that the leader waits to hear from. These are the members that the change lists without an
+    /// incarnation, although the configuration names an incarnation for them. Each item holds only the node's
+    /// id and address.
     pub(super) asked: Vec<Member>,
     /// The incarnation of each node that the leader has heard from.
     heard: BTreeMap<NodeId, Incarnation>,

@@ -2,7 +2,7 @@
 //!
 //! Such a node stores and acknowledges entries, but stops when it has to apply them. As a voter, it
 //! could cost the cluster its majority. So the leader asks each new voter for its version while the
-//! node catches up as a learner, and holds the change until all have answered.
+//! node catches up as a learner, and delays the promotion to voter until all new voters have answered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -30,8 +30,8 @@ pub(super) struct History {
     is_member: bool,
     /// Whether the node has started with a damaged log, which may lack its latest configurations.
     pub(super) has_lost_entries: bool,
-    /// Whether a committed configuration records an incarnation for a majority of its voters. Each later leader
-    /// has this configuration.
+    /// Whether a committed configuration records an incarnation for a majority of its voters. Because that
+    /// configuration is committed, each later leader has it in its log.
     is_founded: bool,
     configuration: Configuration,
     /// The nodes that are known to have this node's history.
@@ -39,8 +39,8 @@ pub(super) struct History {
     /// The last leader that this node followed while it could not yet tell clusters apart. This
     /// node's log may still lack the configuration that names this leader.
     first_leader: Option<Named>,
-    /// The *suspects*: nodes that may belong to another cluster, each with `true` if its status confirms
-    /// this.
+    /// The *suspects*: nodes that may belong to another cluster. The flag is `true` if the node's status has
+    /// confirmed the suspicion.
     suspects: BTreeMap<NodeId, (Incarnation, bool)>,
 }
 
@@ -227,7 +227,7 @@ impl History {
     }
 
     /// Records that a node may belong to another cluster. Returns whether this call is the first to confirm
-    /// it.
+    /// the suspicion.
     fn suspect(&mut self, (id, incarnation): Named, is_confirmed: bool) -> bool {
         if self.suspects.len() >= NODES_MAX {
             self.suspects.pop_first();

@@ -1,10 +1,10 @@
 //! Notices that a sole voter has acted as leader while running on an old copy of its data.
 //!
 //! Suppose that a cluster has grown from one voter, and that this voter starts from a copy that was made
-//! while it was alone. If its connector's list of nodes lacks the other voters too, the node elects itself
-//! before any of them has connected. The entries that it then appends can have the same ids as different
-//! entries in the real cluster, and Raft would treat them as equal. So the node must never follow a leader of
-//! that cluster again.
+//! while it was alone. The configuration in that copy lacks the other voters. If the connector's list of
+//! nodes lacks them too, the node elects itself before any other voter has connected. The entries that it
+//! then appends can have the same ids as different entries in the real cluster, and Raft would treat them as
+//! equal. So the node must never follow a leader of that cluster again.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::status::Status;
 use crate::transport::Packet;
 
 /// How long a sole voter with `verify_start` waits for unknown nodes to dial it (connect to it). Nodes that
-/// have a leader dial at least once a second. Nodes without one dial only at an election.
+/// have a leader dial at least once a second. Nodes without a leader dial only at an election.
 pub(super) const DIALED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct SoleVoter {

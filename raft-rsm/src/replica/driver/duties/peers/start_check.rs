@@ -6,8 +6,8 @@
 //!
 //! Only the other nodes can know what the node has forgotten. So the node asks each of them for its status,
 //! and takes no part in Raft until each call has been answered or has failed. A node that answers and belongs
-//! to this cluster is a *witness*. The answers give the *vote limit*: this node votes only for candidates
-//! whose log reaches that limit. The limit has two parts:
+//! to this cluster is a *witness*. From the answers, the node computes its *vote limit*: this node votes only
+//! for candidates whose log reaches that limit. The limit has two parts:
 //!
 //! - The greatest commit index of a witness. This part holds until the node stops. It blocks no election,
 //!   because each future leader has all committed entries.
@@ -146,8 +146,8 @@ impl StartCheck {
         }
     }
 
-    /// Whether `verify_start` is set and all other voters have answered. The node keeps asking them
-    /// until its log reaches the vote limit.
+    /// Whether `verify_start` is set and all other voters have answered. The node keeps asking these voters
+    /// until its own log reaches the vote limit.
     pub(super) fn is_verified(&self) -> bool {
         self.wait_until.is_none() && !self.is_waiting()
     }
@@ -348,7 +348,8 @@ impl StartCheck {
         (last, index)
     }
 
-    /// Whether the witness `id` is a voter according to its own log, or to the most up-to-date one.
+    /// Whether the witness `id` is a voter according to its own log, or according to the most up-to-date log
+    /// that this node knows of.
     fn is_voter(&self, id: NodeId, witness: &Witness) -> bool {
         let votes = |known: &Configuration| known.is_voter_as(id, witness.incarnation);
         votes(self.newest()) || votes(&witness.configuration)

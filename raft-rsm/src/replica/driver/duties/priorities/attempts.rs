@@ -3,7 +3,8 @@
 //! each time.
 //!
 //! A node does not count its own attempts, because it would forget them in a crash. Instead, all other nodes
-//! count the attempts of that node. The followers do so too, because any follower may be the next leader.
+//! count the attempts of that node. The followers count them too, and not only the leader, because any
+//! follower may be the next leader.
 
 use std::time::Duration;
 
@@ -51,7 +52,8 @@ impl Attempts {
         }
     }
 
-    /// Counts this node's leadership transfer as an attempt by `to`, whether or not it succeeds.
+    /// Counts the trial that this leader begins as an attempt by `to`, whether or not `to` then becomes the
+    /// leader.
     pub(super) fn begin(&mut self, to: NodeId, state: &State) {
         self.expected = Some(to);
         self.count(to, state);

@@ -18,8 +18,8 @@ pub(crate) struct LogExtent {
 
 impl LogExtent {
     /// Returns whether a snapshot taken now would cover at least half of the entries that the stored snapshot
-    /// does not cover. Soon after a restart it would contain almost none of them, because the machine starts
-    /// from the newest snapshot and has to apply the log again.
+    /// does not cover. Soon after a restart, a new snapshot would cover almost none of these entries, because
+    /// the machine starts from the newest snapshot and has to apply the log again.
     fn is_worth_it(&self) -> bool {
         let gained = self.applied.0.saturating_sub(self.snapshot.0);
         gained > 0 && gained >= self.last.0.saturating_sub(self.applied.0)
@@ -88,8 +88,8 @@ impl Compaction {
         let growth = log.bytes.saturating_sub(self.floor_bytes);
         // A longer log must not take the space that the next image needs. That image may be as large as the
         // present image and the log together. So `ratio` applies only while the free space is at least twice
-        // that sum. Otherwise the ratio is 1, with which the disk needs to be only three times as large as
-        // the state.
+        // that sum. Otherwise the ratio is 1. With that ratio, the disk needs to be only three times as large
+        // as the state.
         let used_bytes = self.image_bytes.saturating_add(log.bytes);
         let has_room = log.free_bytes.is_some_and(|free| free / 2 >= used_bytes);
         let ratio = if has_room { self.ratio.into() } else { 1 };
