@@ -214,7 +214,7 @@ mod tests {
         first.take_first();
         assert!(means(&first));
         // The next configuration contains the node without an incarnation. The node stays a member:
-        // only a configuration with another incarnation would end this.
+        // only a configuration that names another incarnation would end its membership.
         first.push(LogIndex(1), unnamed());
         assert!(means(&first));
         first.compact(LogIndex(1));

@@ -9,9 +9,9 @@ use crate::{
 
 /// Everything that the driver has to do since the last drain.
 ///
-/// The driver may start all effects at once and in parallel, with one exception: it carries out
-/// [`Effects::restore`] before [`Effects::applies`], and both in the order in which the drains
-/// returned them. The node holds back everything that must wait for the disk.
+/// The driver may start all effects at once and in parallel, except for the two effects on the state machine.
+/// It must carry out [`Effects::restore`] before [`Effects::applies`], and both before the `restore` and
+/// `applies` of any later drain. The node holds back everything that must wait for the disk.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// Changes to write to disk. The driver reports [`crate::Input::Persisted`] when they are
@@ -113,10 +113,10 @@ pub struct HardState {
 /// its replacement. They are two candidates, with different incarnations. If a vote named only the
 /// node id, both could count it, and a term could have two leaders.
 ///
-/// Only votes have to name the incarnation of their receiver. An acknowledgement is for the leader
-/// of its term, and a term has only one leader. The response to a read request repeats the id of
-/// the request. A restarted node starts its ids at a new random number, so it recognizes responses
-/// to requests from before the restart.
+/// Only votes have to name the incarnation of their receiver, because other responses cannot mislead another
+/// incarnation. An acknowledgement is for the leader of its term, and a term has only one leader. The
+/// response to a read request repeats the id of the request. A restarted node starts its ids at a new random
+/// number, so it recognizes responses to requests from before the restart.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Vote {

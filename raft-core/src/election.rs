@@ -24,8 +24,8 @@ use crate::{
 pub(crate) struct Votes {
     answers: Vec<Answer>,
     /// Voters that asked for pre-votes during this node's own pre-vote. The node repeats its request to such
-    /// a voter immediately, but only once. Otherwise two nodes that refuse each other's requests would send
-    /// them without a pause.
+    /// a voter immediately, but only once. Without this limit, two nodes that refuse each other would
+    /// exchange requests without a pause.
     rivals: Vec<NodeId>,
     /// The voters that abstain because they run on an old copy of their disk: see `loss.rs`.
     abstaining: Vec<NodeId>,
@@ -146,10 +146,10 @@ impl Node {
 
     /// Whether this node may have to lead for a short time although it is a learner.
     ///
-    /// After an unfinished change of membership, another node's log may contain a configuration in
-    /// which this node is a voter, while this node's log does not. That node may need this node's
-    /// vote to win an election. But this node must refuse the vote if its own log is more
-    /// up-to-date (§5.4.1). If no other voter can win either, this learner has to lead first.
+    /// After an unfinished change of membership, this node may be a voter in a candidate's configuration, but
+    /// only a learner in its own. The candidate may then need this node's vote to win. But this node must
+    /// refuse the vote if its own log is more up-to-date than the candidate's (§5.4.1). If no other voter can
+    /// win either, this learner has to lead first.
     pub(crate) fn is_needed(&self) -> bool {
         let learners = self.configuration().learners();
         self.log.last().index > self.commit
@@ -186,9 +186,9 @@ impl Node {
 
     /// Whether no other node can be the leader: this node is the only voter, and the configuration
     /// that says so is committed. Until that commit, the leader that proposed the configuration may
-    /// still lead. The answer is `false` if this node has lost entries, because they may have added
-    /// voters. It is also `false` if the node knows a leader: another leader can exist only if this node has
-    /// forgotten entries that added voters.
+    /// still lead. The answer is `false` if this node has lost entries, because those entries may have added
+    /// voters. It is also `false` while this node knows a leader, because that leader may be a sign that this
+    /// node has forgotten such entries without noticing.
     fn has_no_other_leader(&self) -> bool {
         self.is_sole_voter()
             && self.configuration_is_committed()
@@ -459,8 +459,8 @@ impl Node {
             if is_rival && last > self.log.last() && !self.configuration().is_voter(from.id) {
                 // Wait longer than any election timeout, so that the candidate, whose log is more up-to-date,
                 // starts the next election first. The candidate is not a voter in this node's configuration,
-                // so no vote request tells it of this node's new terms. Without the wait, it might always
-                // reach a term after this node has already voted for itself in that term.
+                // so it gets no vote requests from which to learn this node's new terms. Without the wait,
+                // the candidate might enter each term only after this node has voted for itself in that term.
                 let wait = self.election_timeout.saturating_add(self.options.election_timeout);
                 self.election_deadline = self.now().saturating_add(wait);
             }

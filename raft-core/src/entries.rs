@@ -66,7 +66,7 @@ impl Entries {
     }
 
     /// Whether the run is known to contain only commands, all of one term and with consecutive indexes. Most
-    /// runs do, and the node then needs to look only at the run's first entry.
+    /// runs are plain in this sense. To check a plain run, the node needs to look only at its first entry.
     pub(crate) fn is_plain(&self) -> bool {
         self.plain_bytes.is_some()
     }

@@ -52,7 +52,7 @@ pub enum Input {
     /// The connection to this peer is closed, so messages to and from the peer may be lost.
     ///
     /// If the peer is the leader, a follower starts a pre-vote at once (diss. §9.6). If the leader
-    /// is alive, the nodes that still hear it refuse the pre-vote, and it keeps its leadership.
+    /// is alive, the nodes that still hear it refuse the pre-vote, so the leader keeps its leadership.
     Disconnected(NodeId),
 }
 

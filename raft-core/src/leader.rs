@@ -434,9 +434,10 @@ impl Replicator<'_> {
         self.heartbeat(peer, Some(notice::round_for(self.round, incarnation)));
     }
 
-    /// Sends a heartbeat ahead of bulk data, unless the current connection has already carried one. This
-    /// prevents an election on a slow link, where later heartbeats wait behind the data: meanwhile the peer's
-    /// transport replays the last heartbeat to its node, which it can do only if it has received one.
+    /// Sends a heartbeat ahead of bulk data, unless the current connection has already carried one. On a slow
+    /// link, later heartbeats wait behind the data. Meanwhile the peer's transport replays the last heartbeat
+    /// to its node, so that the node starts no election. The transport must therefore have received a
+    /// heartbeat before the data.
     fn heartbeat_before_bulk_data(&mut self, peer: &mut Progress) {
         if !peer.has_heartbeat {
             self.heartbeat_of_round(peer);
@@ -467,9 +468,9 @@ impl Replicator<'_> {
             }
             let Some((mut entries, mut bytes)) = self.next_entries(peer) else { break };
             if bytes > peer.window.message_bytes() {
-                // This large entry may occupy a slow link for a long time, which is wasted if the peer
-                // rejects it. So while a rejection is possible, the leader sends an empty AppendEntries
-                // instead.
+                // This large entry may occupy a slow link for a long time. That time is wasted if the peer
+                // rejects the entry. So while a rejection is possible, the leader sends an empty
+                // AppendEntries instead.
                 if peer.may_reject() {
                     entries = Entries::new();
                     bytes = 0;

@@ -30,7 +30,8 @@ struct Run {
     /// Never empty.
     entries: Entries,
     cost_bytes: usize,
-    /// The sum of `cost_bytes` of the earlier runs. It wraps around, because only differences matter.
+    /// The sum of `cost_bytes` of the earlier runs. The sum may wrap around. This does no harm, because only
+    /// the differences between offsets are used.
     offset_bytes: usize,
 }
 

@@ -6,8 +6,9 @@
 //! votes in later terms. Only the leader that got the acknowledgements can notice this.
 //!
 //! The leader then treats the node like one with a new disk: it admits the node again only after
-//! the other voters have committed a new entry. Each majority contains one of these voters. So the
-//! forgotten votes have elected no leader, and can no longer elect one (§5.4.1).
+//! the other voters have committed a new entry. Each majority contains one of these voters. Such a voter had
+//! not voted in a later term when it stored the entry, and it now refuses each candidate that lacks the entry
+//! (§5.4.1). So the forgotten votes have elected no later leader, and can no longer elect one.
 //!
 //! 1. The node learns of its loss from a heartbeat or a loss notice ([`Notice`]). From then on it
 //!    *abstains*: it sends [`Notice::Abstains`] in place of each vote, acknowledgement and heartbeat
@@ -20,8 +21,8 @@
 //!
 //! Sometimes the other voters are no majority, for example in a cluster of two. The agreement of
 //! *all* other voters then replaces a majority, both for the empty entry and for elections. This is
-//! safe because each majority contains one of them. The leader or candidate applies this rule,
-//! because the forgetful node's own configuration is out of date.
+//! safe because each majority contains one of these voters. The leader or candidate applies this rule. The
+//! forgetful node cannot apply it, because that node's configuration is out of date.
 
 use core::time::Duration;
 
@@ -100,8 +101,8 @@ impl Node {
     /// entries again (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage").
     ///
     /// The node must restart without a vote, in a term greater than each term that its disk has
-    /// held. Then it cannot vote twice in a term, and it cannot follow a leader that still counts
-    /// on the lost entries. If that term or `last` is not known, the node must get a new
+    /// held. The node then cannot vote twice in a term, and cannot follow a leader that still counts on the
+    /// lost entries. If the disk's greatest term or `last` is not known, the node must get a new
     /// [`crate::Incarnation`] instead.
     pub fn set_lost(&mut self, last: EntryId) {
         self.last_before_damage = last;

@@ -58,8 +58,8 @@ pub enum Message {
     },
     /// The response to a [`Message::RequestVote`]. A granted vote is durable before it is sent.
     VoteResponse {
-        /// The incarnation of the candidate that asked for the vote. If the response reaches
-        /// another incarnation of the same node, that one ignores it.
+        /// The incarnation of the candidate that asked for the vote. Any other incarnation of the same node
+        /// ignores the response.
         candidate: Incarnation,
         /// Whether the sender voted for the candidate, in the term of the envelope.
         granted: bool,

@@ -4,8 +4,8 @@
 //! Two nodes with the same hash behave the same from then on, as long as the checker decides when
 //! time passes. The hash leaves out state that has no effect:
 //!
-//! - *The time.* The checker's clock moves only when the checker lets a node time out. Then it
-//!   jumps to the time that the node waits for. So the hash must only show which deadlines have
+//! - *The time.* The checker's clock moves only when the checker lets a node time out. The clock then jumps
+//!   to the time that the node waits for. So the hash must only show which deadlines have
 //!   passed. All other deadlines are set to the same distance from the current time.
 //! - *The random number generators.* One draws the number of a leader's first heartbeat round, but
 //!   within a term only the distance between rounds matters. The other draws the election timeouts,

@@ -136,8 +136,8 @@ pub(crate) struct Follower {
     /// The greatest index that this node has acknowledged to the current leader.
     pub(crate) claimed: LogIndex,
     /// An index up to which this node has acknowledged entries, perhaps before a restart. It is the greatest
-    /// commit index in the current leader's heartbeat rounds, which the leader caps at this node's match
-    /// index.
+    /// commit index in the current leader's heartbeat rounds. That commit index proves the acknowledgement,
+    /// because the leader caps it at this node's match index.
     pub(crate) counted: LogIndex,
     /// The follower must send an acknowledgement once all entries up to this index are durable,
     /// even if it acknowledged them before.
@@ -331,8 +331,8 @@ impl Node {
     /// counts them.
     ///
     /// It is at most [`crate::Limits::tail_bytes_max`], with two exceptions: a single entry that is
-    /// larger than this limit, and the entries that a leader creates itself (an empty one at the
-    /// start of its term, and configurations).
+    /// larger than this limit, and the entries that a leader creates itself (configurations, and empty
+    /// entries such as the one at the start of its term).
     #[must_use]
     pub fn tail_bytes(&self) -> usize {
         self.log.tail_bytes()
@@ -479,7 +479,8 @@ impl Node {
             RoleState::PreCandidate(_) | RoleState::Candidate(_) => self.drain_election(effects),
             RoleState::Leader(_) => {
                 self.drain_leader(effects);
-                // If this leader has just stepped down, it has refused the reads of its followers.
+                // If this leader has just stepped down, it has refused the reads of its followers. This
+                // second call sends the refusals.
                 self.drain_answers(effects);
             }
         }

@@ -1,8 +1,9 @@
 //! Loss notices: the messages that exclude and readmit a node whose disk was rolled back (`loss.rs`).
 //!
 //! [`Message`] cannot get new variants, because earlier releases could not decode them. So a loss notice is
-//! encoded as a `ReadIndex` or `ReadIndexResponse` with a reserved context. The ids of real reads start below
-//! 2^63. A node of an earlier release ignores such a response. It treats such a request as an ordinary read.
+//! encoded as a `ReadIndex` or `ReadIndexResponse` with a reserved context. Real reads do not reach the
+//! reserved contexts, because their ids start below 2^63. A node of an earlier release ignores a loss notice
+//! in a `ReadIndexResponse`, and treats a loss notice in a `ReadIndex` as an ordinary read.
 
 use crate::random::Random;
 use crate::{Incarnation, LogIndex, Message, ReadOutcome};

@@ -98,9 +98,9 @@ pub struct Limits {
     /// A leader sends no further entries to a peer while this many bytes are not acknowledged yet.
     /// Default: 8 MiB.
     ///
-    /// Below this limit, the leader adapts to the link: it sends about as much as arrives within
-    /// half an election timeout. Replication to one peer can be no faster than this limit divided by the
-    /// round-trip time.
+    /// Below this limit, the leader adapts to the link: it keeps about as many bytes in flight as the link
+    /// delivers in one round trip plus half an election timeout. Replication to one peer can be no faster
+    /// than `inflight_bytes_max` divided by the round-trip time.
     pub inflight_bytes_max: usize,
     /// The most bytes of a leader's entries that are not committed yet. Beyond this limit, the
     /// leader refuses proposals. Default: 16 MiB.

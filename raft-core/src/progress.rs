@@ -73,13 +73,13 @@ struct AtHeartbeat {
     matched: LogIndex,
     next: LogIndex,
     departure: Departure,
-    /// The number of heartbeats that were sent for reads since then.
+    /// The number of heartbeats that were sent for reads after this heartbeat.
     read_rounds: u8,
 }
 
-/// How many heartbeats for reads a peer gets while it has not answered an earlier heartbeat. The fastest
-/// followers set the pace of these rounds. Without this limit, the heartbeats could fill the link to a slow
-/// follower.
+/// How many heartbeats for reads a peer gets while it has not answered an earlier heartbeat. A new round for
+/// reads can start as soon as the fastest followers have answered. So without this limit, the heartbeats
+/// could fill the link to a slow follower.
 const READ_ROUNDS_MAX: u8 = 4;
 
 /// The purpose of a heartbeat round. It decides whether a peer that has not answered an earlier heartbeat
@@ -88,10 +88,12 @@ const READ_ROUNDS_MAX: u8 = 4;
 pub(crate) enum RoundKind {
     /// A periodic round, or one for a change of membership. Each peer gets it.
     Due,
-    /// A round for reads. A peer gets up to [`READ_ROUNDS_MAX`] of them.
+    /// A round for reads. While a peer has not answered an earlier heartbeat, it gets at most
+    /// [`READ_ROUNDS_MAX`] such rounds.
     ForReads,
-    /// A round for reads that starts while an earlier round for reads is still unconfirmed. A peer gets it if
-    /// it [keeps pace](Progress::keeps_pace) with the latest round that a quorum has answered.
+    /// A round for reads that starts while an earlier round for reads is still unconfirmed. A peer gets the
+    /// new round if the peer [keeps pace](Progress::keeps_pace) with the latest round that a quorum has
+    /// answered.
     Overlapping { quorum_answered: Option<u64> },
 }
 

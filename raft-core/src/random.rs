@@ -21,7 +21,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Returns another generator. The numbers that this one returns later do not change.
+    /// Returns a second generator, without changing the numbers that `self` returns later.
     pub(crate) fn fork(&self) -> Random {
         Random::new(self.state ^ 0x6a09_e667_f3bc_c908)
     }

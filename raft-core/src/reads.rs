@@ -6,7 +6,8 @@
 //! a new one, which commits a command. Without that proof, the old leader would answer a read from a state
 //! that lacks the command.
 //!
-//! `Node::confirm_rounds` confirms reads. `pace.rs` decides how closely their rounds follow each other.
+//! `Node::confirm_rounds` confirms reads. `pace.rs` decides how closely the heartbeat rounds for reads follow
+//! each other.
 
 mod pace;
 
@@ -24,8 +25,9 @@ use crate::{
 };
 
 /// How many election timeouts a follower waits for its leader's answer to a read. The read takes up
-/// to three round trips: one to the leader, and two for the heartbeat round in progress and the
-/// next one. The election timeout only has to be longer than one round trip.
+/// to three round trips: one to the leader, one for the heartbeat round in progress, and one for the next
+/// round. Each of them may take almost an election timeout, because the timeout only has to be longer than
+/// one round trip.
 const TIMEOUTS_OF_A_READ: u32 = 3;
 
 /// With this many rounds unanswered, new reads wait for the answers or for the next periodic heartbeat.

@@ -29,9 +29,9 @@ impl Node {
             return;
         }
         // A node that hears a leader ignores vote requests of later terms, since they could depose the
-        // leader. With leases, it also ignores those of its current term. The node may have entered this term
-        // just after promising the previous leader not to vote for an election timeout, and that promise
-        // still holds.
+        // leader. With leases, the node also ignores vote requests of its current term, because it may have
+        // entered this term just after a promise to the previous leader. That promise, not to vote for an
+        // election timeout, still holds.
         let may_disrupt = term > self.term || self.options.lease.is_some();
         if matches!(message, Message::RequestVote { transfer: false, .. })
             && may_disrupt

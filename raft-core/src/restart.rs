@@ -52,8 +52,8 @@ impl Node {
         }
     }
 
-    /// Tells the node that its vote limit comes from the logs of all other voters. A node below the
-    /// limit then votes even if it has forgotten the entry that made it a member.
+    /// Tells the node that its vote limit comes from the logs of all other voters. While its own log is below
+    /// the limit, the node then votes even if it has forgotten the entry that made it a member.
     pub fn trust_vote_limit(&mut self) {
         self.vote_limits.is_trusted = true;
     }

@@ -15,8 +15,8 @@ const MESSAGE_BYTES_MIN: usize = 4 * KIB;
 /// is being answered.
 const BYTES_MIN: usize = 2 * MESSAGE_BYTES_MIN;
 
-/// A full window is split into this many messages. The link then carries the later ones while the first one
-/// is answered.
+/// The number of messages into which a full window is split. With several messages, the link stays busy while
+/// the sender waits for the answer to the first message.
 const MESSAGES: usize = 4;
 
 /// One measurement raises the window to at most this multiple of the bytes that were in flight. The cap is
@@ -116,9 +116,9 @@ impl SendWindow {
         true
     }
 
-    /// Records that an answer has been missing for `waited`, and halves the window if that is more than twice
-    /// the target latency. Otherwise, when a link becomes slow, the sender would keep its large window until
-    /// the first late answer arrives, and would overfill the link.
+    /// Records that an answer has been missing for `waited`, and halves the window if `waited` is more than
+    /// twice the target latency. Otherwise, when a link becomes slow, the sender would keep its large window
+    /// until the first late answer arrives, and would overfill the link.
     pub(crate) fn unanswered(&mut self, waited: Duration) {
         if waited / 2 > self.target {
             self.bytes = (self.bytes / 2).max(BYTES_MIN);
@@ -148,8 +148,8 @@ mod tests {
         window
     }
 
-    /// Fills the window 40 times on a link with this rate and round trip. Returns the rate and the
-    /// latency of the last time, if the sender keeps the window full.
+    /// Fills the window 40 times on a link with this rate and round trip. Returns the rate and the latency of
+    /// the last fill, assuming that the sender keeps the window full.
     fn saturate(window: &mut SendWindow, rate: u32, trip: Duration) -> (u128, Duration) {
         let mut last = (0, Duration::ZERO);
         for _ in 0..40 {

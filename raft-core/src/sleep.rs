@@ -22,7 +22,8 @@
 //! commit index may still be lost, and no heartbeat would repeat it. So a follower that waits too long for
 //! this index sends a *reminder*: it repeats its promise. After each promise of a follower, the leader stays
 //! awake until this follower has answered a heartbeat with the latest commit index. Hosts of an earlier
-//! release send no reminders, so the leader waits for such an answer of their followers after each entry.
+//! release send no reminders, so for a follower on such a host, the leader waits for this answer after each
+//! new entry.
 //!
 //! Sleep only moves timers. It extends no lease and confirms no read, so it cannot affect safety.
 
@@ -81,8 +82,8 @@ pub enum Event {
 /// The promises that one replica has given and received.
 ///
 /// In each driver round, the driver calls [`Sleeper::begin_round`] before the node's tick,
-/// [`Sleeper::receive`] after the node has got the messages, and [`Sleeper::end_round`] after it has taken
-/// the node's effects.
+/// [`Sleeper::receive`] after the node has got the messages, and [`Sleeper::end_round`] after the driver has
+/// taken the node's effects.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub struct Sleeper {
@@ -299,7 +300,7 @@ impl Sleeper {
                 peer.has_promised && session.is_open && session.number == peer.session.number;
             keeps_promise && leader.progress(peer.id).is_some_and(stores_entries)
         };
-        // Without pre-votes, a follower that hears nothing would depose this leader.
+        // Without pre-votes, a follower whose catch-up is delayed would time out and depose this leader.
         node.options.pre_vote
             && leader.transfer.is_none()
             && !node.changes_members()
@@ -403,9 +404,9 @@ impl Sleeper {
     }
 
     /// Delays a leader's next heartbeat until one of the followers in contact has not responded for the time
-    /// `wait`. All these followers must have promised, and be in `ProgressState::Replicate`. There is no
-    /// delay during a read, a leadership transfer or a membership change. Call this after
-    /// [`Sleeper::end_round`].
+    /// `wait`. The delay applies only if all these followers have promised, and are in
+    /// `ProgressState::Replicate`. There is no delay during a read, a leadership transfer or a membership
+    /// change. Call this after [`Sleeper::end_round`].
     pub fn delay_heartbeat(&self, node: &mut Node, wait: Duration) {
         let wait = wait.min(Sleeper::delay_max(node));
         let usual = node.now().saturating_add(node.options.heartbeat_interval);
@@ -549,9 +550,10 @@ impl Sleeper {
             && leader.peers.iter().filter(is_in_contact).all(has_all)
             && self.is_quorum(node, |peer| peer.has_promised);
         if !has_nothing_to_replicate {
-            // `settled` is cleared only if a follower or a promise is missing, and not if the leader has
-            // work. A read changes nothing that the followers must learn. After a write, `settled.last` is no
-            // longer the last index, so the code below ignores the old value anyway.
+            // `settled` is cleared only if a follower lags or is forgetful, or if a promise is missing. Work
+            // of the leader does not have to clear it. A read changes nothing that the followers must learn.
+            // After a write, `settled.last` is no longer the last index, so the code below ignores the old
+            // value anyway.
             if !has_work {
                 self.settled = None;
             }

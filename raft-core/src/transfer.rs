@@ -63,8 +63,8 @@ impl Node {
     }
 
     /// Names the voter that takes over if a change of membership removes or demotes this leader. The leader
-    /// then waits until that voter has its whole log, unless the voter stops responding. With `None`, the
-    /// default in each term, the voter with the longest log takes over at once.
+    /// then waits until that voter has all of the leader's entries, unless the voter stops responding. With
+    /// `None`, the default in each term, the voter with the longest log takes over at once.
     pub fn prefer_successor(&mut self, id: Option<NodeId>) {
         let Some(leader) = self.leader_state() else { return };
         if core::mem::replace(&mut leader.preferred_successor, id) != id {

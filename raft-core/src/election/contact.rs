@@ -27,7 +27,7 @@ impl Node {
 
     /// Keeps the promises that this node may have made to a leader before a restart. For an
     /// election timeout after the first tick, the node grants no vote, except in a leadership
-    /// transfer. No leader's lease lasts longer than that (diss. §6.4.1).
+    /// transfer. This is enough because no lease lasts longer than an election timeout (diss. §6.4.1).
     pub(crate) fn honour_former_leases(&mut self) {
         let never_ran = self.term == Term(0);
         if self.options.lease.is_some() && !never_ran && !self.has_no_other_leader() {

@@ -11,8 +11,8 @@ use crate::node::RoleState;
 use crate::quorum::Tally;
 use crate::{ChangeError, Configuration, Incarnation, LogIndex, Member, Node, NodeId};
 
-/// The number of election timeouts in which a voter must answer. A voter that has just restarted
-/// needs two round trips.
+/// The number of election timeouts in which a voter must answer. One timeout might be too short, because a
+/// voter that has just restarted needs two round trips.
 const ANSWER_TIMEOUTS: u32 = 2;
 
 /// The state of the checks of one change.
@@ -42,12 +42,12 @@ impl Node {
     ///
     /// Just before the voters change, the leader starts a heartbeat round. A majority of the old
     /// voters and a majority of the new voters must answer within two election timeouts. Replaced
-    /// incarnations and [forgetful](Node::forgetful) nodes do not count. Otherwise the change ends
-    /// with [`crate::ChangeFailed::NoMajority`].
+    /// incarnations and [forgetful](Node::forgetful) nodes do not count. If too few voters answer, the change
+    /// ends with [`crate::ChangeFailed::NoMajority`].
     ///
     /// If one of these majorities can only be reached with a lagging voter, the change waits until that voter
-    /// has caught up. Otherwise every later commit would have to wait for that voter. After
-    /// [`crate::Options::catch_up_max`], the change ends with [`crate::ChangeFailed::NotCaughtUp`].
+    /// has caught up. Otherwise every later commit would have to wait for that voter. If the voter still lags
+    /// after [`crate::Options::catch_up_max`], the change ends with [`crate::ChangeFailed::NotCaughtUp`].
     ///
     /// # Errors
     /// Returns an error if the change was not started. It has no effect later either.

@@ -16,8 +16,8 @@ pub(super) const ROUNDS_PER_TRIP: u32 = 16;
 /// earlier.
 pub(super) const GAP_MIN: Duration = Duration::from_millis(1);
 
-/// How long the shortest round trip is remembered. The value must expire because the round trip to a quorum
-/// can become longer, for example when a nearby follower fails.
+/// How long the shortest round trip is remembered. The measurement must expire because the round trip to a
+/// quorum can become longer, for example when a nearby follower fails.
 const SHORTEST_KEPT: Duration = Duration::from_secs(10);
 
 /// With each round, the estimate of the queueing delay falls by at most 1 / `QUEUEING_DECAY` of its value. A

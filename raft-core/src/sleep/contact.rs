@@ -1,4 +1,5 @@
-//! The contact between two hosts. It tells each that the other is up, and that no withdrawal notice was lost.
+//! The contact between two hosts. It shows each host that the other host is up, and that no withdrawal notice
+//! was lost.
 //!
 //! Invariant: if a withdrawal notice is lost, the *host session* in which it was sent ends on both hosts,
 //! and with it all promises between them. Suppose that a leader steps down, that its withdrawal notice is
