@@ -62,12 +62,12 @@ struct Arguments {
     /// The contestants, separated by commas. Ratios need a variant of `this`. Default: all
     #[arg(long, value_delimiter = ',', value_name = "CONTESTANTS")]
     only: Vec<Contestant>,
-    /// Other numbers of clients for `runtime`, `durable`, `large-values`, `disk-bytes` and SQL,
-    /// separated by commas
+    /// The numbers of clients for `runtime`, `durable`, `large-values`, `disk-bytes` and SQL,
+    /// separated by commas. They replace the default numbers
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     clients: Vec<u16>,
-    /// Other numbers of operations per second for `slow-disk`, `long-link` and `open-loop`,
-    /// separated by commas
+    /// The operations per second for `slow-disk`, `long-link` and `open-loop`, separated by
+    /// commas. They replace the default rates
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     rates: Vec<u16>,
     /// The numbers of groups for `groups`, separated by commas. 100,000 need 6 GB of memory

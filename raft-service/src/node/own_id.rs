@@ -18,9 +18,9 @@ pub(crate) fn host_names() -> Vec<String> {
     names.map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
 }
 
-/// Derives the node id from the first name in `hosts` that gives one. If a name appears in `cluster`, it
-/// gives the id of that node. Otherwise, a name that ends with an ordinal gives that ordinal plus one, such
-/// as 1 for `kv-0`.
+/// Derives the node id from this machine's host names. Tries each name in `hosts`, and returns the first id
+/// found. If `cluster` lists a node under the name, the result is that node's id. Otherwise, if the name
+/// ends with an ordinal, the result is that ordinal plus one, such as 1 for `kv-0`.
 pub(super) fn of_hosts(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     hosts.iter().find_map(|host| listed(host, cluster).or_else(|| by_ordinal(host, cluster)))
 }

@@ -284,7 +284,7 @@ pub(super) fn is_tls_refusal(error: &IdentifyError) -> bool {
     Symptom::TlsRefusal.is_in(&error.reason)
 }
 
-/// Returns a line for each node to which TLS refuses the connection.
+/// Returns an error line for each node that could not be reached because the TLS handshake was refused.
 pub(super) fn tls_refusals(statuses: &Statuses) -> Vec<String> {
     let errors = statuses.values().filter_map(|status| status.as_ref().err());
     errors.filter(|error| error.is_tls_refusal()).map(reason).collect()

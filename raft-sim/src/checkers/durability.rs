@@ -23,8 +23,8 @@ pub struct Durability {
     nodes: BTreeMap<NodeId, (Term, LogIndex)>,
     /// The terms that each node has led since its start.
     led: BTreeSet<(NodeId, Term)>,
-    /// The snapshots sent so far, each as its receiver and its last entry. A node stores a received snapshot
-    /// before it replaces its log, so such a snapshot may be ahead of the log.
+    /// For each snapshot sent so far: the receiving node, and the snapshot's last entry. A node stores a
+    /// received snapshot before it replaces its log, so such a snapshot may be ahead of the log.
     sent: BTreeSet<(NodeId, EntryId)>,
 }
 

@@ -37,9 +37,9 @@ impl World {
             let explain = |problem| format!("group {id} {problem}{}", self.describe(*id));
             while let Err(problem) = self.is_settled(*id, down) {
                 assert!(self.now() < ends_at, "{}", explain(problem));
-                // A full disk can stop a replica during `restore`, and its host then needs a restart. `heal`
-                // does that only for the stops that were reported before the fault ended. This call handles
-                // the later ones.
+                // A replica can stop if the disk is full while it restores a snapshot. Its host must then be
+                // restarted. `World::heal` restarts such hosts when it ends the faults, but a replica may
+                // report its stop later. So check again here.
                 self.restart_stopped_restores();
                 if self.now() + within / 2 > ends_at {
                     self.end_needless_verification(*id);
