@@ -16,6 +16,7 @@ pub(crate) use self::storage::is_full;
 /// - *Not by this transmission*: the call had no effect either, but an earlier transmission of the
 ///   same command may have taken effect.
 /// - *Maybe*: it is not known whether the command takes effect, now or later.
+/// - *Applied*: the command has taken effect, and only its response is missing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
@@ -90,8 +91,8 @@ pub enum ProposeError {
     /// ([`crate::Status::disk_full`]). The cluster accepts commands again as soon as there is room.
     #[error("{DISK_FULL}")]
     DiskFull,
-    /// The [forwarded](crate::Forwarding) command was definitely applied, but the leader cannot send its
-    /// response: the response cannot be serialized, or exceeds a limit. A retry fails again.
+    /// *Applied*: the [forwarded](crate::Forwarding) command took effect, but the leader cannot send its
+    /// response, which cannot be serialized or exceeds a limit. A retry fails again.
     #[error("the command was applied, but {problem}")]
     #[non_exhaustive]
     NoResponse {

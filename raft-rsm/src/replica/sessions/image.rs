@@ -1,11 +1,11 @@
 //! The format of the session table in a snapshot. All numbers are little-endian:
 //!
 //! ```text
-//! table   = limits (of sessions) limits (of names) sessions:u64 session* names:u64 name*
+//! table   = limits (of sessions) limits (of names) sessions:u64 session* names:u64 named*
 //! limits  = age_max:u64 (nanoseconds) count_max:u64 bytes_max:u64
 //! session = id:u64 active_at:u64 answered_below:u64 kept:u8 (sequence:u64 answer)*
-//! name    = name_bytes:u8 name came_at:u64 command_crc:u32 answer
-//! answer  = 0:u8 | 1:u8 version:u32 bytes:u64 answer
+//! named   = name_bytes:u8 name came_at:u64 command_crc:u32 answer
+//! answer  = 0:u8 | 1:u8 version:u32 bytes:u64 response
 //! ```
 //!
 //! `version` is the version of the state machine in whose form the answer is serialized. It is

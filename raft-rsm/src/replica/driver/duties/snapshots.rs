@@ -53,8 +53,8 @@ pub(crate) struct Snapshots {
     paused_until: Duration,
     /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
     database: Option<Database>,
-    /// The size that the last snapshot had reached when the disk became full, in bytes. 0 if that snapshot was
-    /// stored completely.
+    /// The free space to wait for, in bytes, because the last snapshot did not fit on the disk. 0 if that
+    /// snapshot was stored completely.
     unfit_bytes: u64,
     /// From this time on, the node attempts a snapshot even if it seems too large, because the state may have
     /// shrunk.
@@ -265,7 +265,7 @@ impl Snapshots {
         callers.snapshot_ended(&whole.ok_or(SnapshotError::NothingApplied));
     }
 
-    /// Records that the disk became full when the snapshot in progress had reached the size `unfit_bytes`.
+    /// Records that the snapshot in progress does not fit on the disk. It needs at least `unfit_bytes`.
     pub(crate) fn does_not_fit(&mut self, unfit_bytes: u64, state: &State, callers: &mut Callers) {
         warn_of_full_disk(state);
         let took = state.now.saturating_sub(self.building_since);
