@@ -74,9 +74,9 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
     if even + odd > 0 && !is_text { Err("binary data") } else { Ok(None) }
 }
 
-/// Guesses the encoding of a text from its beginning. Returns [`WINDOWS_1252`] if the whole text
-/// seems to have that encoding, and `None` if it seems to be UTF-8. If a text mixes both, its lines
-/// are later converted one by one.
+/// Guesses the encoding of a text from its beginning. Returns [`WINDOWS_1252`] if the beginning
+/// seems to use only that encoding. Returns `None` if it seems to be UTF-8, or a mix of both. The
+/// lines of a mixed text are later converted one by one.
 ///
 /// # Errors
 /// The text seems to have another encoding. The error says which one, and what to do.

@@ -206,8 +206,7 @@ mod tests {
         assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(3)));
         cache.forget(NodeId(3), &NODES);
         assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(1)));
-        // A query first goes to the leader. After another node has answered a query, later queries go to that
-        // node.
+        // No node has answered a query yet, so a query goes to the leader.
         cache.remember(RequiredNode::Leader, NodeId(2));
         assert_eq!(cache.first(RequiredNode::AnyMember, &NODES), Some(NodeId(2)));
         cache.forget(NodeId(2), &NODES);

@@ -56,8 +56,8 @@ pub(super) enum Change {
     /// A replica's [`Write`]. The section's pieces hold the entries.
     Write(Written),
     /// Entries that were moved out of an old segment, or restored from a backup. The pieces hold consecutive
-    /// entries, starting at this index. Unlike a `Write`, this change leaves the state of the group's log as
-    /// it is.
+    /// entries, starting at this index. This change only records where the entries are stored. Unlike a
+    /// `Write`, it does not alter the group's `LogState`, such as the last index and the vote.
     Entries(LogIndex),
     /// A new snapshot. The section's only piece is the image. If the section has no piece, the image is in a
     /// file in the group's folder.
