@@ -20,7 +20,7 @@ use super::error::HttpError;
 use super::slow_client::WriteTimeout;
 use super::tokens::{Tokens, hash};
 
-/// What a client needs in order to use a route, if the node has TLS.
+/// The permission that a client needs in order to use a route, if the node has TLS.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// A health probe, such as `/healthz`. It needs no role, works without TLS, and accepts any `Host`

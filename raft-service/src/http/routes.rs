@@ -188,7 +188,7 @@ impl<M: StateMachine> fmt::Debug for Routes<M> {
 pub struct Extras {
     /// The first word in the names of the server's metrics.
     pub metric_prefix: &'static str,
-    /// What the service calls its event streams, such as `subscriptions`. The word appears in a metric name
+    /// The service's word for its event streams, such as `subscriptions`. The word appears in a metric name
     /// and in the error for too many streams.
     pub streams: &'static str,
     /// A route that [`Routes::extras`] adds to `event_sources`.

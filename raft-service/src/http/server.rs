@@ -62,7 +62,7 @@ pub struct Options {
     /// The maximum number of open connections. Beyond it, the connection that has been idle for
     /// longest is closed. Default: 1024.
     pub connections_max: usize,
-    /// What the server does when [`Options::connections_max`] is reached. If `true`, it closes the new
+    /// The server's behaviour when [`Options::connections_max`] is reached. If `true`, it closes the new
     /// connection at once. If `false`, it closes an idle connection to make room. Default: `false`.
     pub keeps_first_connections: bool,
     /// The origins whose web pages may use the node, besides the node's own. Default: none.
