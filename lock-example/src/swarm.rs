@@ -4,8 +4,8 @@
 //! die while it holds the lock, or be paused until its lease has expired and then resume. The client can
 //! also be evicted from the queue by another client (`swarm/eviction.rs`). While a client holds the lock,
 //! it writes to a resource behind a [`Fence`]. The workload never kills a client of the
-//! [versioned](crate::versioned) lock, because that lock would then stay held forever. Their requests and
-//! answers can be lost like all others.
+//! [versioned](crate::versioned) lock, because that lock would then stay held forever. But the network can
+//! still lose such a client's requests and answers.
 
 mod eviction;
 pub mod model;

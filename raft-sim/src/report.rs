@@ -77,10 +77,10 @@ pub struct Counts {
     pub transfers: TransferCounts,
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// The counts of the workload: see [`Workload::counts`](crate::Workload::counts). The simulator adds the
-    /// overlapping read rounds, the hand-overs by priority, the starts of a leader's work, the commands that
-    /// nodes applied in their own tasks, the entries that a leader applied before they were on its disk, and
-    /// the crashes of nodes that had applied such entries.
+    /// The workload's counters, by name: see [`Workload::counts`](crate::Workload::counts). The map also has
+    /// counters of the simulator itself. These count the overlapping read rounds, the hand-overs by priority,
+    /// the starts of a leader's work, the commands that nodes applied in their own tasks, the entries that a
+    /// leader applied before they were on its disk, and the crashes of nodes that had applied such entries.
     pub workload: BTreeMap<String, u64>,
     /// Counters of the network, for all nodes together.
     pub network: NetworkCounters,

@@ -9,9 +9,9 @@
 //! as `random()`, fails. To compute its result, a replacement calls SQLite's own function on a second
 //! connection.
 //!
-//! The errors that a command can get in an entry without a date must keep the texts of release 0.1.2. While
-//! entries have no date, other members may still run that release. The nodes compare their responses, and an
-//! error's text is a part of the response.
+//! As long as log entries carry no date, other members may still run release 0.1.2. The nodes compare their
+//! responses, including the texts of errors. So if a command fails in an entry without a date, the error must
+//! have the same text as in that release.
 
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};

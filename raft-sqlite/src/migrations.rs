@@ -119,9 +119,11 @@ pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
 }
 
 /// Records a statement's calls of refused functions, such as `random()`, and whether the statement may need
-/// the entry's date. The trial database has few rows, so a call may never run there. Therefore this searches
-/// the statement's *program*, the bytecode that `EXPLAIN` shows. The program includes the defaults, the views
-/// and the triggers.
+/// the log entry's date.
+///
+/// Running the statement is not enough to find these calls. `try_all` starts from an empty database, so a
+/// call that is made for each row may never run. This function therefore searches the statement's *program*,
+/// the bytecode that `EXPLAIN` shows. The program includes the defaults, the views and the triggers.
 fn examine(
     connection: &Connection,
     statement: &str,

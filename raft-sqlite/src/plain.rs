@@ -35,9 +35,9 @@ const OUTLINE: &str = r"
 /// The command `restore` starts a cluster from that backup, and `group restore` a group. A program of
 /// `raft_service::run` also takes the file itself for `restore --from`.
 ///
-/// The file must have all tables, columns, indexes, views and triggers that the first migrations of `M`
-/// create. It may have further objects. The cluster runs only the later migrations. If the file fits several
-/// versions of `M` equally well, its `user_version` must be one of these versions.
+/// The file must fit some version N of `M`: it must have all tables, columns, indexes, views and triggers
+/// that exist after the first N migrations. It may have further objects. The cluster runs only the later
+/// migrations. If the file fits several versions equally well, its `user_version` must be one of them.
 ///
 /// The call does not change the file, and other programs may use it meanwhile. The call needs free space for
 /// four copies of the database in the parent directory of `backup`.

@@ -1,13 +1,14 @@
 //! The connection that applies commands.
 //!
-//! A command must see only the replicated state. But the nodes commit and restart at different entries, and a
-//! connection has more state than its database:
+//! A command must see only the replicated state. But the nodes make their database commits and restart at
+//! different entries, and a connection has state of its own besides the database:
 //!
 //! - All commands between two commits share one transaction, and each has a savepoint. SQLite rolls back the
 //!   whole transaction if the disk is full, or if a statement with `OR ROLLBACK` violates a constraint. The
 //!   writer then repeats the earlier commands.
-//! - After such a rollback, a command would see this node's latest database commit. So the command runs
-//!   again, and all its statements after the rollback fail.
+//! - A command that goes on after such a rollback would see this node's latest database commit, which differs
+//!   between nodes. So the writer runs the command again, and makes all its statements after the rollback
+//!   fail.
 //! - A cached statement does not notice a new schema until it runs. So a command that turns out to change the schema
 //!   runs again, without a cache.
 //! - A failed `CREATE VIRTUAL TABLE` leaves its table in the connection, which must then read the schema again.

@@ -11,7 +11,7 @@ use super::process::runtime;
 use super::replicas::{Replicas, options, storages};
 
 /// Starts one to three nodes with in-memory storage. The returned function takes a number of clients, and the
-/// number of commands that they commit together.
+/// total number of commands that these clients commit.
 ///
 /// # Errors
 /// A node cannot start, or no node becomes the leader.
@@ -27,7 +27,7 @@ pub fn in_one_process(nodes: u64) -> Result<impl Fn(usize, u64) -> Result<()>> {
 }
 
 /// Starts three processes of `kv-example`. The returned function takes a number of clients, and
-/// the number of puts that they send together. Dropping the function ends the processes.
+/// the total number of puts that these clients send. Dropping the function ends the processes.
 ///
 /// # Errors
 /// `kv-example` has not been built, or its nodes do not form a cluster.

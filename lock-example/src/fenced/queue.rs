@@ -30,10 +30,12 @@ pub(super) struct Queue {
     prefix: String,
     /// Whether this client has seen another client ahead of it since it joined the queue.
     has_seen_others: AtomicBool,
-    /// Lets a read of the queue stop early, because the client needs only its own entry and the entries
-    /// ahead of it. Holds this client's lease, and the key that sorts last among those entries. That key
-    /// stays a valid upper bound for this lease, because a lease joins the queue only once, and new entries
-    /// always join behind it.
+    /// This client's lease, and the key at which a read of the queue can stop.
+    ///
+    /// The client needs only its own entry and the entries ahead of it. But the store returns entries in key
+    /// order, not in queue order, so a read must go on to the greatest key among those entries. That key
+    /// stays a valid bound for this lease, because a lease joins the queue only once, and no new entry can
+    /// get ahead of it in the queue.
     bound: Mutex<Option<(LeaseId, String)>>,
 }
 

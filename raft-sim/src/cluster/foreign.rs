@@ -184,11 +184,12 @@ impl<M: StateMachine> Cluster<M> {
             .cloned()
     }
 
-    /// Returns the node `second` of a second founding, if the node `id` of the real cluster can reach it. The
-    /// manual says that a node cannot always tell the two clusters apart. So the simulator connects the two
-    /// nodes only if node `id` can, which requires three things. Node `id` knows that a command is committed.
-    /// Its configuration records its own incarnation. And if `second` is a member, the configuration records
-    /// an incarnation for `second` too.
+    /// Returns the node `second` of a second founding, if the node `id` of the real cluster can reach it.
+    ///
+    /// The simulator connects the two nodes only if node `id` can tell the two clusters apart, which the
+    /// manual does not always promise. Three conditions must hold. First, node `id` knows that at least one
+    /// command is committed. Second, its configuration records its own incarnation. Third, if that
+    /// configuration has a member with the id `second`, it records this member's incarnation too.
     pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Endpoint> {
         let endpoint = {
             let ports = self.ports();

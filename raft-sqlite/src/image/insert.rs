@@ -54,10 +54,12 @@ impl<'c> Insert<'c> {
         redefine(self.connection, &name, &original).map_err(to_io)
     }
 
-    /// Replaces the last remaining expression by `NULL`. Returns `false` if none is left. The method goes
-    /// backwards so that it never replaces an expression that an index or a stored column needs. Only columns
-    /// that were added later can fail, and they come last in the table. So the insert succeeds before the
-    /// method reaches a needed expression.
+    /// Replaces the expression of one more virtual column by `NULL`, starting from the table's last column.
+    /// Returns `false` if all expressions are replaced already.
+    ///
+    /// An expression that an index or a stored column needs must never be replaced. Going backwards ensures
+    /// this: only columns that were added after the row was written can fail, and they come last in the
+    /// table. So the insert succeeds before the method reaches a needed expression.
     fn replace_last_expression(&mut self) -> rusqlite::Result<bool> {
         if self.table.is_none() {
             self.table = self.find_table()?;

@@ -35,7 +35,8 @@ Examples:
   {program} group restore --all --from /backups/monday
   {program} group restore 1007 --from /backups/monday/7 --on 1,2,3"))]
 pub(crate) struct RestoreArgs {
-    /// A new id, or the ids of several groups in --from, such as 1-100,250
+    /// A single id is the new id of the restored group. A range or a list, such as 1-100,250, selects backups
+    /// in --from, whose groups keep their ids
     #[arg(value_parser = groups, required_unless_present = "all")]
     groups: Option<GroupList>,
     /// Restore all groups in --from

@@ -329,10 +329,12 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         is_order
     }
 
-    /// Extends a prefix by one unknown operation. Returns true if that completes an order. The first `tried`
-    /// kinds of operations are skipped. If `makes_next_fit` is true, the method adds only the first operation
-    /// that makes the next answer right. If it is false, the method tries each operation that leads to a
-    /// state in which the next answer is wrong.
+    /// Extends a prefix by one unknown operation. Returns true if that completes an order. `tried` is the
+    /// number of kinds of unknown operations that earlier calls have tried, and that this call skips.
+    ///
+    /// If `makes_next_fit` is true, the method adds only the first operation that makes the next answer
+    /// right, and queues a task to try the remaining kinds later. If it is false, the method tries each
+    /// operation after which the next answer is wrong, because further operations may still make it right.
     fn try_unknown(&mut self, id: PrefixId, makes_next_fit: bool, tried: u32) -> bool {
         let from = *self.prefix(id);
         let next = Move::Answered(self.timeline.next_answer(from.position));

@@ -126,12 +126,21 @@ impl<S> Commands<S> {
     /// was answered first. If no candidate has such an answer, `find` takes a candidate of unknown
     /// outcome.
     ///
-    /// If any matching assigns every answered operation to a command, this greedy one does too. For the
-    /// proof, take such a complete matching, and look at the first command where it differs from the greedy
-    /// one. Suppose that `find` takes operation A there, and the complete matching takes B. A was answered,
-    /// so the complete matching assigns A to a later command. A and B can swap commands: both were called
-    /// before the earlier command, and B either has an unknown outcome or got the same answer as A at a later
-    /// time. After the swap, the matching is still complete, and agrees with `find` on one more command.
+    /// A *matching* assigns a different candidate to each applied command. That candidate must have an
+    /// unknown outcome, or an answer that is right for the command. A matching is *complete* if it uses every
+    /// answered operation. If a complete matching exists, the one that `find` builds is complete too.
+    ///
+    /// For the proof, take a complete matching, and look at the first command where it differs from `find`.
+    /// Suppose that `find` takes operation A there, and the matching takes B. Both were called before this
+    /// command was applied, so both are also candidates for any later, equal command.
+    ///
+    /// If A was answered, the matching assigns A to a later command. B can take that command instead, because
+    /// B either has an unknown outcome, or got the same answer as A at a later time. So A and B can swap.
+    ///
+    /// If A has an unknown outcome, so has B, because `find` would otherwise have taken an answered
+    /// operation. So A and B can swap here too. If the matching does not use A, then A simply replaces B.
+    ///
+    /// In both cases, the matching stays complete, and agrees with `find` on one more command.
     fn find<M: Model<State = S>>(
         model: &M,
         operations: &[&OperationOf<M>],
