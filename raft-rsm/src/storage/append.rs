@@ -159,10 +159,9 @@ pub(crate) fn create_dir(
     }
 }
 
-/// Replaces the whole contents of a temporary file, and syncs it. During a repair, the `identity` file has a
-/// mark which says that entries are missing. `DataDir::finish_repair` uses this function to write a new
-/// `identity` file without that mark. It does so as a step of the append that brings back the last missing
-/// entry.
+/// Replaces the whole contents of a temporary file, and syncs it. An append needs this when it brings back
+/// the last entry that a repair has removed: `DataDir::finish_repair` then writes a new `identity` file,
+/// which no longer says that entries are missing.
 ///
 /// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
 /// all bytes again, so it does not rely on any page of a failed attempt.

@@ -157,10 +157,10 @@ impl DataDir {
         owner: &Owner,
         fill: impl FnOnce(&Path) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // `identity.tmp` is written first, and marks the directory as unfinished, so that a later attempt may
-        // delete its files. A missing `identity` file would not be a safe sign of an unfinished directory,
-        // because a complete directory can lose that file too. In that case there is no `identity.tmp`, so
-        // `refuse_foreign` refuses the directory, and its log survives.
+        // `identity.tmp` is written first. It marks the creation as unfinished, so that a later attempt may
+        // delete the files. A missing `identity` cannot serve as this mark, because a complete directory can
+        // lose that file. Such a directory has no `identity.tmp`, so `refuse_foreign` refuses it, and its log
+        // survives.
         write_temporary(fs, path, owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         for name in [LOG, SNAPSHOTS] {

@@ -95,11 +95,10 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        // The result of `file_list::damage` must be ignored after an interrupted recovery. Such a directory
-        // looks like a backup from an older release: it is marked as unfinished, and has no file list. But it
-        // may lack the sync marker, which would be reported as damage. A recovery always adds a former
-        // identity to `Owner::former`, and that tells the two cases apart: a directory without a file list
-        // counts as a backup only if it has no former identity.
+        // After an interrupted recovery, the directory looks like a backup from an older release: it is
+        // marked as unfinished, and has no file list. But it may lack the sync marker, which
+        // `file_list::damage` would wrongly report as damage. A recovery always adds an identity to
+        // `Owner::former`, so that report is ignored if the directory has a former identity and no file list.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
         let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {

@@ -197,10 +197,9 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
     /// `incarnation` that it has announced.
     ///
-    /// If such a node is a founder, it also writes `configuration` as entry 1. A leader can then resend the
-    /// configuration to a node that has lost it in a repair. Without this write, the first configuration
-    /// would never appear in the log. The configuration already records the incarnation of every voter, so a
-    /// leader has no reason to append a new configuration.
+    /// If such a node is a founder, its `configuration` already records every voter's incarnation, so no
+    /// leader has a reason to append a configuration. But a leader needs it in the log, to resend it to a
+    /// node that has lost it in a repair. So the founder also writes `configuration` as entry 1.
     pub(crate) async fn create_as(
         env: &Env,
         incarnation: Option<Incarnation>,

@@ -96,10 +96,9 @@ impl Reserve {
         }
     }
 
-    /// Extends the file from its current length, `held`, to the full size. The file is synced after each
-    /// quarter, so that its space can later be freed in parts. btrfs allocates space in contiguous ranges
-    /// called extents, and frees an extent only when all of it is truncated. Each sync ends an extent, so the
-    /// file gets four extents instead of one.
+    /// Extends the file from `held` bytes to its full size. The reserve must be freed in parts, but btrfs
+    /// frees an extent (a contiguous range on the disk) only when all of it is truncated. Each sync ends an
+    /// extent, so a sync between the quarters of the file gives it four extents instead of one.
     fn extend(&self, file: &dyn File, mut held: u64) -> io::Result<()> {
         let quarter = (self.bytes / 4).next_multiple_of(BLOCK_BYTES);
         while held < self.bytes {

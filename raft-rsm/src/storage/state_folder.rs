@@ -21,8 +21,8 @@ const COPY_BYTES: usize = 1024 * 1024;
 pub(crate) struct StateFolder {
     fs: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
-    /// The value that [`StateFolder::clusters`] returns if the replica has no `identity` file to read the ids
-    /// from.
+    /// The current and former cluster ids of a replica that has no `identity` file. With `None`,
+    /// [`StateFolder::clusters`] reads them from that file.
     clusters: Option<Vec<ClusterId>>,
 }
 
@@ -55,10 +55,10 @@ impl StateFolder {
         create_dirs(&*self.fs, &self.path)
     }
 
-    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. The record is needed
-    /// because a single node sometimes opens its data directory before its state machine exists, and so
-    /// cannot ask the state machine whether it uses a database. A replica without the file `identity`, such
-    /// as one on a host, always starts with its state machine, and so needs no such record.
+    /// Creates the marker file `.database`, for [`StateFolder::has_lost_database`]. A single node sometimes
+    /// opens its data directory before its state machine exists, and so cannot ask the state machine whether
+    /// it uses a database. A replica without the file `identity`, such as one on a host, always starts with
+    /// its state machine, and so needs no marker.
     pub(crate) fn mark_used(&self) -> Result<(), StorageError> {
         let path = self.path.with_file_name(USED);
         if self.clusters.is_some() || self.fs.len_bytes(&path).is_ok() {

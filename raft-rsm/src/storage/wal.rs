@@ -63,7 +63,7 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-/// A second condition for writing zeroes ahead: at least this many records of the segment's average length
+/// A second condition for writing zeroes ahead: at least this many average-sized records of the last segment
 /// must fit into `preallocate_bytes`. `spare.rs` prepares the next segment only if this condition holds.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
@@ -98,9 +98,9 @@ struct Writer {
     /// Whether a failed attempt may have left a part of a record after the last complete one. The log must
     /// then not begin a new segment, because `replay.rs` accepts a torn record only in the last segment.
     is_torn: bool,
-    /// Keeps a retried [`Write`] from appending its record a second time. The caller retries if a step after
-    /// the sync, such as writing the sync marker, finds the disk full. The field is set when the record is
-    /// synced, and cleared when [`Wal::attempt`] succeeds.
+    /// Set when the record is synced, and cleared when [`Wal::attempt`] succeeds. If a step in between, such
+    /// as writing the sync marker, finds the disk full, the caller retries the [`Write`]. This field keeps
+    /// the retry from appending the record a second time.
     synced: Option<Synced>,
     /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
     buffer: Vec<u8>,
@@ -402,9 +402,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the last record's sequence number into the sync marker. If the record has a new term or vote,
-    /// the marker is also synced. Suppose that a power failure lost the marker, and the record was damaged. A
-    /// restarting node could then mistake the record for a torn one and remove it, and so forget its vote.
+    /// Points the sync marker at the last record, and syncs the marker if the record has a new term or vote.
+    /// Without that sync, a power failure could undo the marker's update. If the record were also damaged,
+    /// the restarting node could remove it as torn, and so forget its vote.
     fn mark(&mut self, synced: Synced) -> Result<(), AppendError> {
         let marker = SyncMarker { sequence: self.next_sequence - 1, end: self.state.end() };
         self.marker.write(marker)?;

@@ -25,8 +25,8 @@ pub(super) struct PrivateFileSystem {
 }
 
 impl PrivateFileSystem {
-    /// Prepares a copy of the data directory `source`. The path `to` must be absolute, and free of symbolic
-    /// links.
+    /// Returns a file system that keeps the backup in `to` as private as the data directory `source`. The
+    /// path `to` must be absolute, and free of symbolic links.
     pub(super) fn like(source: &Path, to: &Path) -> io::Result<PrivateFileSystem> {
         let source = source.canonicalize()?;
         // Ancestor directories that the source and the backup share are skipped, because their modes protect
@@ -38,8 +38,8 @@ impl PrivateFileSystem {
         Ok(PrivateFileSystem { mode: if is_public { 0o755 } else { 0o700 }, to: to.to_owned() })
     }
 
-    /// Prepares a backup that only its owner can read. The path `to` must be absolute, and free of symbolic
-    /// links.
+    /// Returns a file system that lets only the owner read the backup in `to`. The path must be absolute, and
+    /// free of symbolic links.
     pub(super) fn for_owner(to: &Path) -> PrivateFileSystem {
         PrivateFileSystem { mode: 0o700, to: to.to_owned() }
     }

@@ -91,11 +91,11 @@ impl Found {
         let runtime = Arc::clone(&env.runtime);
         match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
             (Some((identity, storage)), owner) => {
-                // A storage without the file `own-storage` is normally refused. That file is the only record
-                // that the node has discarded its log after losing its database. Without the file, the node
-                // could vote as if it had never had the discarded entries. The one storage that is accepted
-                // without the file is a storage that the user has just moved here. It is recognized by two
-                // signs: its folder has files, and the data directory has no database yet.
+                // Only the file `own-storage` shows whether the node has discarded its log after losing its
+                // database. Without the file, the node could vote as if it had never had the discarded
+                // entries. So a storage without the file is refused, unless the user has just moved it here.
+                // That is assumed if the storage's folder has files, and the data directory has no database
+                // yet.
                 let has_state = names.iter().any(|name| name == STATE);
                 if owner.is_none() && (has_state || files_in_folder(env).await?.is_empty()) {
                     return Err(StorageError::refused(path, WITHOUT_OWNER));

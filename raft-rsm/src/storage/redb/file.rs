@@ -56,10 +56,9 @@ impl Backend {
         Ok(Backend { inner, written: Arc::new(written) })
     }
 
-    /// Returns the inner backend, unless `Written::check` has found that the file was removed or replaced.
-    /// The refusal protects a copy that an operator has written over the file. redb commits a transaction
-    /// when it closes the database, and that commit would damage the copy. redb might also panic on reading
-    /// the pages of the copy.
+    /// Returns the inner backend, or fails if `Written::check` has found the file removed or replaced.
+    /// Suppose that an operator has overwritten the file with a copy. redb would damage that copy with the
+    /// transaction that it commits on closing the database, and might panic on reading the copy's pages.
     fn usable(&self) -> io::Result<&FileBackend> {
         match self.written.has_changed.load(Ordering::SeqCst) {
             true => Err(io::Error::other("the file was removed or replaced while the node ran")),

@@ -14,10 +14,9 @@ use raft_core::LogIndex;
 /// a new extent, and the extents of a short log are shorter (`EXTENT_SHARE`).
 const EXTENT_BYTES: u64 = 64 * 1024;
 
-/// Keeps [`Positions::bytes`] accurate for a short log, by limiting an extent to the log's length divided by
-/// this number. `Positions::bytes` counts a whole extent until all of the extent's entries are compacted. So
-/// if a short log had long extents, the reported length would be far too high. The limit costs little: a
-/// growing log creates at most 200 of these shorter extents.
+/// [`Positions::bytes`] counts an extent in full until all its entries are compacted, so large extents would
+/// make a small log seem far too large. A record therefore joins an extent only if the extent stays within
+/// 1/`EXTENT_SHARE` of the log's size in bytes. A growing log creates at most 200 of these smaller extents.
 const EXTENT_SHARE: u64 = 16;
 
 /// An extent may grow to this length in bytes, however short the log is.

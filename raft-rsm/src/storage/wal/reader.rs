@@ -92,9 +92,9 @@ impl LogReader {
         let mut extents = Vec::new();
         let mut bytes = 0_u64;
         for (extent, extent_end) in view.positions.from(first) {
-            // Stops once the extents add up to twice `bytes_max`. That is always enough: `bytes_max` limits
-            // the sum of [`Entry::cost_bytes`], and on the disk an entry and its headers take less than twice
-            // the entry's cost. The first extent is not counted, because the read may need only a part of it.
+            // `bytes_max` limits the sum of [`Entry::cost_bytes`], but extents are measured in bytes on the
+            // disk. There, an entry with its headers takes less than twice its cost, so twice `bytes_max` is
+            // always enough. The first extent is not counted, because the read may need only a part of it.
             if extent.first >= end || bytes / 2 > bytes_max as u64 {
                 break;
             }
