@@ -100,9 +100,9 @@ impl Node {
     /// for candidates that would have got its vote with the whole log (§5.4.1). A leader sends the
     /// entries again (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage").
     ///
-    /// The node must restart without a vote, in a term greater than each term that its disk has
-    /// held. The node then cannot vote twice in a term, and cannot follow a leader that still counts on the
-    /// lost entries. If the disk's greatest term or `last` is not known, the node must get a new
+    /// Restart the node with a hard state that records no vote, and whose term is greater than any term that
+    /// the disk has held. The node then cannot vote twice in a term, or follow a leader that still counts on
+    /// the lost entries. If the disk's greatest term or `last` is not known, the node must get a new
     /// [`crate::Incarnation`] instead.
     pub fn set_lost(&mut self, last: EntryId) {
         self.last_before_damage = last;
@@ -195,8 +195,8 @@ impl Node {
     /// Handles a heartbeat round at a node that abstains.
     ///
     /// A leader of an earlier release sends no loss notices, and would never readmit the node. So the node
-    /// answers such a leader. The node votes again after two steps: it gets its lost entries back, and then
-    /// its whole log up to that point is committed.
+    /// answers such a leader as usual, and readmits itself: once it has its lost entries back, it notes its
+    /// last index, and votes again when that index is committed.
     #[cold]
     pub(crate) fn abstain_in_round(&mut self, leader: NodeId, round: u64) {
         self.follower.has_old_leader = !notice::is_understood_in(round);

@@ -550,10 +550,9 @@ impl Sleeper {
             && leader.peers.iter().filter(is_in_contact).all(has_all)
             && self.is_quorum(node, |peer| peer.has_promised);
         if !has_nothing_to_replicate {
-            // `settled` is cleared only if a follower lags or is forgetful, or if a promise is missing. Work
-            // of the leader does not have to clear it. A read changes nothing that the followers must learn.
-            // After a write, `settled.last` is no longer the last index, so the code below ignores the old
-            // value anyway.
+            // A lagging or forgetful follower, or a missing promise, clears `settled`. The leader's own work
+            // need not: a read changes nothing that the followers must learn, and after a write, the code
+            // below ignores `settled` because the last index has changed.
             if !has_work {
                 self.settled = None;
             }

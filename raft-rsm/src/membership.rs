@@ -30,10 +30,9 @@ pub enum MembershipChange {
 }
 
 impl MembershipChange {
-    /// Returns the change that puts `member` in the place of its former incarnation, so that a voter stays a
-    /// voter and a learner stays a learner. The change has no effect if `configuration` lacks the member's
-    /// id. Unless `may_move` is set, the change also has no effect if `configuration` has that id at another
-    /// address.
+    /// Returns the change that replaces the former incarnation of `member`. A voter stays a voter, and a
+    /// learner stays a learner. The change has no effect if `configuration` lacks the member's id, or if the
+    /// member's address has changed and `may_move` is false.
     pub(crate) fn rejoin(
         member: Member,
         configuration: &Configuration,

@@ -95,8 +95,8 @@ pub struct Options {
     /// each one delays its heartbeats and its commit index by up to `n` times this value. On average, the
     /// host then sends one heartbeat round per interval.
     pub batch_delay_max: Duration,
-    /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
-    /// commands enter the log in the order of their arrival.
+    /// The size in bytes from which a command counts as large. Short commands may overtake large ones.
+    /// Default: `None`, with which commands enter the log in the order of their arrival.
     ///
     /// While short commands arrive, the leader appends large commands to the log in portions of about
     /// 512 KiB. Short commands then wait less, and large ones wait up to 200 ms more.

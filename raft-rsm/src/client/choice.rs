@@ -34,10 +34,9 @@ use crate::{ClusterId, Status};
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Delays the request for the list of members, because that request is usually needless: in a healthy
-/// cluster, a majority of the addresses soon reports its cluster. The client divides its maximum wait for
-/// those reports by this number. After the resulting delay, it requests the members from the node that
-/// answered first.
+/// The client waits a while before it asks the first responding node for the members. That request is usually
+/// needless, because in a healthy cluster a majority of the addresses soon reports its cluster. The delay is
+/// the maximum wait for those reports, divided by this number.
 const ASK_MEMBERS_PART: u32 = 10;
 
 /// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses

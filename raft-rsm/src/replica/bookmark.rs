@@ -170,9 +170,8 @@ impl Bookmark {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
     }
 
-    /// Detects the case in which a recovery has removed this bookmark's entry from the log, but the database
-    /// is still safe to use. In that case, returns the last entry before that recovery, and the caller moves
-    /// the bookmark to this entry.
+    /// If a recovery has removed this bookmark's entry from the log, but the database is still safe to use,
+    /// returns the last entry before that recovery. The caller moves the bookmark to the returned entry.
     ///
     /// This applies only to a compacted `log` that ends with a recovery. `clusters` holds the data
     /// directory's present cluster id, followed by its former ones.

@@ -67,7 +67,7 @@ pub(crate) struct Intake {
     limits: Limits,
 }
 
-/// Counts the inputs of one replica that wait in the mailbox.
+/// One replica's counts of queued, pending and refused inputs, and the buffer for its short proposals.
 #[derive(Default)]
 pub(super) struct Queued {
     /// The free part of the buffer that the next short proposals will share.

@@ -261,9 +261,9 @@ pub(crate) enum AnswerKey<'a> {
 impl Sessions {
     /// Records the version of the state machine that is in force.
     ///
-    /// Once a version is in force, the lengths of stored responses no longer decide whether a command is
-    /// refused. Two builds might serialize one response to different lengths, so one node could refuse a
-    /// command that another applies. Until a version is in force, the lengths count, as in older releases.
+    /// Two builds might serialize one response to different sizes, so one node could find its table full and
+    /// refuse a command that another applies. So once a version is in force, the check for a full table
+    /// ignores the sizes of stored responses. Until then, it includes them, as in older releases.
     pub(crate) fn activate_version(&mut self, version: u32) {
         self.version = version;
     }

@@ -53,11 +53,10 @@ const TICK_EACH_MIN: Duration = Duration::from_secs(1);
 /// while a deadline is pending.
 const TICK_EACH_MAX: Duration = Duration::from_secs(5);
 
-/// Keeps the log time advancing even if all nodes restart at intervals shorter than [`TICK_EACH_MIN`]. A
-/// *disturbance* is a sign of a restart: a change of leader or the return of a follower
-/// ([`LogClock::disturbed`]). After a disturbance, early tick entries come more often. Their interval is
-/// capped at the time since the disturbance divided by this number. This cap never falls below
-/// [`DISTURBED_TICK_EACH_MIN`].
+/// If all nodes kept restarting at intervals below [`TICK_EACH_MIN`], the log time could stand still. So
+/// early tick entries come more often after a *disturbance*, which is a sign of a restart: a change of leader
+/// or the return of a follower ([`LogClock::disturbed`]). Their interval is then capped at the time since the
+/// disturbance divided by this number, but is at least [`DISTURBED_TICK_EACH_MIN`].
 const DISTURBED_TICK_EACH_PART: u32 = 10;
 
 const DISTURBED_TICK_EACH_MIN: Duration = Duration::from_millis(100);
@@ -116,9 +115,9 @@ impl LogClock {
     /// Starts the clock for `term`, unless it runs already. This node must lead the term, and the
     /// machine must have applied an entry of the term, at the log time `time`.
     ///
-    /// Before its clock starts, this leader stamps its commands with zero, and the log may still hold such
-    /// commands. They will be applied with the log time `time`. So the clock starts at `time` plus only the
-    /// time since the last entry was appended.
+    /// The log may still hold commands that this leader stamped with zero before its clock started. They will
+    /// be applied with the log time `time`, and their deadlines must not pass early. So the clock starts at
+    /// `time` plus only the time since the last entry was appended.
     pub(crate) fn own_term_applied(&mut self, term: Term, time: Duration, now: Duration) {
         if !self.runs_in(term) {
             self.estimate.applied(time);

@@ -77,10 +77,9 @@ impl Waiters {
         moved
     }
 
-    /// Records that an entry of `term` is committed, and that all callers in the queue wait for
-    /// entries after it. Terms never decrease along a log, so no entry of an earlier term can still
-    /// be committed (§5.3, §5.4). Callers that wait for an entry of an earlier term get an error at
-    /// once.
+    /// Records that an entry of `term` is committed, and fails the callers that wait for an entry of an
+    /// earlier term. All queued callers must be waiting for indexes after the committed one. Terms never
+    /// decrease along a log, so no entry of an earlier term can be committed there (§5.3, §5.4).
     fn committed(&mut self, term: Term) {
         if term <= self.committed_term {
             return;

@@ -245,11 +245,10 @@ fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
     [configuration.voters(), configuration.outgoing()].into_iter().filter(|set| !set.is_empty())
 }
 
-/// Returns whether a divergence is really over. A member's checksum differed from this node's checksum at the
-/// index `since`, and the two agree at `own`. Once the checksums of two nodes differ, they stay different
-/// while both nodes only apply entries. So if the checksums agree again, one of the two nodes must have
-/// replaced its state, for example by restoring a snapshot. If the checksum was reset between the two
-/// indexes, the agreement does not prove this, and the divergence is not over.
+/// Returns whether a divergence is over, given that a member's checksum differed from this node's at `since`,
+/// and agrees at `own`. It is over unless the checksums were reset in between. Applying entries never makes
+/// different checksums equal, so without a reset, one of the two nodes must have replaced its state, for
+/// example by restoring a snapshot.
 fn is_over(since: LogIndex, own: ChecksumPoint) -> bool {
     let run = |index: LogIndex| index.0.saturating_sub(1) / ANEW_EACH_ENTRIES;
     since <= own.index && run(since) == run(own.index)

@@ -54,10 +54,10 @@ impl Rounds {
         now.saturating_sub(self.kept_up_at)
     }
 
-    /// Whether the lag grows. Two conditions must both hold: the long rounds have not become shorter, and the
-    /// node still lacks as many entries as at the start of this round. Either condition alone would cause false
-    /// warnings. A burst of commands makes the rounds longer even if the node is catching up. Likewise, the
-    /// number of lacking entries fails to shrink while the node works through large entries.
+    /// Whether the lag grows: the rounds take at least `LONG_ROUND` and have not become shorter, and the node
+    /// lacks no fewer entries than at the start of this round. Either sign alone would cause false warnings.
+    /// A burst of commands makes the rounds longer even if the node is catching up. Likewise, the number of
+    /// missing entries fails to shrink while the node works through large entries.
     pub(super) fn lag_grows(&self, lacks: u64, now: Duration) -> bool {
         let [later, earlier] = self.took;
         earlier >= LONG_ROUND

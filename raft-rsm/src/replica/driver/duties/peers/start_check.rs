@@ -233,10 +233,9 @@ impl StartCheck {
         }
         self.asked.insert(peer, Some(status.incarnation));
         self.has_news = true;
-        // Usually only a witness counts. But a waiting sole voter also counts a peer that seems to belong to
-        // another cluster. If this node's data is old, all voters may have been replaced since, and its own
-        // cluster then looks like another one. If the node ignored such a peer, it could elect itself on its
-        // old data.
+        // A waiting sole voter uses the status even of a peer that seems to belong to another cluster, and so
+        // is no witness. If this node's data is old, all voters may have been replaced since, and its own
+        // cluster then looks like another one. Ignoring the peer could let the node elect itself on old data.
         let leads_alone = votes_alone(&self.start_configuration, self.own) && self.is_waiting();
         if !is_witness && !leads_alone {
             return None;
