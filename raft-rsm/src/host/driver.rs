@@ -511,10 +511,11 @@ impl OnHost {
     }
 }
 
-/// Returns whether `packet` requests a vote that this replica will refuse, because this replica is the leader
-/// or has a newer log. If this replica is the leader, the candidate needs a heartbeat from it. Otherwise this
-/// replica may have to campaign itself. In both cases this replica's timers must run, so the caller stops
-/// throttling it.
+/// Returns whether `packet` comes from a candidate that this replica will not vote for, because this replica
+/// is the leader or has a newer log.
+///
+/// The caller then stops throttling this replica, because the group needs its timers: a leader must send the
+/// candidate a heartbeat, and a replica with a newer log may have to campaign itself.
 fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }
@@ -554,9 +555,12 @@ mod tests {
     use crate::replica::driver::fixtures::leader;
     use crate::testing::fakes::{Manual, NoPeers};
 
-    /// A leader that must keep its timers running is neither asleep nor throttled while it waits for a turn.
-    /// If it dropped the granted permit, it would join the queue again in the same round. Two such leaders
-    /// would then pass the permit back and forth for ever.
+    /// A replica must begin a turn when the queue grants it a permit, even if its timers are already running.
+    ///
+    /// This case arises for a leader that must keep its timers running, because such a leader is neither
+    /// asleep nor throttled while it waits in the queue. If it dropped the permit as unneeded, it would join
+    /// the queue again in the same round. Two such leaders would then pass the permit back and forth for
+    /// ever.
     #[test]
     fn running_leader_begins_the_turn_that_the_queue_grants() {
         let contacts =

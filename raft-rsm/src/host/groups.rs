@@ -549,9 +549,10 @@ impl Groups {
         at: EntryId,
     ) -> Result<(), GroupError> {
         let Ok(replica) = self.replica(group) else { return Ok(()) };
-        // `last <= at` alone is not enough. Entry ids compare by term first, so that condition also holds for
-        // a longer log whose last entry has an earlier term. If the replica has committed such a log beyond
-        // the index of `at`, then `at` is not part of the replica's history, and does not prove its removal.
+        // Neither the replica's last entry nor its commit index may be past `at`. The first condition does
+        // not imply the second: entry ids compare by term first, so `last <= at` also holds for a longer log
+        // whose last entry has an earlier term. If the replica has committed such a log beyond the index of
+        // `at`, then `at` is not part of the replica's history, and does not prove its removal.
         let is_older = |it: GroupStatus| it.last <= at && it.commit <= at.index;
         if replica.run == run && is_older(replica.status()) {
             self.stop(group).await?;

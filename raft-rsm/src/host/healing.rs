@@ -300,12 +300,14 @@ impl Healer {
                 tracing::info!(%host, %group, "has deleted a replica that its group has removed");
                 Ok(Next::Examine)
             }
-            // This replica may wait for ever, so replace it with a new one. The endless wait can arise in two
-            // ways if the host has restarted while the replica's log was still empty. First, with
-            // `verify_start`, the replica waits for all members to answer, but one of them may be lost too.
-            // Second, a snapshot that the replica had just received may be damaged. The replica then cannot
-            // run until a voter that lists it as a member repairs it, but the leader adds only running
-            // replicas. A newly created replica has neither problem.
+            // The replica that should replace the lost voter has an empty log, and is waiting for other
+            // nodes. Delete it and create another, because it may wait for ever if the host has restarted
+            // while the log was still empty.
+            //
+            // This can happen in two ways. First, with `verify_start`, the replica waits for all members to
+            // answer, but one of them may be lost too. Second, a snapshot that the replica had just received
+            // may be damaged. The replica then cannot run until a voter that lists it as a member repairs it,
+            // but the leader adds only running replicas. A newly created replica has neither problem.
             (Verdict::Awaited { leader }, Some(replica))
                 if replica.waits_without_data(&self.groups.parts.log) =>
             {

@@ -37,10 +37,12 @@ use crate::sync::Permits;
 use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
-/// At startup, a host waits for its replicas to start before it accepts connections. The wait is limited to
-/// this duration times the number of stored replicas. The host waits so that the leaders on other hosts can
-/// keep sleeping. If it accepted connections at once, the other hosts would begin host sessions with it, and
-/// wake their leaders. Each such leader would then stay awake until its follower on this host had started.
+/// How long a starting host may delay accepting connections, per stored replica. With 10,000 replicas, for
+/// example, the limit is 3 seconds.
+///
+/// If the host accepted connections at once, the other hosts would begin host sessions with it, and wake
+/// their leaders. Each such leader would then stay awake until its follower on this host had started. So the
+/// host first waits for its replicas to start, which lets those leaders keep sleeping.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;

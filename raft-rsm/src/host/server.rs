@@ -80,11 +80,10 @@ impl Server {
             Request::Replica(_)
                 if is_for_machine(&rest) && matches!(split_service(&rest), Ok((None, _))) =>
             {
-                // The failure must be `Unreadable`, so that the client does not mistake this host for an
-                // older release that cannot read state machine names. A client first sends its request with
-                // the name. If the answer is `Unreadable`, the client retries without the name. If that retry
-                // got any other answer, the client would assume an older release, and omit the name from then
-                // on.
+                // A client first sends its request with the name, and retries without the name if the answer
+                // is `Unreadable`. This request may be such a retry, so the answer must be `Unreadable`
+                // again. After any other answer, the client would mistake this host for an older release that
+                // cannot read state machine names, and would omit the name from then on.
                 let problem = format!("its types differ from those of the group, or {NO_NAME}");
                 reply.send(encode_response::<()>(Err(Failure::Unreadable { problem })));
             }

@@ -1,7 +1,8 @@
 //! A host's summary statistics, and whether the host is ready.
 //!
-//! A *count* is one pass over all replicas that aggregates their statuses. It reads the status that each
-//! replica has published, and so wakes none of them.
+//! To compute the statistics, the host *scans* its replicas: it visits each one, and adds that replica's
+//! status to the totals in a `Count`. A scan reads only the statuses that the replicas have published, and so
+//! wakes none of them.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,12 +21,14 @@ use crate::{ClusterId, Status, TlsStatus};
 /// The maximum number of replicas in [`HostStatus::attention`].
 const ATTENTION_MAX: usize = 32;
 
-/// How many replicas a count fetches each time it locks the table of groups.
+/// How many replicas a scan fetches each time it locks the table of groups.
 const STEP: usize = 256;
 
-/// How long the result of a count stays cached, for every [`STEP`] replicas counted. The cache time thus
-/// grows in proportion to the time that a count takes. So the host spends a bounded share of its time on
-/// counts, however many groups it has and however often clients ask.
+/// A scan of many replicas is slow, so the host caches the result. The cache time is this duration multiplied
+/// by the number of full batches of [`STEP`] replicas: for example, 50 ms for 2,560 replicas.
+///
+/// The longer a scan takes, the longer its result is thus reused. So the host spends a bounded share of its
+/// time on scans, however many groups it has and however often clients ask.
 const REUSE_PER_STEP: Duration = Duration::from_millis(5);
 
 /// Summary statistics for a host. The size of this value does not grow with the number of groups.
@@ -99,24 +102,24 @@ pub struct HostStatus {
 /// The fields of [`HostStatus`] that release 0.1.2 lacks, in their order.
 type Additions = (Option<String>, usize, BTreeMap<NodeId, usize>, Vec<NodeId>, bool);
 
-/// The result of the latest count. The mutex is held throughout a count, so concurrent callers share the
+/// The result of the latest scan. The mutex is held throughout a scan, so concurrent callers share the
 /// result.
 #[derive(Default)]
 pub(super) struct LatestCount(Mutex<Count>);
 
 #[derive(Clone, Default)]
 struct Count {
-    /// When this cached count expires, on the runtime's clock.
+    /// When these cached totals expire, on the runtime's clock.
     valid_until: Duration,
     replicas: usize,
     asleep: usize,
     leaders: BTreeMap<NodeId, usize>,
     voters: BTreeMap<NodeId, usize>,
     named_voters: BTreeMap<NodeId, usize>,
-    /// The healing status, read before the replicas were counted. Suppose that it were read afterwards, and
-    /// that a lost replica returned in between. The count would not include the replica yet, and the healing
-    /// status would no longer list it as missing. The host would look ready although the replica has yet to
-    /// catch up.
+    /// The healing status, which must be read before the scan. Suppose that it were read afterwards, and that
+    /// a lost replica returned in between. The scan would have missed the replica, and the healing status
+    /// would no longer list it as missing. The host would look ready although the replica has yet to catch
+    /// up.
     healing: HealingStatus,
     /// The number of replicas that keep the host from being ready.
     unfit: usize,
@@ -128,8 +131,8 @@ struct Count {
 }
 
 impl HostStatus {
-    /// Returns the host's status. If the cached count has expired, the call blocks for a time that grows with
-    /// the number of replicas.
+    /// Returns the host's status. If the cached totals have expired, the call blocks for a time that grows
+    /// with the number of replicas.
     pub(super) fn of(groups: &Groups) -> HostStatus {
         let parts = &groups.parts;
         let mut latest = lock(&groups.latest_count.0);
@@ -230,7 +233,7 @@ impl Count {
             reuse += next.map_or(Duration::ZERO, |_| REUSE_PER_STEP);
         }
         count.attention.append(&mut warned);
-        // Leave out replicas that have recovered during the count. The loop selected each replica by calling
+        // Leave out replicas that have recovered during the scan. The loop selected each replica by calling
         // `look`, but read its status in a later call, by which time the problem or warning may have ended.
         count.attention.retain(|it| it.problem.is_some() || it.warning.is_some());
         count.attention.truncate(ATTENTION_MAX);

@@ -20,7 +20,7 @@ use crate::replica::driver::state::State;
 use crate::replica::intake::Batch;
 use crate::replica::request::Request;
 
-/// Whether a replica knows the current host sessions with its peers.
+/// Whether a replica acts on the current host sessions with its peers, or ignores the newly opened ones.
 #[derive(Copy, Clone, Default, PartialEq, Eq)]
 pub(super) enum Returns {
     /// The replica sees the current host sessions.
@@ -29,9 +29,10 @@ pub(super) enum Returns {
     /// A host session has begun or ended. The replica ignores the new host sessions for as long as
     /// [`Returns::decide`] allows it.
     Ignored,
-    /// The next round must use the current host sessions, because the host may not wake the replica again.
-    /// `contacts_changed` leaves this state unchanged. Otherwise the round could ignore the very change that
-    /// the replica was woken for.
+    /// The replica has stopped ignoring the returned hosts, for example because its own host has woken it
+    /// with a permit. There might be no further wake-up, so the next round must use the current host
+    /// sessions. Unlike `Seen`, this state is not changed to `Ignored` by `contacts_changed`. Otherwise the
+    /// round could ignore the very change that the replica was woken for.
     Accepted,
 }
 

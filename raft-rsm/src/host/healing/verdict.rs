@@ -180,9 +180,9 @@ impl Findings {
     }
 
     /// Returns whether a member's host has answered that the group was destroyed. The same answer from a host
-    /// without a member is ignored, because that host may have destroyed a different group with the same id.
-    /// But if no replica has any members in its configuration, the local replica has no data to lose. In that
-    /// case, the answer is accepted from any host.
+    /// outside the group's configuration is ignored, because that host may have destroyed a different group
+    /// with the same id. The exception is that all known configurations are empty. The local replica then has
+    /// no data to lose, so the answer is accepted from any host.
     fn is_destroyed(&self) -> bool {
         let own = self.own.as_ref().map(|own| &own.status.configuration);
         let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
@@ -249,11 +249,11 @@ impl Findings {
         if !voters.iter().any(|voter| self.is_own(voter)) {
             return true;
         }
-        // `voters` comes from the local replica's configuration. If the leader's configuration has only one
-        // voter, the leader may itself run on an old copy of its directory, so two stricter rules apply.
-        // First, one of `voters` other than the leader must have given the local replica up. The leader alone
-        // proves nothing, because it always follows itself. Second, a voter is not counted just because its
-        // host does not know the group, since that host may merely have lost its disk.
+        // A leader that is the sole voter in its own configuration may itself run on an old copy of its
+        // directory, so two stricter rules apply. First, the leader must not be the only one of the local
+        // replica's `voters` that has given the replica up. The leader always follows itself, so that proves
+        // nothing. Second, a voter is not counted just because its host does not know the group, since that
+        // host may merely have lost its disk.
         let leads_alone = leader.status.configuration.voters().len() == 1;
         let has_given_up = |voter: &&Member| match self.answers.get(&voter.id) {
             Some(Ok(status)) => follows(status, leader),

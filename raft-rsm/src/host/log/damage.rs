@@ -71,10 +71,10 @@ impl ReplicaStorage {
         let of_snapshot = snapshot.iter().map(|it| &it.meta.configuration);
         let members = of_snapshot.chain([log.state.configuration()]).flat_map(|it| it.members());
         let members = members.map(|member| (member.id, member.address.clone())).collect();
-        // The replica must still be able to vote after the repair. The repair may remove the configuration,
-        // and a replica without a configuration votes only if `lost` is set. The code below sets `lost` only
-        // if `last` lies after the end of the repaired log. So `last` is raised to at least entry 1, which
-        // sets `lost` even if the log was empty.
+        // The repair may remove the configuration, but the replica must still be able to vote afterwards.
+        // Without a configuration, it votes only if `lost` records that it has lost entries. So treat even an
+        // empty log as if it had reached entry 1. `last` then lies after the end of the repaired log, which
+        // is the condition for setting `lost` below.
         let LogState { hard_state, terms, .. } = &log.state;
         let last = terms.last().max(log.lost.unwrap_or_default());
         let last = last.max(EntryId::new(Term(1), LogIndex(1)));

@@ -63,9 +63,10 @@ impl Mending {
         // correct. The block cannot be mended, so the lists of its records survive only in that file, which
         // must therefore be durable.
         let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
-        // A missing file of copies is created only if enough space remains to move the segment's live data,
-        // because moves matter more than copies. The reserve may not cover that move yet: just after an
-        // upgrade from an older release, the copies are missing and the reserve is still too small.
+        // Just after an upgrade from an older release, the file of copies is missing, and the reserve may
+        // still be too small to move the segment's live data. Creating the file could then take the space
+        // that this move needs. Moves matter more than copies, so a missing file is created only if enough
+        // space remains for the move.
         let is_first = old_copies.bytes.is_empty();
         let needed_bytes = if is_first { copies.len() + 2 * contents.bytes.len() } else { 0 };
         Mending {
@@ -157,8 +158,8 @@ impl Replay {
         while is_last || self.next_sequence <= synced {
             let sequence = self.next_sequence;
             let damaged = |text: &str| StorageError::damaged(&path, at as u64, text);
-            // Searches the rest of the segment for a header. The search skips headers with lower sequence
-            // numbers, which a write that failed on a full disk may have left behind.
+            // Searches the rest of the segment for a header whose sequence number is at least `sequence_min`.
+            // A write that failed on a full disk may have left headers with lower numbers behind.
             let find = |sequence_min: u64| {
                 let mut headers = (at..bytes.len()).filter_map(|at| Header::at(bytes, at, salt));
                 headers.find(|header| header.sequence >= sequence_min)

@@ -22,8 +22,8 @@ use crate::storage::Env;
 use crate::storage::fs::{File, FileSystem};
 use crate::storage::reserve::{BLOCK_BYTES, incompressible, open_or_create, reserve_bytes};
 
-/// The space reserved for deleting one replica, assuming that the deletion needs its own record. The same
-/// amount is reserved again for one election per replica.
+/// The space reserved for deleting one replica, assuming that the deletion needs its own record. Each replica
+/// gets the same amount a second time, for the writes of one election.
 const REPLICA_BYTES: u64 = 192;
 
 /// The reason for a write. The variants are ordered by urgency: a later variant may use more of the reserve.

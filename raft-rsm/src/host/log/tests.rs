@@ -25,7 +25,8 @@ fn segments(disk: &TestDisk) -> Vec<PathBuf> {
     names.iter().map(|name| Path::new(LOG_DIR).join(name)).collect()
 }
 
-/// Returns a stopped host that has freed segments, and the story that led there.
+/// Returns the disk of a stopped host whose log has freed at least one segment, and the `Story` that made the
+/// random changes to this log.
 fn small_log(seed: u64) -> (TestDisk, Story) {
     let disk = TestDisk::new(seed);
     let mut story = Story::new(seed);
@@ -115,7 +116,8 @@ fn repair(disk: &TestDisk, host: Host, views: &Views) -> BTreeSet<GroupId> {
             assert!(after.image.is_none() || after.image == before.image);
             assert!(after.image.is_some() || new.start.last.index == LogIndex::ZERO);
         } else if after != before {
-            // The log has all entries of the damaged snapshot.
+            // Only the snapshot was damaged. The log still has all entries that the snapshot covered, so
+            // `verify` has simply removed the snapshot.
             let restored = raft_core::Restored { snapshot: None, ..before.restored.clone() };
             assert_eq!(*after, View { restored, image: None, ..before.clone() });
             assert_eq!(after.restored.start.last.index, LogIndex::ZERO);

@@ -185,13 +185,14 @@ impl Writer {
     /// Sizes the reserve so that the log can always move the live data out of its largest segment.
     /// `new_bytes` is the size of the data that is about to be written.
     fn plan_reserve(&mut self, index: &Index, new_bytes: u64) {
-        // The reserve grows with the longest segment. `planned` is the length of the newest segment after the
-        // coming write, but at most the configured segment size.
+        // `planned` is the length of the newest segment after the coming write, capped at the configured
+        // segment size.
         //
-        // That cap keeps the reserve from taking free space that accepted commands need. A segment's last
-        // record can overshoot the configured size, but `Space::room_bytes`, by which leaders accept
-        // commands, does not allow for a correspondingly larger reserve. So the reserve grows for the
-        // overshoot only after the write, when `self.length` includes the record.
+        // The cap matters because a segment's last record can overshoot that size, and the reserve grows with
+        // the longest segment. Leaders accept commands based on `Space::room_bytes`, which does not expect
+        // this extra growth. If the reserve grew before the write, it could take the free space that the
+        // accepted commands need. So it grows for the overshoot only after the write, when `self.length`
+        // includes the record.
         let planned = (self.next.offset + new_bytes).min(self.space.segment);
         let movable_bytes =
             self.lengths.longest().max(self.length).max(planned) + index.grown_bytes;
@@ -203,9 +204,9 @@ impl Writer {
         self.usage.room_bytes = if self.is_full { 0 } else { self.space.room_bytes() };
         log.room.set(self.usage.room_bytes);
         let before = mem::replace(&mut *lock(&log.usage), self.usage);
-        // Log the error only once, when the disk becomes full. `bytes > 0` is needed to report a disk that is
-        // already full at startup. On the first call, `before` is the default `Usage`, which has
-        // `room_bytes == 0` and would otherwise count as full already. An empty log never counts as full.
+        // Log the error only once, when the disk becomes full. On the first call, `before` is the default
+        // `Usage`, whose `room_bytes` is 0. If that counted as full, a disk that is full at startup would not
+        // be reported. So an empty log (`bytes == 0`) never counts as full.
         let is_full = |usage: Usage| usage.room_bytes == 0 && usage.bytes > 0;
         if is_full(self.usage) && !is_full(before) {
             tracing::error!(host = %log.identity.node, "the disk is full; free some space, or move or destroy groups");

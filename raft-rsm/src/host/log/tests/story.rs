@@ -26,7 +26,7 @@ pub(super) const SEGMENT_BYTES: u64 = 700;
 pub(super) const LABEL: &[u8] = b"replica";
 const GROUPS: u64 = 3;
 
-/// Returns a runtime that runs blocking work at once. A task or a sleep fails the test.
+/// Returns a runtime that runs blocking work at once. Spawning a task or sleeping on it fails the test.
 fn inline_runtime() -> Arc<dyn Runtime> {
     let drawn = AtomicU64::new(0);
     let runtime = Hooked::new(Arc::new(Inline::default()))
@@ -74,7 +74,7 @@ pub(super) struct View {
     pub(super) image: Option<Vec<u8>>,
 }
 
-/// A deleted group has no view.
+/// The data of each group, or `None` if the group's replica was deleted.
 pub(super) type Views = BTreeMap<GroupId, Option<View>>;
 
 fn view(storage: &dyn Storage) -> View {
