@@ -93,6 +93,7 @@ fn state_json(
             "address": own.configuration.member(*id).map(|member| &*member.address),
             "membership": membership(&own.configuration, *id),
             "unreachable": report.problem.is_some(),
+            "has_lost_vote": report.current().is_some_and(|it| availability::has_lost_vote(own, it)),
             "catch_up": catch_up.map(|it| json!({
                 "entries_behind": it.entries_behind,
                 "received_bytes": it.snapshot_received_bytes,

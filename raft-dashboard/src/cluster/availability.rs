@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_rsm::{NodeId, Status};
+use raft_rsm::{Member, NodeId, Status};
 
 use super::peers::Report;
 
@@ -45,12 +45,24 @@ pub(super) fn warning(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Optio
     } else if own.is_removed() {
         Some("The cluster has removed this node. Open the page of a member.")
     } else if spare_voters(own, reports, is_down) == Some(0)
-        && all_voters.any(|voter| reports.get(&voter.id).is_none_or(is_down))
+        && all_voters.any(|voter| report_of(voter, reports).is_none_or(is_down))
     {
         Some("If one more voter fails, the cluster stops.")
     } else {
         None
     }
+}
+
+/// Returns whether the node with `status` has the id of a voter, but not that voter's data directory.
+pub(super) fn has_lost_vote(own: &Status, status: &Status) -> bool {
+    let members = &own.configuration;
+    members.is_voter(status.id) && !members.is_voter_as(status.id, status.incarnation)
+}
+
+/// Returns the report of `voter`, unless it comes from another incarnation, which counts for no majority.
+fn report_of<'r>(voter: &Member, reports: &'r BTreeMap<NodeId, Report>) -> Option<&'r Report> {
+    let is_voter = |status: &Status| voter.is(voter.id, status.incarnation);
+    reports.get(&voter.id).filter(|report| report.status.as_ref().is_none_or(is_voter))
 }
 
 fn is_down(report: &Report) -> bool {
@@ -67,7 +79,7 @@ fn spare_voters(
 ) -> Option<usize> {
     let sets = [own.configuration.voters(), own.configuration.outgoing()];
     let spare = sets.into_iter().filter(|set| !set.is_empty()).map(|set| {
-        let failed = set.iter().filter(|voter| reports.get(&voter.id).is_none_or(&has_failed));
+        let failed = set.iter().filter(|voter| report_of(voter, reports).is_none_or(&has_failed));
         ((set.len() - 1) / 2).checked_sub(failed.count())
     });
     spare.min().flatten()

@@ -29,6 +29,11 @@ pub(super) fn of_cluster(
             };
             warnings.push(format!("Node {id} {what} ({problem})."));
         } else if let Some(status) = &report.status {
+            if availability::has_lost_vote(own, status) {
+                warnings.push(format!(
+                    "Node {id} has a new data directory, and is not a voter again yet. See docs/operations.md."
+                ));
+            }
             of_member(status, earlier, &mut |text| warnings.push(format!("Node {id} {text}")));
             warnings.extend(stall_warnings(status).map(|(id, text)| format!("Node {id} {text}.")));
         }
@@ -88,7 +93,7 @@ fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&st
 
 #[cfg(test)]
 mod tests {
-    use raft_rsm::Configuration;
+    use raft_rsm::{Configuration, Incarnation, Member};
 
     use super::*;
     use crate::testing::{stalled_follower, status_of_leader};
@@ -117,6 +122,30 @@ mod tests {
         assert!(warnings(&own, None, &[3, 4, 5]).contains("no majority"));
         own.configuration = Configuration::joint([1, 2, 3].map(NodeId), [1, 4, 5].map(NodeId), []);
         assert!(warnings(&own, None, &[4, 5]).contains("no majority"));
+    }
+
+    #[test]
+    fn voter_with_a_new_disk_counts_as_failed() {
+        let member = |id, disk| Member::of_incarnation(NodeId(id), Incarnation(disk), "");
+        let mut own = status_of_leader();
+        let reports = [(1, 10), (2, 20), (3, 31)].map(|(id, disk)| {
+            let mut report = Report::default();
+            let status = report.status.insert(own.clone());
+            status.id = NodeId(id);
+            status.incarnation = Incarnation(disk);
+            (NodeId(id), report)
+        });
+        let reports = BTreeMap::from(reports);
+        own.incarnation = Incarnation(10);
+        for learner in [None, Some(member(3, 31))] {
+            let voters = [member(1, 10), member(2, 20), member(3, 30)];
+            own.configuration = Configuration::of_members(voters, [], learner);
+            let shown = of_cluster(&own, None, &reports).join("\n");
+            assert!(shown.starts_with("If one more voter fails"), "{shown}");
+            assert!(shown.contains("Node 3 has a new data directory"), "{shown}");
+        }
+        own.configuration = own.configuration.with_voter(member(3, 31));
+        assert_eq!(of_cluster(&own, None, &reports), [""; 0]);
     }
 
     #[test]

@@ -60,7 +60,11 @@ pub(super) async fn members(
     let status = node.replica.status();
     let configuration = &status.configuration;
     let members = configuration.members().into_iter().map(|member| {
-        let is_voter = configuration.is_voter(member.id);
+        // After a node has lost its disk, the configuration may have two incarnations with its id.
+        let is_voter = match member.incarnation {
+            Some(incarnation) => configuration.is_voter_as(member.id, incarnation),
+            None => configuration.is_voter(member.id),
+        };
         json!({ "id": member.id.0, "address": &*member.address, "voter": is_voter })
     });
     let object = json!({

@@ -122,7 +122,7 @@ impl View {
         let last = status.map(|s| s.last);
         let durable = status.map(|s| s.durable.0);
         let lag = durable.zip(leader_last).map(|(durable, end)| end.saturating_sub(durable));
-        let role = role(&self.configuration, member.id);
+        let role = role(&self.configuration, member);
         MemberRow { member, role, reachable, last, durable, lag }
     }
 
@@ -295,8 +295,11 @@ async fn ask(client: &Client, nodes: &[NodeId]) -> Statuses {
     future::join_all(asked).await.into_iter().collect()
 }
 
-fn role(configuration: &Configuration, id: NodeId) -> &'static str {
-    let is_in = |set: &[Member]| set.iter().any(|member| member.id == id);
+/// Returns the role of this incarnation of a member. After a node has lost its disk, its new incarnation is a
+/// learner, while the lost incarnation is still a voter with the same id.
+fn role(configuration: &Configuration, member: &Member) -> &'static str {
+    let is_same = |it: &Member| it.id == member.id && it.incarnation == member.incarnation;
+    let is_in = |set: &[Member]| set.iter().any(is_same);
     if is_in(configuration.voters()) {
         "voter"
     } else if is_in(configuration.outgoing()) {
@@ -325,7 +328,7 @@ mod tests {
     #[test]
     fn member_of_new_voter_set_has_role_voter() {
         let joint = Configuration::joint(ids(&[2, 3]), ids(&[1, 2]), ids(&[4]));
-        let roles = [1, 2, 3, 4].map(|id| role(&joint, NodeId(id)));
+        let roles = [1, 2, 3, 4].map(|id| role(&joint, joint.member(NodeId(id)).unwrap()));
         assert_eq!(roles, ["outgoing", "voter", "voter", "learner"]);
     }
 }

@@ -213,14 +213,21 @@ impl Survey {
 
     fn of_incarnations(&self) -> Vec<Warning> {
         let Some(freshest) = freshest(&self.statuses) else { return Vec::new() };
+        let members = &freshest.configuration;
         let warning = |Status { id, incarnation, .. }: &Status| {
-            let named = freshest.configuration.member(*id)?.incarnation?;
-            (named != *incarnation).then(|| Warning {
-                nodes: vec![*id],
-                text: format!(
+            let named = members.member(*id)?.incarnation?;
+            let text = if named != *incarnation {
+                format!(
                     "node {id} has incarnation {incarnation}, but the member is incarnation {named}: the node has another data directory, and does not count until it is added again"
-                ),
-            })
+                )
+            } else if members.is_voter(*id) && !members.is_voter_as(*id, named) {
+                format!(
+                    "node {id} has a new data directory, and is not a voter again yet; stop no other voter; if the node does not catch up, its log says why"
+                )
+            } else {
+                return None;
+            };
+            Some(Warning { nodes: vec![*id], text })
         };
         self.statuses.values().flatten().filter_map(warning).collect()
     }
