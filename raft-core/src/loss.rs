@@ -14,8 +14,9 @@
 //!    *abstains*: it sends [`Notice::Abstains`] in place of each vote, acknowledgement and heartbeat
 //!    response.
 //! 2. Each leader that gets this loss notice *excludes* the node, and appends an empty entry.
-//! 3. When the entry is committed, the leader sends [`Notice::Readmitted`]. Nothing else ends the
-//!    abstention: a snapshot or late entries refill the log, but do not bring back the votes.
+//! 3. When the entry is committed, the leader sends [`Notice::Readmitted`]. A snapshot or late entries
+//!    do not end the abstention, because they do not bring back the votes. Only under a leader of an
+//!    earlier release, which sends no notices, does the node end its abstention by itself.
 //! 4. From then on, the node votes only for candidates that have the empty entry, like a node whose
 //!    damaged log is under repair.
 //!
