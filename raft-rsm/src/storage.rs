@@ -95,7 +95,7 @@ pub use crate::error::StorageError;
 /// contents of the disk are unknown (ATC '20, "Can applications recover from fsync failures?").
 #[async_trait]
 pub trait Storage: Send + Sync + 'static {
-    /// Returns the stored state, always with the same incarnation. The node calls this method or
+    /// Returns the stored state. Its incarnation must never change. The node calls this method or
     /// [`Storage::load_partial`] before all others. With [`crate::ServeOptions::own_storage`], the node loads
     /// the state several times at startup, and again for each backup, perhaps during a write.
     async fn load(&self) -> Result<Restored, StorageError>;
@@ -131,10 +131,10 @@ pub trait Storage: Send + Sync + 'static {
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError>;
 
-    /// The size of the entries that are not compacted, in bytes. It is their size on the disk, or
-    /// in memory if the storage has no disk. The files on the disk may be longer for a while,
-    /// because a storage may delay the removal of compacted entries. The options of the storage
-    /// limit this additional length.
+    /// The size of the entries that are not compacted, in bytes. It is their size on the disk, or in memory
+    /// if the storage has no disk. The files on the disk may be larger than this for a while, because a
+    /// storage may delay the removal of compacted entries. The storage's options limit how much larger they
+    /// can be.
     fn log_bytes(&self) -> u64;
 
     /// Returns the free space: how many more bytes of entries or snapshots fit on the disk. The storage
@@ -153,9 +153,9 @@ pub trait Storage: Send + Sync + 'static {
     /// example because an operator has deleted or replaced a file. Writes do not reveal this, because an open
     /// file stays writable after it is deleted. Errors that may be transient are not reported.
     ///
-    /// The node calls this method about once a second, also during other calls, and stops after an
-    /// error. The default implementation checks nothing. A storage that wraps another one should
-    /// forward the call.
+    /// The node calls this method about once a second, even while other methods of the storage are running,
+    /// and stops after an error. The default implementation checks nothing. A storage that wraps another one
+    /// should forward the call.
     async fn check(&self) -> Result<(), StorageError> {
         Ok(())
     }
@@ -192,9 +192,9 @@ pub trait Storage: Send + Sync + 'static {
 /// Writes one snapshot. A writer that is dropped before [`SnapshotWriter::finish`] discards its
 /// snapshot.
 pub trait SnapshotWriter: io::Write + Send {
-    /// Makes the snapshot durable. It becomes the newest snapshot, unless the storage has one that
-    /// ends at a greater index. Older snapshots are removed. A crash during this call leaves the
-    /// older snapshot or the new one, and that snapshot is complete.
+    /// Makes the snapshot durable. It becomes the newest snapshot, unless the storage has one that ends at a
+    /// greater index. Older snapshots are removed. After a crash during this call, the storage must have a
+    /// complete snapshot: either the previous one or the new one.
     fn finish(self: Box<Self>) -> Result<(), StorageError>;
 }
 

@@ -37,12 +37,12 @@ use crate::sync::Permits;
 use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
-/// How long a starting host may delay accepting connections, per stored replica. With 10,000 replicas, for
-/// example, the limit is 3 seconds.
+/// A starting host waits for its replicas to start before it accepts connections. The time limit for that
+/// wait is this duration times the number of stored replicas: for example, 3 seconds for 10,000.
 ///
 /// If the host accepted connections at once, the other hosts would begin host sessions with it, and wake
-/// their leaders. Each such leader would then stay awake until its follower on this host had started. So the
-/// host first waits for its replicas to start, which lets those leaders keep sleeping.
+/// their leaders. Each such leader would then stay awake until its follower on this host had started. The
+/// wait lets those leaders keep sleeping.
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
@@ -143,9 +143,9 @@ impl HostOptions {
     }
 
     /// Changes the [`Options`] of each replica, except its id. Two defaults differ from those of a single
-    /// node. [`Options::priority`] spreads the leaders over the hosts. [`Options::divergence_check_entries`]
-    /// is 64, because a group on a host often receives only a few commands. The host refuses a new group
-    /// whose options are invalid.
+    /// node: the default [`Options::priority`] spreads the leaders over the hosts, and
+    /// [`Options::divergence_check_entries`] is 64, because a group on a host often receives only a few
+    /// commands. The host refuses a new group whose options are invalid.
     pub fn options(
         mut self,
         change: impl Fn(GroupId, &mut Options) + Send + Sync + 'static,
@@ -251,8 +251,8 @@ impl HostOptions {
         HostOptions { turns_max: turns_max.max(1), ..self }
     }
 
-    /// Leaves lost and outdated replicas to the operator, and sends no reminders, like release 0.1.2. This
-    /// lets a test simulate a cluster with hosts of different releases.
+    /// Turns off healing and reminders, like release 0.1.2, so lost and outdated replicas are left to the
+    /// operator. This lets a test simulate a cluster with hosts of different releases.
     #[doc(hidden)]
     pub fn without_healing(self) -> HostOptions {
         HostOptions { heals: false, reminds: false, ..self }
@@ -352,8 +352,8 @@ impl HostOptions {
                 return unowned.shutdown().await;
             }
             drop(unowned);
-            // The log has failed, so stop all replicas. A sleeping replica writes nothing, and would not
-            // notice the failure by itself.
+            // If the log fails, stop all replicas. A sleeping replica writes nothing, and would not notice
+            // the failure by itself.
             if let Some(groups) = failure.await.and_then(|_| watched.upgrade()) {
                 groups.stop_replicas().await;
             }

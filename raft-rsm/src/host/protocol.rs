@@ -63,7 +63,7 @@ pub(super) enum Change {
         machine: String,
         hosts: Vec<NodeId>,
     },
-    /// Starts the reserved replica, if it is a voter in the configuration `first`.
+    /// The second phase. Starts the reserved replica if it is a voter in the configuration `first`.
     Bootstrap {
         machine: String,
         first: Configuration,
@@ -75,9 +75,9 @@ pub(super) enum Change {
         origin: u64,
     },
     /// Deletes a replica that is no longer a member as of the committed entry `at`. The host refuses if the
-    /// replica has entries after `at`. The host also refuses if the replica has restarted since the sender
-    /// read its status. `run` reveals such a restart: it is a random number from that status, and changes
-    /// with each start.
+    /// replica has entries after `at`. It also refuses if the replica has restarted since the sender read the
+    /// replica's status. To detect this, each start picks a new random number, and `run` is the number that
+    /// the sender saw in the status.
     Delete {
         run: u64,
         at: EntryId,

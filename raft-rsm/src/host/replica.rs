@@ -235,8 +235,8 @@ impl Replica {
         lock(&self.state).joined_at
     }
 
-    /// Raises the replica's [`Need`] to at least `need`. If several hosts report their commit indexes, the
-    /// replica must catch up to the highest one.
+    /// Raises the replica's [`Need`] to at least `need`. Other hosts report their commit indexes as
+    /// `Need::UpTo`, and the replica must catch up to the highest one.
     pub(super) fn raise_need(&self, need: Need) {
         let mut state = lock(&self.state);
         state.need = state.need.max(need);
@@ -413,9 +413,9 @@ pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
 }
 
 /// Keeps trying to start the replica until a start succeeds or the replica is told to stop. A replica that
-/// later stops by itself is not started again, because its disk or its state machine has failed. Dropping the
-/// guard `end` marks the replica as ended. After a successful start, the guard is dropped when the replica
-/// stops. Otherwise it is dropped when this function gives up.
+/// later stops by itself is not started again, because its disk or its state machine has failed. The guard
+/// `end` marks the replica as ended when it is dropped. That happens when the started replica stops, or when
+/// this function returns without having started it.
 async fn start<M: StateMachine>(
     make: Make<M>,
     parts: Arc<Parts>,

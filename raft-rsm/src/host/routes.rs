@@ -25,8 +25,8 @@ pub(super) struct Routes {
     pub(super) host: Arc<HostParts>,
     /// The channel to the task in `tombstones.rs`. `None` until that task has started.
     pub(super) tombstones: Mutex<Option<mpsc::Sender<Arrival>>>,
-    /// Whether the host's disk hangs. While it hangs, the replicas send nothing. If a leader that cannot
-    /// write kept sending heartbeats, its followers would not elect a new leader.
+    /// Whether the host's disk hangs. The replicas then send nothing, because if a leader that cannot write
+    /// kept sending heartbeats, its followers would not elect a new leader.
     pub(super) disk_hangs: AtomicBool,
     is_stopped: Arc<Watch<bool>>,
     /// The hosts in the user's host list, plus every host that has appeared in a group's configuration since

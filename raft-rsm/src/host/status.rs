@@ -55,7 +55,7 @@ pub struct HostStatus {
     /// For each host, the number of local replicas whose leader is on that host. A local leader is counted
     /// under this host's id. Replicas that know no leader are not counted.
     pub leaders: BTreeMap<NodeId, usize>,
-    /// For each host, the number of voters on that host. Only the groups with a local leader are counted.
+    /// For each host, how many of the groups with a local leader have a voter on that host.
     pub voters: BTreeMap<NodeId, usize>,
     /// The hosts that have a voter in one of this host's groups, but are not exchanging beats with this host.
     pub without_contact: Vec<NodeId>,
@@ -99,7 +99,7 @@ pub struct HostStatus {
     pub(super) hangs: bool,
 }
 
-/// The fields of [`HostStatus`] that release 0.1.2 lacks, in their order.
+/// The fields of [`HostStatus`] that release 0.1.2 lacks, in the order in which they are sent.
 type Additions = (Option<String>, usize, BTreeMap<NodeId, usize>, Vec<NodeId>, bool);
 
 /// The result of the latest scan. The mutex is held throughout a scan, so concurrent callers share the
@@ -123,7 +123,7 @@ struct Count {
     healing: HealingStatus,
     /// The number of replicas that keep the host from being ready.
     unfit: usize,
-    /// The group of the first such replica.
+    /// The group of the first replica that is counted in `unfit`.
     first_unfit: Option<GroupId>,
     problems: usize,
     warnings: usize,

@@ -9,7 +9,7 @@
 //! was destroyed. Without this rule, the destroyed group's tombstone could delete the other group's data.
 //!
 //! A host may also receive a packet for a group that it has no replica of, and that it does not know to be
-//! destroyed. The host may have lost its replica, so it asks `healing.rs` to examine the group.
+//! destroyed. This can mean that the host has lost its replica, so it asks `healing.rs` to examine the group.
 
 use std::sync::Arc;
 

@@ -24,9 +24,9 @@
 //! succeeds even if they do not fit on the disk. Long records get no preallocation, because writing each byte
 //! twice would take longer than the journal commit.
 //!
-//! The two logs write zeroes under different conditions. A single node writes them only if they could hold
-//! four more records of the current record's length, and if its records are short on average. A host writes
-//! them only if they could hold eight such records, and if its disk is not nearly full.
+//! The two logs write zeroes under different conditions. On a single node, the zeroed space must be at least
+//! four times as long as the current record, and records must be short on average. A host writes zeroes only
+//! if the space is at least eight times as long as the record, and if its disk is not nearly full.
 //!
 //! # A start makes the last record durable, or removes it
 //!
@@ -159,9 +159,9 @@ pub(crate) fn create_dir(
     }
 }
 
-/// Replaces the whole contents of a temporary file, and syncs it. An append needs this when it brings back
-/// the last entry that a repair has removed: `DataDir::finish_repair` then writes a new `identity` file,
-/// which no longer says that entries are missing.
+/// Replaces the whole contents of a temporary file, and syncs it. This is part of an append if the log
+/// thereby regains the last entry that it lost to damage. `DataDir::finish_repair` then writes a new
+/// `identity` file, which no longer says that entries are missing.
 ///
 /// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
 /// all bytes again, so it does not rely on any page of a failed attempt.
@@ -175,7 +175,7 @@ pub(crate) fn rewrite(file: &dyn File, bytes: &[u8], path: &Path) -> Result<(), 
 }
 
 /// Returns how many zeroes to write after a record that has extended its segment. `record` is the record's
-/// range in the file. Returns `None` if fewer than `records_min` records of this length fit into the zeroes.
+/// range in the file. Returns `None` if the zeroed space would be shorter than `records_min` such records.
 pub(crate) fn zeroes_after(
     record: Range<u64>,
     options: &FileStorageOptions,

@@ -55,8 +55,8 @@ impl Inspection {
     /// users can read `dir`. Otherwise only the copy's owner can read it.
     ///
     /// The files of a [`crate::Database`] can be copied only while their node is stopped, and only
-    /// [`Inspection::back_up_with`] detects damage in them. To back up such a node while it runs, make it
-    /// take a [snapshot](crate::Raft::snapshot) first.
+    /// [`Inspection::back_up_with`] detects damage in them. To back up a running node that has a database,
+    /// make it take a [snapshot](crate::Raft::snapshot) first.
     ///
     /// A node cannot start from the copy, because the copy lacks the node's later votes and entries.
     /// To restore it, use [`super::Restore`].
@@ -83,7 +83,7 @@ impl Inspection {
         Target::new(target, to)?.copy(&Source::open(&source, dir)?, None)
     }
 
-    /// Returns the files that hold the state, with their lengths.
+    /// Returns the path and length of each segment, the snapshot and, if `has_stub`, each database file.
     fn files(&self, has_stub: bool) -> impl Iterator<Item = (&Path, u64)> {
         let database = self.database.iter().filter(move |_| has_stub);
         let own = self.segments.iter().chain(&self.snapshot).map(|file| (&*file.path, file.bytes));
@@ -300,7 +300,7 @@ impl Target {
             if let Some(marker) = &manifest.marker {
                 list.push(self.write_short_file(SYNC_MARKER, marker)?);
             }
-            // An earlier, incomplete copy may have left a group label behind.
+            // An earlier, incomplete copy may have left its backup label behind.
             let earlier = dir.join(GROUP_LABEL);
             empty_if_missing(fs.remove(&earlier)).map_err(StorageError::io("remove", &earlier))?;
             if let Some(label) = label {

@@ -61,9 +61,9 @@ const REPAIR_TERM: &str = "repair in term";
 const FORMAT_VERSION_PLAIN: u32 = 1;
 /// The format version of a directory that went through at least one disaster recovery.
 const FORMAT_VERSION_RECOVERED: u32 = 2;
-/// The format version of a directory while it lacks entries (see `repair.rs`). The higher version makes older
-/// releases refuse the directory. They know nothing of repairs, and would vote as if the node had never had
-/// the lost entries.
+/// The format version of a directory whose log has lost entries and is under repair (`repair.rs`). The higher
+/// version makes older releases refuse the directory. They know nothing of repairs, and would vote as if the
+/// node had never had the lost entries.
 const FORMAT_VERSION_REPAIR: u32 = 3;
 /// The newest format version. It is used for a backup with a file list, and for a directory whose node id was
 /// changed by a recovery.
@@ -112,8 +112,8 @@ pub(crate) struct Owner {
     pub(crate) has_file_list: bool,
     /// The last entry that the log had before it was damaged. `None` unless a repair is in progress.
     pub(crate) lost: Option<EntryId>,
-    /// The term in which the node starts after a repair. The field stays `Some` until the damaged data is
-    /// removed and the log holds this term.
+    /// The term in which the node starts after a repair. The field is reset to `None` once the damaged data
+    /// is removed and the log has stored this term in its hard state.
     pub(crate) repair_term: Option<Term>,
 }
 
@@ -158,9 +158,9 @@ impl DataDir {
         fill: impl FnOnce(&Path) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         // `identity.tmp` is written first. It marks the creation as unfinished, so that a later attempt may
-        // delete the files. A missing `identity` cannot serve as this mark, because a complete directory can
-        // lose that file. Such a directory has no `identity.tmp`, so `refuse_foreign` refuses it, and its log
-        // survives.
+        // delete the files. A missing `identity` cannot serve as this mark, or the log of a complete
+        // directory would be deleted after the loss of that one file. As it is, such a directory has no
+        // `identity.tmp`, so `refuse_foreign` refuses it, and its log survives.
         write_temporary(fs, path, owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         for name in [LOG, SNAPSHOTS] {
@@ -423,7 +423,7 @@ pub(super) fn lock_new(
     check(fs, path)?;
     fs.sync_dir(path).map_err(unusable("sync", path))?;
     let lock = take_lock(fs, path)?;
-    // Another process may have changed the directory before this process took the lock.
+    // Check again, because another process may have changed the directory before the lock was taken.
     check(fs, path)?;
     Ok(lock)
 }

@@ -22,8 +22,8 @@ use crate::storage::snapshots::{self, ImageWriter};
 use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
 use crate::sync::lock;
 
-/// The maximum length of an image that is stored in the shared log. The limit is also capped at one sixteenth
-/// of the segment size.
+/// The maximum length of an image that is stored in the shared log. If one sixteenth of the segment size is
+/// less, that is the limit instead.
 const SMALL_BYTES_MAX: u64 = 64 * 1024;
 
 impl ReplicaStorage {
@@ -51,8 +51,8 @@ impl ReplicaStorage {
         Ok(None)
     }
 
-    /// Removes all snapshot files except the newest snapshot's. If `is_idle` is true, no snapshot is being
-    /// written, so unfinished files are removed too.
+    /// Removes all snapshot files except the newest snapshot's. `is_idle` promises that no snapshot is being
+    /// written. In that case, unfinished files are removed too.
     pub(super) fn remove_old_images(&self, is_idle: bool) -> Result<(), StorageError> {
         let fs = &self.log.env.fs;
         let dir = self.snapshots_dir();
@@ -149,9 +149,9 @@ impl SnapshotWriter for Writer {
         let gains = self.small.len() as u64 <= claim.log_bytes.load(Ordering::Relaxed);
         let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
         let written = log.write_now(sections.with_purpose(purpose), claim);
-        // Remove the unused snapshot file only if it is certain which snapshot the log refers to. After a
-        // success, the log refers to the new snapshot. After a disk-full error, it still refers to the old
-        // one. After any other error, the record may or may not be stored, so both files must stay.
+        // Remove the snapshot file, old or new, that the log does not refer to. After a success, the log
+        // refers to the new snapshot. After a disk-full error, it still refers to the old one. After any
+        // other error, the record may or may not be stored, so both files must stay.
         let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
         if is_known && claim.flags.has_files.load(Ordering::Relaxed) {
             storage.remove_old_images(false)?;

@@ -31,7 +31,7 @@ pub(super) struct Index {
     /// An estimate of the size of all live data, including the sections that describe it in the records'
     /// lists.
     pub(super) live_bytes: u64,
-    /// The number of groups that have a replica.
+    /// The number of groups that have a replica on this host.
     pub(super) replicas: u64,
     /// How many bytes the bases would grow by if they were moved now. A base can grow because a move writes
     /// the current state of a group's log, which may have more terms and configurations than the stored base.
@@ -314,10 +314,10 @@ pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
 }
 
 impl Written {
-    /// Returns whether `Request::check` can skip its usual test, which applies the write to a copy of the
-    /// state. The test is unnecessary if the write does at most two things: it appends entries in the term of
-    /// the log's last entry, and it sets a commit index within the log. Such a write cannot make
-    /// [`Written::apply_to`] fail, and changes neither the term nor the vote.
+    /// Returns whether the write does no more than append entries in the term of the log's last entry, and
+    /// set a commit index within the log. Such a write cannot make [`Written::apply_to`] fail, and changes
+    /// neither the term nor the vote. So `Request::check` can skip its usual test, which applies the write to
+    /// a copy of the state.
     pub(super) fn only_extends(&self, state: &LogState) -> bool {
         let last = state.terms.last();
         let added = match self.terms[..] {

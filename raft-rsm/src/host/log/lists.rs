@@ -96,7 +96,7 @@ fn write_whole(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()>
     file.sync()
 }
 
-/// Appends the copies while the host runs. All methods block.
+/// Appends to the files of copies while the host runs. All methods block.
 #[derive(Default)]
 pub(super) struct Lists {
     /// The number of the newest segment, and its open file of copies.

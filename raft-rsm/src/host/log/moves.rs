@@ -61,9 +61,9 @@ impl Moves {
     /// removed in the meantime.
     pub(super) fn plan(&self, index: &Index, bytes_max: u64) -> Step {
         let mut step = Step::default();
-        // To keep the record's list short, consecutive pieces of one group share a section. `next` is the
-        // group and the first index that a piece must have to join the latest section of `step`. It is `None`
-        // unless that section holds entries.
+        // To keep the record's list short, consecutive pieces of one group share a section. If the last
+        // section of `step` holds entries, `next` is its group and the index after its last entry, and a
+        // piece that begins there joins the section. Otherwise `next` is `None`.
         let mut next = None;
         for (id, item) in &self.items {
             if step.bytes >= bytes_max {

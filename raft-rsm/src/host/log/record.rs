@@ -40,8 +40,8 @@ const MAGIC: [u8; 4] = *b"grp\x01";
 /// read must load and verify the entry's whole piece.
 const PIECE_BYTES_MAX: usize = 256 * 1024;
 
-/// A limit that keeps all offsets within 32 bits. It applies to the total size of one change's entries. It
-/// also applies to the offset at which a record begins in its segment.
+/// The maximum total size of one change's entries, and also the maximum offset at which a record begins in
+/// its segment. Together, these two limits keep all offsets within 32 bits.
 pub(super) const BYTES_MAX: usize = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
@@ -268,7 +268,7 @@ impl Header {
         self.data_offset() + u64::from(self.data_bytes) + copies
     }
 
-    /// Returns the length of the header and the list at the start of the record.
+    /// Returns the combined length of the header and the list at the start of the record.
     pub(super) fn frame_bytes(&self) -> usize {
         HEADER_BYTES + self.list_bytes as usize
     }

@@ -10,8 +10,8 @@
 //! lost, the host refuses to start. The pieces are not verified here, because each replica verifies its own
 //! pieces when it starts (`damage.rs`).
 //!
-//! Only the last record can lack such a proof. It is applied if all its parts are intact. Otherwise it
-//! counts as torn, and is dropped.
+//! Only the last record can lack a proof that it was synced. It is then applied if all its parts are intact.
+//! Otherwise it counts as torn, and is dropped.
 
 use std::collections::BTreeMap;
 

@@ -150,8 +150,8 @@ impl Segments {
     /// Appends a piece to `out` for a move, without verifying it. Returns `false` if its segment was
     /// removed.
     ///
-    /// If the disk fails to read the piece twice, the unreadable part stays filled with zeroes. The move then
-    /// goes on, so that one lost sector does not stop all groups. The replica that owns the piece detects the
+    /// If two attempts to read the piece fail, `out` gets zeroes for the unreadable part. The move then goes
+    /// on, so that one lost sector does not stop all groups. The replica that owns the piece detects the
     /// damage later, when it verifies the checksum.
     pub(super) fn salvage(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<bool, StorageError> {
         let start = out.len();

@@ -1,9 +1,9 @@
 //! Keeps disk space in reserve for the writes that a host needs to recover from a full disk.
 //!
-//! The shared log can shrink only by writing more. A deletion is a record, and the live data of a segment
-//! must be copied before the segment is removed. Suppose that commands had taken the last free byte. The log
-//! would then stay full forever, even if most of its data were dead. Other programs can take free space too,
-//! so the log sets space aside for these writes in a file named `reserve`.
+//! The shared log can shrink only by writing more. Deleting a replica takes a new record, and the live data
+//! of a segment must be copied before the segment is removed. Suppose that commands had taken the last free
+//! byte. The log would then stay full forever, even if most of its data were dead. Other programs can take
+//! free space too, so the log sets space aside for these writes in a file named `reserve`.
 //!
 //! A write that finds the disk full shortens this file, but only down to the *floor* of its [`Purpose`].
 //! The file has the following parts. A write may use the part for its own purpose, and all parts to the
@@ -22,8 +22,8 @@ use crate::storage::Env;
 use crate::storage::fs::{File, FileSystem};
 use crate::storage::reserve::{BLOCK_BYTES, incompressible, open_or_create, reserve_bytes};
 
-/// The space reserved for deleting one replica, assuming that the deletion needs its own record. Each replica
-/// gets the same amount a second time, for the writes of one election.
+/// The space reserved for deleting one replica, assuming that the deletion needs its own record. The same
+/// amount is also reserved for each replica's writes in one election.
 const REPLICA_BYTES: u64 = 192;
 
 /// The reason for a write. The variants are ordered by urgency: a later variant may use more of the reserve.
@@ -92,7 +92,7 @@ impl Space {
         }
     }
 
-    /// Sets the size of the reserve. `movable_bytes` is an upper bound on the live data in any one segment.
+    /// Sets the reserve's planned size. No segment holds more than `movable_bytes` of live data.
     pub(super) fn plan(&mut self, replicas: u64, movable_bytes: u64) {
         self.for_deletions = replicas * REPLICA_BYTES;
         // `unit / 4` is an allowance for the headers of the records that carry the moved data.
@@ -109,7 +109,7 @@ impl Space {
         self.renew();
     }
 
-    /// Returns the length below which a write with this purpose may not shorten the file.
+    /// Returns the minimum length to which a write for `purpose` may shorten the reserve file.
     fn floor(&self, purpose: Purpose) -> u64 {
         let below_votes = self.for_deletions + self.for_moves.saturating_sub(self.moved);
         let for_votes = self.for_deletions + self.unit / 2;
@@ -125,7 +125,7 @@ impl Space {
         }
     }
 
-    /// Returns the length that the file should have. The part above the floor of `Purpose::Commands` is for
+    /// Returns the planned size of the reserve file. The part above the floor of `Purpose::Commands` is for
     /// commands that were accepted before the disk became full.
     fn whole(&self) -> u64 {
         self.floor(Purpose::Commands) + self.unit / 2
@@ -136,8 +136,8 @@ impl Space {
     }
 
     /// Returns whether a write may begin. Only commands can be refused: they must wait while the file is
-    /// shorter than the floor of `Purpose::Commands`, and the disk is too full to extend it. Otherwise
-    /// commands would take any space that becomes free, and the reserve could not grow back.
+    /// shorter than the floor of `Purpose::Commands`, and the disk is too full to extend it. Without this
+    /// rule, commands would take any space that becomes free, and the reserve could not grow back.
     pub(super) fn admits(&mut self, purpose: Purpose) -> bool {
         if purpose > Purpose::Commands || self.held >= self.floor(purpose) {
             return true;
@@ -179,10 +179,9 @@ impl Space {
         while held < self.whole() {
             let end = (held + piece).min(self.whole());
             file.write_at(&incompressible(held, end), held)?;
-            // The file is synced after each step, so that `release` can later free it in parts. btrfs
-            // allocates a file in contiguous ranges called extents, and frees an extent only when all of it
-            // has been truncated away. Each sync ends an extent, whereas without syncs the whole file could
-            // become a single extent.
+            // btrfs allocates a file in contiguous ranges (its "extents"), and frees a range only when all of
+            // it has been truncated away. If the whole file became a single range, `release` could not free
+            // it in parts. A sync ends the current range, so the file is synced between the writes.
             if end < self.whole() {
                 file.sync()?;
             }
@@ -191,10 +190,10 @@ impl Space {
         Ok(())
     }
 
-    /// Frees a part of the reserve, because a write has found the disk full. Returns `false` if nothing is
-    /// left for this purpose. The amount freed is about `bytes`, but normally at least `unit / 16`. The
-    /// reserve is freed in such small steps because another program could take the freed space before the log
-    /// uses it.
+    /// Frees a part of the reserve, because a write has found the disk full. Returns `false` if the file is
+    /// already down to the floor of `purpose`. Each call frees only a little, because another program could
+    /// take the freed space before the log uses it. The amount is about `bytes` or `unit / 16`, whichever is
+    /// larger, as far as the floor allows.
     pub(super) fn release(&mut self, purpose: Purpose, bytes: u64) -> bool {
         let mut kept = self.held.saturating_sub(bytes.max(self.unit / 16));
         // The length is rounded down to whole blocks. Truncating within a block would rewrite that block,

@@ -25,8 +25,8 @@ fn segments(disk: &TestDisk) -> Vec<PathBuf> {
     names.iter().map(|name| Path::new(LOG_DIR).join(name)).collect()
 }
 
-/// Returns the disk of a stopped host whose log has freed at least one segment, and the `Story` that made the
-/// random changes to this log.
+/// Lets a `Story` make enough random changes for the log to free at least one segment, and stops the host.
+/// Returns the disk and the story.
 fn small_log(seed: u64) -> (TestDisk, Story) {
     let disk = TestDisk::new(seed);
     let mut story = Story::new(seed);
@@ -88,7 +88,7 @@ fn repair_all(disk: &TestDisk, host: Host, story: &Story) -> BTreeSet<GroupId> {
     repair(disk, host, &story.views())
 }
 
-/// Repairs the damaged groups, and returns them. All others must be as in `views`.
+/// Repairs the damaged groups, and returns them. Asserts that all other groups still match `views`.
 fn repair(disk: &TestDisk, host: Host, views: &Views) -> BTreeSet<GroupId> {
     let mut repaired = BTreeSet::new();
     for (group, _) in views.iter().filter(|(_, view)| view.is_some()) {
@@ -269,7 +269,7 @@ fn lose_each_block(lose: impl Fn(&TestDisk, &Path, std::ops::Range<usize>) -> bo
 fn start_renews_the_lists_so_that_losses_do_not_add_up() {
     let (disk, story) = small_log(2);
     let segment = &segments(&disk)[0];
-    // Release 0.1.2 has written no copies.
+    // Simulate a log from release 0.1.2, which writes no file of copies.
     disk.life().remove(&copy_of(segment)).unwrap();
     for path in [&copy_of(segment), segment, &copy_of(segment)] {
         drop(Host::open(&disk).unwrap());

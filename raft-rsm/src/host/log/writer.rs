@@ -86,7 +86,7 @@ pub(super) struct Writer {
     is_full: bool,
     /// Set during a flush. It stays set if the flush panics, and the next flush then stops the log.
     pub(super) is_busy: bool,
-    /// The number of checks since the last record, modulo [`IDLE_CHECKS_MAX`].
+    /// The number of periodic checks since the last record, modulo [`IDLE_CHECKS_MAX`].
     idle_checks: u32,
     usage: Usage,
     /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
@@ -149,8 +149,8 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Fails if an operator has removed or replaced one of the log's files. Otherwise measures the free
-    /// space.
+    /// The periodic check. Fails if an operator has removed or replaced one of the log's files. Otherwise
+    /// syncs the copies of the lists, resizes the reserve, and measures the free space.
     pub(super) fn check(&mut self, log: &SharedLog) -> Result<(), StorageError> {
         self.check_files(log)?;
         self.lists.sync(&log.segments)?;
@@ -205,8 +205,8 @@ impl Writer {
         log.room.set(self.usage.room_bytes);
         let before = mem::replace(&mut *lock(&log.usage), self.usage);
         // Log the error only once, when the disk becomes full. On the first call, `before` is the default
-        // `Usage`, whose `room_bytes` is 0. If that counted as full, a disk that is full at startup would not
-        // be reported. So an empty log (`bytes == 0`) never counts as full.
+        // `Usage`, whose `room_bytes` is 0. That must not count as full, or a disk that is full at startup
+        // would not be reported. So a `Usage` with `bytes == 0` never counts as full.
         let is_full = |usage: Usage| usage.room_bytes == 0 && usage.bytes > 0;
         if is_full(self.usage) && !is_full(before) {
             tracing::error!(host = %log.identity.node, "the disk is full; free some space, or move or destroy groups");
@@ -285,10 +285,10 @@ impl Writer {
         Ok(Flushed::Record)
     }
 
-    /// Writes only the urgent changes, after the whole batch did not fit on the disk. Urgent changes are
-    /// allowed to use more of the reserve, and might free the room that the other changes need. The function
-    /// makes up to three attempts: with all changes except commands, with only deletions, and with only
-    /// moves. Returns whether a record was written. If not, all changes are back in the queue.
+    /// Called when the whole batch did not fit on the disk. Writes only the urgent changes, which may use
+    /// more of the reserve, and might free the room that the other changes need. The function makes up to
+    /// three attempts: with all changes except commands, with only deletions, and with only moves. Returns
+    /// whether a record was written. If not, all changes are back in the queue.
     ///
     /// Urgent changes thus overtake earlier ones. This is safe, because a replica has only one `Write` in
     /// progress at a time, so its `Write`s cannot overtake each other. Within one group, only a deletion or a

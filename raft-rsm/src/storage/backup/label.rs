@@ -24,7 +24,7 @@ impl GroupLabel {
         format!("cluster {}\ngroup {}\nmachine {}\n", self.cluster, self.id, self.machine)
     }
 
-    /// The state machine's name is the last field, so it may contain any characters, even line breaks.
+    /// Parses a label. The state machine's name comes last, so it may contain anything, even line breaks.
     fn parse(text: &str) -> Option<GroupLabel> {
         let (cluster, rest) = text.strip_prefix("cluster ")?.split_once("\ngroup ")?;
         let (id, machine) = rest.strip_suffix('\n')?.split_once("\nmachine ")?;

@@ -29,8 +29,8 @@ impl PrivateFileSystem {
     /// path `to` must be absolute, and free of symbolic links.
     pub(super) fn like(source: &Path, to: &Path) -> io::Result<PrivateFileSystem> {
         let source = source.canonicalize()?;
-        // Ancestor directories that the source and the backup share are skipped, because their modes protect
-        // both equally.
+        // The source is public only if all users can enter its ancestor directories. Ancestors that it shares
+        // with the backup are skipped, because their modes protect both equally.
         let mut above = source.ancestors().skip(1).take_while(|above| !to.starts_with(above));
         let is_public = above.all(|above| allows(above, 0o011))
             && allows(&source, 0o055)

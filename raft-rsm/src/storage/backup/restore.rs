@@ -18,7 +18,7 @@ use super::{Source, Target, holds_data, private_like, resolve_outside};
 #[derive(Debug)]
 pub struct Restore {
     dir: PathBuf,
-    /// The names in the directory before the restore, or `None` if it was absent.
+    /// The names of the files in `dir` before the restore, or `None` if `dir` did not exist.
     found: Option<Vec<String>>,
     lock: Box<dyn Lock>,
 }

@@ -94,7 +94,7 @@ fn view(storage: &dyn Storage) -> View {
     View { restored: Restored { incarnation: Incarnation(0), ..restored }, lost, entries, image }
 }
 
-/// A shared log without its task.
+/// A shared log without the task that writes its records. `try_run` flushes the log instead.
 pub(super) struct Host {
     pub(super) log: Arc<SharedLog>,
 }
@@ -110,7 +110,7 @@ impl Host {
         Ok(Host { log: SharedLog::open(&env)? })
     }
 
-    /// Returns `None` if the disk is too full for `work`.
+    /// Polls `work`, and flushes the log if needed. Returns `None` if the disk is too full for `work`.
     pub(super) fn try_run<F: Future + Unpin>(&self, work: &mut F) -> Option<F::Output> {
         if let Some(result) = work.now_or_never() {
             return Some(result);
