@@ -95,10 +95,10 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        // After an interrupted recovery, the directory looks like a backup from an older release: it is
-        // marked as unfinished, and has no file list. But it may lack the sync marker, which
-        // `file_list::damage` would wrongly report as damage. A recovery always adds an identity to
-        // `Owner::former`, so that report is ignored if the directory has a former identity and no file list.
+        // An interrupted recovery must not be checked like a backup: its directory may lack the sync marker,
+        // which `file_list::damage` would report as damage. Both that directory and a backup from an older
+        // release are marked as unfinished, and have no file list. But a recovery always adds an identity to
+        // `Owner::former`. So the report is ignored if the directory has a former identity and no file list.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
         let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {
@@ -291,10 +291,10 @@ impl Recovery {
         Write {
             id: WriteId(0),
             reset: self.received().cloned(),
-            // If the snapshot is a stub, the log is compacted up to the stub, so that new nodes receive the
-            // state of the database instead of the old entries. The database may contain the effects of
-            // entries that were deleted from the log by this recovery, or by an interrupted one. A new node
-            // that applied the log from its start would lack these effects, and so get a different state.
+            // The database may contain the effects of entries that this recovery, or an interrupted one, has
+            // deleted from the log. A new node that applied the log from its start would lack these effects,
+            // and so get a different state. So if the snapshot is a stub, the log is compacted up to the
+            // stub. New nodes then receive the state of the database instead of the old entries.
             compact: self
                 .stub()
                 .filter(|_| self.received().is_none())

@@ -79,7 +79,7 @@ pub(super) fn keep_incarnation(env: &Env) -> Result<Incarnation, StorageError> {
     Ok(incarnation)
 }
 
-/// Returns the incarnation in the file, or `drawn` if the file holds none. Makes the result durable.
+/// Returns the incarnation in the file, or else the new random one, `drawn`. Makes the result durable.
 fn keep(
     fs: &dyn FileSystem,
     path: &Path,

@@ -89,9 +89,9 @@ pub(crate) fn write_copy(
     // between the two reads, and the copy would have a gap between the snapshot's last entry and the log's
     // first.
     let (owner, state) = original.log()?;
-    // The first entries are read before any file of the copy is created. On a large host, creating the files
-    // can take longer than the time between two compactions of a busy group. If the entries were read
-    // afterwards, they would be compacted already, and every attempt would fail.
+    // The first batch of entries is read before any file of the copy is created. On a large host, creating
+    // the files can take longer than the time between two compactions of a busy group. If the batch were read
+    // afterwards, its entries would be compacted already, and every attempt would fail.
     let first =
         original.entries(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
     let image = original.image()?;

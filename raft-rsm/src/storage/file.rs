@@ -197,9 +197,9 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
     /// `incarnation` that it has announced.
     ///
-    /// If such a node is a founder, its `configuration` already records every voter's incarnation, so no
-    /// leader has a reason to append a configuration. But a leader needs it in the log, to resend it to a
-    /// node that has lost it in a repair. So the founder also writes `configuration` as entry 1.
+    /// If such a node is a founder, it also writes `configuration` as entry 1, so that a leader can resend
+    /// the configuration to a node that loses it in a repair. No leader would append that entry by itself,
+    /// because the founder's `configuration` already records every voter's incarnation.
     pub(crate) async fn create_as(
         env: &Env,
         incarnation: Option<Incarnation>,
@@ -337,9 +337,9 @@ impl Storage for FileStorage {
 
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         self.blocking("load", |inner| {
-            // The background work starts here, and not when the storage is opened, because only a node calls
-            // `load_partial`. A program that uses the storage without a node may have a runtime without tasks
-            // and timers.
+            // The background work needs tasks and timers, which the runtime may lack if a program uses the
+            // storage without a node. Only a node calls `load_partial`, so the work starts here, and not when
+            // the storage is opened.
             inner.wal.start_background_work()?;
             inner.load()
         })

@@ -55,8 +55,8 @@ pub(super) fn unchanged(path: &Path, is_same: io::Result<bool>) -> Result<(), St
     Err(StorageError::refused(path, problem))
 }
 
-/// Like [`unchanged`], but takes the result of parsing the file again. Any error other than an I/O error
-/// counts as a change.
+/// Like [`unchanged`], for a check that parses the file to compute `is_same`. Any error other than an I/O
+/// error counts as a change.
 pub(crate) fn readable(
     path: &Path,
     is_same: Result<bool, StorageError>,

@@ -13,8 +13,8 @@ use std::{fmt, fs, io};
 
 use super::advice::lacks_descriptors;
 
-/// How long an operation waits for a free file descriptor. A longer shortage is probably a descriptor leak,
-/// which only a process restart can fix.
+/// The time limit for getting a free file descriptor. A longer shortage is probably a descriptor leak, which
+/// only a process restart can fix.
 const DESCRIPTOR_WAIT: Duration = Duration::from_secs(60);
 /// The pause between two attempts to get a file descriptor.
 const OPEN_AGAIN: Duration = Duration::from_millis(10);

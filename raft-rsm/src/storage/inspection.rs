@@ -61,8 +61,8 @@ pub struct DataFile {
     pub path: PathBuf,
     /// The length of the intact data at the start of the file, in bytes.
     pub bytes: u64,
-    /// For a log file, the log's last entry as of the end of the file's intact data. For a snapshot, the last
-    /// entry that it covers.
+    /// For a log file, the entry with which the log ended after the file's last intact record was written.
+    /// For a snapshot, the last entry that it covers.
     pub last: EntryId,
 }
 

@@ -34,7 +34,7 @@ impl StoredState {
         StoredState { hard_state, start, runs: terms.runs().collect(), configurations }
     }
 
-    /// Returns `None` if no log can have these terms, for example because they decrease.
+    /// Returns `None` if `runs` describes an impossible log, for example one whose terms decrease.
     pub(crate) fn into_state(self) -> Option<LogState> {
         let StoredState { hard_state, start, runs, configurations } = self;
         let mut terms = TermRuns::new(start.last);

@@ -108,9 +108,9 @@ pub struct OwnStorage {
 /// rebuild its state.
 pub(crate) struct Loss {
     pub(crate) error: StorageError,
-    /// The last entry that the node has held: in its log, in its snapshot, or before an unfinished repair.
+    /// The latest of the log's last entry, the snapshot's, and the one that a pending repair must regain.
     pub(crate) last: EntryId,
-    /// The ids and addresses of the members of the snapshot's configuration and of the log's latest one.
+    /// Each member's id and address, from both the snapshot's configuration and the log's latest one.
     pub(crate) members: Vec<(NodeId, String)>,
     /// A term that is higher than any in which the node has voted or acknowledged entries.
     unused_term: Term,
@@ -121,7 +121,7 @@ impl OwnStorage {
         OwnStorage { inner, owner: Mutex::new(owner), has_database: Arc::default(), dir }
     }
 
-    /// Returns the node that owns the storage.
+    /// Returns the cluster, the node and the incarnation to which the data belongs.
     pub fn identity(&self) -> Identity {
         lock(&self.owner).identity
     }

@@ -96,9 +96,9 @@ impl Reserve {
         }
     }
 
-    /// Extends the file from `held` bytes to its full size. The reserve must be freed in parts, but btrfs
-    /// frees an extent (a contiguous range on the disk) only when all of it is truncated. Each sync ends an
-    /// extent, so a sync between the quarters of the file gives it four extents instead of one.
+    /// Extends the file from `held` bytes to its full size, one quarter at a time, with syncs in between. On
+    /// btrfs, each sync ends an extent (a contiguous range on the disk), and only a fully truncated extent is
+    /// freed. With one extent instead of four, the node could not free the reserve in parts.
     fn extend(&self, file: &dyn File, mut held: u64) -> io::Result<()> {
         let quarter = (self.bytes / 4).next_multiple_of(BLOCK_BYTES);
         while held < self.bytes {

@@ -20,8 +20,8 @@ pub(super) struct Scan {
     pub(super) log: Replay,
     /// The newest intact snapshot.
     pub(super) snapshot: Option<SnapshotMeta>,
-    /// The latest configurations in the intact snapshot and log. They are kept even if a gap between the two
-    /// has reset `log.state` to `None`.
+    /// The intact snapshot's configuration, and the intact log's latest one. They are kept even if
+    /// `log.state` is `None` because of a gap between the snapshot and the log.
     pub(super) configurations: Vec<Configuration>,
     damaged_snapshots: Vec<PathBuf>,
     /// The first damage that was found.

@@ -174,10 +174,10 @@ pub(crate) struct Verified {
 
 /// Verifies the snapshots in `dir`, newest first, and stops at the first intact one.
 ///
-/// If the node has a database, `database` is the index of the last entry in it. A full image is not read if
-/// the database has reached the snapshot's last entry, because the node does not need that image. A stub
-/// holds no state of its own, so it counts as damaged if the database has not reached the snapshot's last
-/// entry.
+/// If the node has a database, `database` is the index of the last entry that it contains. If the database
+/// has reached a snapshot's last entry, the node does not need that snapshot's image, so the image is not
+/// verified unless it is a stub. If the database has not reached that entry, a stub counts as damaged,
+/// because it holds no state of its own.
 pub(crate) fn verify(
     fs: &dyn FileSystem,
     dir: &Path,

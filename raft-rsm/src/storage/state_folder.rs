@@ -21,8 +21,8 @@ const COPY_BYTES: usize = 1024 * 1024;
 pub(crate) struct StateFolder {
     fs: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
-    /// The current and former cluster ids of a replica that has no `identity` file. With `None`,
-    /// [`StateFolder::clusters`] reads them from that file.
+    /// The replica's current and former cluster ids. `None` if the replica has an `identity` file, from which
+    /// [`StateFolder::clusters`] then reads the ids.
     clusters: Option<Vec<ClusterId>>,
 }
 
@@ -55,10 +55,10 @@ impl StateFolder {
         create_dirs(&*self.fs, &self.path)
     }
 
-    /// Creates the marker file `.database`, for [`StateFolder::has_lost_database`]. A single node sometimes
-    /// opens its data directory before its state machine exists, and so cannot ask the state machine whether
-    /// it uses a database. A replica without the file `identity`, such as one on a host, always starts with
-    /// its state machine, and so needs no marker.
+    /// Creates the marker file `.database`, which tells [`StateFolder::has_lost_database`] that the node uses
+    /// a database. The state machine cannot always be asked, because a single node sometimes opens its data
+    /// directory before its state machine exists. A replica without the file `identity`, such as one on a
+    /// host, always starts with its state machine, and so gets no marker.
     pub(crate) fn mark_used(&self) -> Result<(), StorageError> {
         let path = self.path.with_file_name(USED);
         if self.clusters.is_some() || self.fs.len_bytes(&path).is_ok() {

@@ -56,15 +56,15 @@ use crate::identity::Identity;
 use crate::runtime::Runtime;
 use crate::sync::lock;
 
-/// A buffer that has grown beyond this many bytes is freed after the write.
+/// `Writer::buffer` and `Writer::offsets` are each shrunk after a write if they exceed this many bytes.
 const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 
 /// When a record extends the file, the log also writes zeroes after it, which later records
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-/// A second condition for writing zeroes ahead: at least this many average-sized records of the last segment
-/// must fit into `preallocate_bytes`. `spare.rs` prepares the next segment only if this condition holds.
+/// The log writes zeroes ahead, and `spare.rs` prepares the next segment, only if at least this many records
+/// of average size fit into `preallocate_bytes`. The average is taken over the current segment.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
 pub(super) struct Wal {
@@ -98,9 +98,9 @@ struct Writer {
     /// Whether a failed attempt may have left a part of a record after the last complete one. The log must
     /// then not begin a new segment, because `replay.rs` accepts a torn record only in the last segment.
     is_torn: bool,
-    /// Set when the record is synced, and cleared when [`Wal::attempt`] succeeds. If a step in between, such
-    /// as writing the sync marker, finds the disk full, the caller retries the [`Write`]. This field keeps
-    /// the retry from appending the record a second time.
+    /// `Some` from the sync of the current write's record until [`Wal::attempt`] succeeds. If a step in
+    /// between, such as writing the sync marker, finds the disk full, the caller retries the [`Write`]. This
+    /// field keeps the retry from appending the record a second time.
     synced: Option<Synced>,
     /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
     buffer: Vec<u8>,
@@ -229,8 +229,8 @@ impl Wal {
     /// Like [`Wal::write`], but afterwards calls the callback `then` with the log's last entry. If the
     /// callback fails, the write fails too.
     ///
-    /// After [`AppendError::Full`], the caller may attempt the same write again, with `was_full` set. After
-    /// any error, all other writes are refused.
+    /// After an error, the log refuses all further writes, with one exception: after [`AppendError::Full`],
+    /// the caller may attempt the same write again, passing `true` for `was_full`.
     pub(super) fn attempt(
         &self,
         write: &Write,
@@ -272,8 +272,8 @@ impl Wal {
         };
         writer.synced = Some(synced);
         let marked = writer.mark(synced);
-        // Even if the disk has no room for the sync marker, the compacted segments are removed before that
-        // error is returned. Their removal may free the space that the next attempt needs for the marker.
+        // If writing the sync marker has failed on a full disk, the compacted segments are still removed
+        // before the error is returned. That may free the space that the next attempt needs for the marker.
         let may_remove = marked.as_ref().err().is_none_or(|error| error.cause().is_full());
         let has_compacted = write.reset.is_some() || write.compact.is_some();
         if may_remove && has_compacted {
@@ -332,8 +332,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes a durable write visible to reads. `before` is the last index before the write. `offset` and
-    /// `bytes` are the position and length of the write's record in the current segment.
+    /// Makes a durable write visible to reads. `before` is the index at which the log ended before the write.
+    /// `offset` and `bytes` are the position and length of the write's record in the current segment.
     fn publish(&self, writer: &Writer, write: &Write, before: LogIndex, offset: u64, bytes: u64) {
         let mut view = lock(&self.reader.view);
         let mut last = before;

@@ -91,11 +91,11 @@ impl Found {
         let runtime = Arc::clone(&env.runtime);
         match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
             (Some((identity, storage)), owner) => {
-                // Only the file `own-storage` shows whether the node has discarded its log after losing its
-                // database. Without the file, the node could vote as if it had never had the discarded
-                // entries. So a storage without the file is refused, unless the user has just moved it here.
-                // That is assumed if the storage's folder has files, and the data directory has no database
-                // yet.
+                // A storage without the file `own-storage` is refused, because only that file shows whether
+                // the node has discarded its log after losing its database. Without the file, the node could
+                // vote as if it had never had the discarded entries. The exception is a storage that the user
+                // has just moved here. The node assumes such a move if the storage's folder has files, and
+                // the data directory has no database yet.
                 let has_state = names.iter().any(|name| name == STATE);
                 if owner.is_none() && (has_state || files_in_folder(env).await?.is_empty()) {
                     return Err(StorageError::refused(path, WITHOUT_OWNER));

@@ -26,8 +26,8 @@ pub(super) struct Backend {
     pub(super) written: Arc<Written>,
 }
 
-/// The state in which redb has left the file, for `Written::check` to compare the file with. Keeping this
-/// value alive does not keep the database file locked.
+/// The header and length that redb last gave the file. `Written::check` compares the file with them. Keeping
+/// this value alive does not keep the database file locked.
 #[derive(Debug)]
 pub(super) struct Written {
     file: Arc<dyn File>,
@@ -56,9 +56,9 @@ impl Backend {
         Ok(Backend { inner, written: Arc::new(written) })
     }
 
-    /// Returns the inner backend, or fails if `Written::check` has found the file removed or replaced.
-    /// Suppose that an operator has overwritten the file with a copy. redb would damage that copy with the
-    /// transaction that it commits on closing the database, and might panic on reading the copy's pages.
+    /// Returns the inner backend, or fails if `Written::check` has found the file removed or replaced. This
+    /// keeps redb away from a copy with which an operator has overwritten the file. redb might panic on
+    /// reading the copy, and would damage it, because redb commits a transaction when it closes.
     fn usable(&self) -> io::Result<&FileBackend> {
         match self.written.has_changed.load(Ordering::SeqCst) {
             true => Err(io::Error::other("the file was removed or replaced while the node ran")),

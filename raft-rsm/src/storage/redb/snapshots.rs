@@ -24,7 +24,7 @@ use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
 
 /// The chunks of all images, keyed by the image's number and the chunk's offset within the image.
 const CHUNKS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("chunks");
-/// A little less than 1 MiB, because redb rounds the size of a row up to a power of two.
+/// The size of a chunk. It is just under 1 MiB, because redb rounds a row's size up to a power of two.
 const CHUNK_BYTES: usize = 1023 * 1024;
 
 #[derive(Clone, Serialize, Deserialize)]

@@ -20,8 +20,8 @@ use super::window::Window;
 use super::{Replay, Wal};
 use crate::runtime::Runtime;
 
-/// The node's term and last entry as of record number `sequence`. A value is `None` if an unreadable record
-/// may have changed it.
+/// The node's term and last entry just after record number `sequence` was written. `term` or `last` is `None`
+/// if an unreadable record may have changed it.
 #[derive(Default)]
 struct Evidence {
     sequence: u64,

@@ -8,15 +8,15 @@ use raft_core::LogIndex;
 /// The maximum length of an [`Extent`] in bytes. Only an extent with a single entry can be longer.
 /// To read one entry, the log reads its whole extent from the disk.
 ///
-/// The maximum also bounds the number of extents, and so the memory for their positions. A record starts a
-/// new extent only if adding it to the last extent would exceed the maximum. So two neighbouring extents
-/// together usually exceed the maximum. There are two exceptions: a truncation or a new segment always starts
-/// a new extent, and the extents of a short log are shorter (`EXTENT_SHARE`).
+/// Records join the last extent for as long as they fit. So two neighbouring extents together usually exceed
+/// this length, which bounds the number of extents, and the memory for their positions. An extent ends sooner
+/// in two cases: a truncation or a new segment always starts a new extent, and a short log has a lower limit
+/// (`EXTENT_SHARE`).
 const EXTENT_BYTES: u64 = 64 * 1024;
 
-/// [`Positions::bytes`] counts an extent in full until all its entries are compacted, so large extents would
-/// make a small log seem far too large. A record therefore joins an extent only if the extent stays within
-/// 1/`EXTENT_SHARE` of the log's size in bytes. A growing log creates at most 200 of these smaller extents.
+/// A record joins an extent only if the extent stays within 1/`EXTENT_SHARE` of the log's size in bytes.
+/// Larger extents would make a small log seem far too large, because [`Positions::bytes`] counts an extent in
+/// full until all its entries are compacted. This rule shortens at most 200 extents of a growing log.
 const EXTENT_SHARE: u64 = 16;
 
 /// An extent may grow to this length in bytes, however short the log is.

@@ -76,8 +76,8 @@ impl LogReader {
         Ok((!collector.read.is_empty()).then_some(collector.read))
     }
 
-    /// Finds the extents that hold the entries from `first` to `last`, or enough of them for
-    /// `bytes_max`. Each extent comes with the index after the last entry to read from it.
+    /// Finds the extents that hold the entries from `first` to `last`, but stops once they hold enough
+    /// entries to reach `bytes_max`. Each extent is paired with the index before which its read must end.
     fn extents(
         &self,
         first: LogIndex,
@@ -92,9 +92,9 @@ impl LogReader {
         let mut extents = Vec::new();
         let mut bytes = 0_u64;
         for (extent, extent_end) in view.positions.from(first) {
-            // `bytes_max` limits the sum of [`Entry::cost_bytes`], but extents are measured in bytes on the
-            // disk. There, an entry with its headers takes less than twice its cost, so twice `bytes_max` is
-            // always enough. The first extent is not counted, because the read may need only a part of it.
+            // Extents that total twice `bytes_max` are always enough: `bytes_max` limits the sum of
+            // [`Entry::cost_bytes`], and on the disk, an entry with its headers takes less than twice its
+            // cost. The total omits the first extent, because the read may need only a part of it.
             if extent.first >= end || bytes / 2 > bytes_max as u64 {
                 break;
             }

@@ -11,7 +11,7 @@
 //!  24  number of entries      4
 //!  28  checksum of the payload 4  over the meta and the checksums of the entries
 //! payload
-//! meta: flags (1), then the parts that the flags name, in this order
+//!   meta: flags (1), then the parts that the flags name, in this order
 //!         reset, compact: length (4), SnapshotMeta by postcard;
 //!         hard state: term (8), commit (8), whether there is a vote (1), its candidate (8) and
 //!           incarnation (8);

@@ -23,7 +23,7 @@ use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
 use super::sync_marker::SyncMarker;
 use super::window::Window;
 
-/// The state of the log after the records that were read so far.
+/// The result of reading the log. During the read, it describes the records that were read so far.
 #[derive(Default)]
 pub(in super::super) struct Replay {
     /// The numbers of all segments in the directory.

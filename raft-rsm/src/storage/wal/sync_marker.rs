@@ -47,7 +47,7 @@ const SYNC_AFTER: Duration = Duration::from_millis(250);
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct SyncMarker {
     pub(crate) sequence: u64,
-    /// The node's term and last entry as of the record `sequence`.
+    /// The node's term and last entry just after record number `sequence` was written.
     pub(super) end: LogEnd,
 }
 
