@@ -47,8 +47,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Runs `work`, which may block for any time, even as long as the node runs. The runtime must run any
     /// number of such calls at the same time, and must not let one of them wait for another.
     ///
-    /// A [host](crate::host) limits the calls itself: it runs the work of its replicas in four pools, each with
-    /// at most 32 calls at a time.
+    /// A [host](crate::host) limits its own calls of this method: it runs the work of its replicas in four
+    /// pools, each with at most 32 calls at a time.
     fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>);
 
     /// Like [`Runtime::spawn_blocking`], but also tells the runtime what kind of work this is. Only this

@@ -84,8 +84,8 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
     /// The members that have started from an old copy of their disk, as far as this node has noticed since
-    /// its own start. A leader can detect an old copy at any of its followers, but a follower can detect only
-    /// its own. A forgetful member neither votes nor counts for a majority while its own status shows
+    /// its own start. A leader can notice this about any of its followers, but a follower only about itself.
+    /// Such a *forgetful* member neither votes nor counts for a majority while its own status shows
     /// [`Status::lost`].
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "rolled back", alias = "amnesia")]
@@ -117,8 +117,8 @@ pub struct Status {
     /// to a program that lacks it.
     #[serde(default, with = "crate::Since::<4>")]
     pub library_version: u32,
-    /// The version of the library that this node offers. It is 0 for releases up to 0.1.2, and for a node that
-    /// has a [`crate::Options::version_max`].
+    /// The latest version of the library's formats and rules that this node offers to put in force. It is 0
+    /// for releases up to 0.1.2, and for a node that sets [`crate::Options::version_max`].
     #[serde(default, with = "crate::Since::<4>")]
     pub library_version_known: u32,
     /// If this node leads: the members that have not answered it for two election timeouts, sorted by id.

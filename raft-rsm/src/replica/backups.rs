@@ -74,8 +74,8 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    /// `own` is set if `storage` is a user-defined storage with a data directory. `own` and `storage` then
-    /// refer to the same storage.
+    /// If `storage` is a user-defined storage with a data directory, `own` is a second reference to that
+    /// storage. Otherwise `own` is `None`.
     pub(crate) fn new(
         storage: &dyn Storage,
         own: Option<&Arc<OwnStorage>>,

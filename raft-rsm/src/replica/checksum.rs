@@ -33,7 +33,7 @@ pub(crate) struct ChecksumPoint {
 }
 
 /// A CRC32 of all commands and responses of the machine. If the sums of two replicas differ once, they stay
-/// different. So a divergence shows at every later point, until the next reset ([`ANEW_EACH_ENTRIES`]).
+/// different. So a divergence shows at each later comparison, until the next reset ([`ANEW_EACH_ENTRIES`]).
 #[derive(Debug)]
 pub(crate) struct RunningChecksum {
     /// The distance between two [`ChecksumPoint`]s, in entries: a point is made at each index that is a

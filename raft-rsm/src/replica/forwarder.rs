@@ -112,8 +112,8 @@ impl Forwarder {
         }
     }
 
-    /// Adds a proposal to the load until the returned guard is dropped. Returns `None` if the load would
-    /// exceed `max`.
+    /// Counts a proposal of this size in `load`, the proposals in progress, until the returned guard is
+    /// dropped. Returns `None` if `load` would exceed `max`.
     fn reserve(&self, bytes: usize, max: Load) -> Option<impl Send + Sync + use<'_>> {
         let mut load = lock(&self.load);
         if load.is_full(bytes, max) {
@@ -204,8 +204,8 @@ impl<T> Forward<'_, T> {
         })
     }
 
-    /// Sends the proposal repeatedly, until it succeeds, fails for good or times out. Sets `uncertain` before
-    /// retrying an attempt whose outcome is unknown.
+    /// Sends the proposal repeatedly, until it succeeds, fails for good or times out. Before it retries an
+    /// attempt whose outcome is unknown, it stores in `uncertain` why the outcome is unknown.
     async fn repeat(
         &self,
         runtime: &dyn Runtime,

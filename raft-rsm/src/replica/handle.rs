@@ -43,8 +43,8 @@ pub(crate) struct Handle {
     wait_kind: AtomicWaitKind,
     pub(crate) forwarder: Forwarder,
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
-    /// After an automatic start, the transport, the address and the cluster are not set until the node has a
-    /// data directory.
+    /// The node's transport. After an automatic start, this field and `listens` (the address and the cluster
+    /// id) stay empty until the node has a data directory.
     pub(crate) transport: OnceLock<Weak<dyn Transport>>,
     pub(crate) listens: OnceLock<(Option<SocketAddr>, ClusterId)>,
 }

@@ -108,8 +108,8 @@ pub(crate) struct Load {
     pub(crate) bytes: usize,
 }
 
-/// The requests that the driver has taken and not answered yet. For `others`, only the number is
-/// limited here, because the core itself limits the bytes of proposals.
+/// The requests that the driver has taken and not answered yet. `others` counts the requests that are not
+/// queries. Their bytes are not tracked here, because the core itself limits the bytes of proposals.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pending {
     pub(crate) queries: Load,

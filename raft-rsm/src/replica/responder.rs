@@ -48,9 +48,9 @@ pub(crate) enum Output {
 }
 
 impl Form {
-    /// Brings `value` into this form. The applier does this, because the user's code that encodes a value may
-    /// be slow or may panic. An answer is never encoded in a state machine version later than `active`, the
-    /// version in force.
+    /// Converts `value` to this `Form`. The applier does this, because the user's code that encodes a
+    /// value may be slow or may panic. An answer is never encoded in a state machine version later than
+    /// `active`, the version in force.
     ///
     /// # Errors
     /// The value cannot be serialized.

@@ -61,8 +61,8 @@ impl TableLimits {
         now_nanos.saturating_sub(since_nanos) >= self.age_max_nanos
     }
 
-    /// Returns whether a response of `more` bytes, plus its overhead, fits into a table that holds `kept`
-    /// bytes.
+    /// Returns whether a response of `more` bytes, plus its overhead, fits into a table in which `kept` bytes
+    /// are already in use.
     fn have_room(&self, kept: u64, more: u64) -> bool {
         kept.saturating_add(KEPT_OVERHEAD_BYTES).saturating_add(more) <= self.bytes_max
     }
@@ -409,7 +409,7 @@ impl Sessions {
         Turn::First
     }
 
-    /// Stores the response to a command that was applied, in the form of the version in force.
+    /// Stores the response to a command that was applied, serialized for the machine version in force.
     /// Without room for the response, the table stores only that the command was applied.
     pub(crate) fn answered(&mut self, key: AnswerKey<'_>, answer: Option<&[u8]>) {
         let (limits, size) = match key {

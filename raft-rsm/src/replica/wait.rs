@@ -26,7 +26,7 @@ pub(crate) enum WaitKind {
     Cluster,
     /// The disk is too full to open or create the data directory.
     Room,
-    /// The node has [`crate::Options::verify_start`], and still needs answers or log entries from other
+    /// [`crate::Options::verify_start`] is set, and the node still needs answers or log entries from other
     /// nodes.
     Verification,
     /// The node has started from an old copy of its data and has acted as the leader, so only an operator can

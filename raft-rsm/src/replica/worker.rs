@@ -111,8 +111,8 @@ impl Worker {
         (worker, WorkerHandle { mailbox, drivers })
     }
 
-    /// The returned future blocks its thread only during an inline call of a state machine, which is a call
-    /// that runs on the worker's own thread (see `StateMachine::never_blocks`).
+    /// Returns the future that runs the worker. It blocks its thread only while a state machine runs directly
+    /// in the worker's task (see `StateMachine::never_blocks`).
     pub(crate) fn run(mut self) -> impl Future<Output = ()> {
         poll_fn(move |cx| self.poll(cx))
     }
@@ -220,8 +220,8 @@ impl Worker {
         }
     }
 
-    /// Rethrows a caught panic in separate blocking work. The runtime thus sees the panic, while this task
-    /// and its other replicas continue.
+    /// Rethrows a caught panic through `spawn_blocking`. The runtime thus sees the panic, while this task and
+    /// its other replicas continue.
     fn raise(&self, panic: Box<dyn Any + Send>) {
         self.runtime.spawn_blocking("panic", Box::new(|| resume_unwind(panic)));
     }

@@ -306,8 +306,8 @@ impl Shared {
         self.run(generation + 1, self.timer.now() + THREAD_PER_TASK_FOR);
     }
 
-    /// Returns a guard for the case that this generation's thread fails or cannot start. If the generation is
-    /// still the current one when the guard is dropped, the guard stops the loop and drops all tasks.
+    /// Returns a guard that stops the loop and drops all tasks if this generation's thread fails or cannot
+    /// start. The guard acts when it is dropped, but only if `generation` is still the current one.
     fn abort_on_drop(self: &Arc<Self>, generation: u64) -> impl Send + use<> {
         let shared = Arc::clone(self);
         OnDrop(move || {

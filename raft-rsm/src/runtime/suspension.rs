@@ -1,6 +1,6 @@
 //! Measures how long the computer has been suspended.
 //!
-//! A leader may trust its lease only if its clock includes this time. Suppose that the leader's machine is
+//! A leader may trust its lease only if its clock includes this time. Suppose that the leader's computer is
 //! suspended for a minute, and its clock stands still. The other nodes elect a new leader meanwhile. When the
 //! old leader resumes, its lease still looks valid, and it answers queries from an outdated state.
 
@@ -38,10 +38,10 @@ impl Suspension {
         }
     }
 
-    /// Returns for how long the machine was suspended since the start of the runtime. The result
-    /// never gets smaller.
+    /// Returns how long the computer was suspended since the start of the runtime. The result never gets
+    /// smaller.
     ///
-    /// Call this method before `Instant::now`, and add the two results. If the machine is suspended between
+    /// Call this method before `Instant::now`, and add the two results. If the computer is suspended between
     /// the two calls, the sum is the time just before the suspension. So the sum is never ahead of the true
     /// time.
     pub(super) fn total(&self) -> Duration {
@@ -50,7 +50,7 @@ impl Suspension {
 
     fn total_at(&self, date: u64, lag: impl Fn() -> Duration) -> Duration {
         // `lag` is slow, so reuse the latest measurement while `coarse_date` stays the same. The wall clock
-        // keeps running during a suspension, so an unchanged date proves that the machine has not been
+        // keeps running during a suspension, so an unchanged date proves that the computer has not been
         // suspended.
         if date == self.measured_at.load(Ordering::Acquire) {
             return Duration::from_nanos(self.measured_nanos.load(Ordering::Relaxed));

@@ -20,7 +20,7 @@ use super::timer::Timer;
 /// A node has about a dozen tasks, so a thread for each costs little. Dropping the runtime does not
 /// stop running tasks, and does not wait for them.
 ///
-/// On Linux, Android and Windows, the clock also runs while the machine is suspended.
+/// On Linux, Android and Windows, the clock also runs while the computer is suspended.
 pub struct ThreadRuntime {
     pool: Pool,
     timer: Arc<Timer>,

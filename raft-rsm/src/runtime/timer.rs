@@ -87,8 +87,8 @@ impl Timer {
         });
         state.sleepers.insert((wake_at, id), waker.clone());
         // Interrupt the current wait if this sleep ends earlier, and also if the wait should have ended
-        // already. The latter happens after the machine was suspended: the operating system's timeout does not
-        // count suspended time, so the wait could go on for much longer.
+        // already. The latter happens after the computer was suspended: the operating system's timeout does
+        // not count suspended time, so the wait could go on for much longer.
         let must_interrupt = wake_at < state.waits_until || state.waits_until <= now;
         state.waits_until = state.waits_until.min(wake_at);
         if let Some(event_loop) = &state.event_loop {

@@ -20,7 +20,7 @@ use super::suspension::Suspension;
 /// blocking threads have ended.
 ///
 /// The clock follows tokio's clock, which tests can pause. On Linux, Android and Windows, it also counts the
-/// time for which the machine is suspended.
+/// time for which the computer is suspended.
 pub struct TokioRuntime {
     handle: Handle,
     origin: Instant,

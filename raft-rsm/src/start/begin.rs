@@ -21,9 +21,9 @@ use crate::{Cluster, ClusterId, Incarnation, JoinError, Runtime, StartError, Sta
 /// start. The wait is short, because most of the other nodes are not up yet and cannot answer.
 const RAN_BEFORE_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether a node has run before. The data directory does not show this: after the loss of a disk, the
-/// directory is as empty as at the first start. But the node may have voted before the loss, and a second
-/// vote in the same term could elect two leaders (Raft dissertation, §11.7.2).
+/// Tells a starting node whether it has run before. The data directory does not show this: after the loss of
+/// a disk, the directory is as empty as at the first start. But the node may have voted before the loss, and
+/// a second vote in the same term could elect two leaders (Raft dissertation, §11.7.2).
 ///
 /// [`crate::ServeOptions::auto`] needs no `Begin`, because it asks the other nodes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -151,7 +151,7 @@ impl Begin {
     }
 }
 
-/// Returns the cluster that a majority of the nodes listed in `cluster` belong to, so that the caller can
+/// Returns the cluster id that a majority of the nodes in the list `cluster` report, so that the caller can
 /// refuse a data directory from a different cluster.
 ///
 /// `stored` is the cluster id in the directory. If it equals the id that is derived from `cluster`, the

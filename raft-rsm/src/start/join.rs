@@ -103,7 +103,7 @@ pub(super) async fn wait_for_cluster(
     loop {
         match cluster_to_join(connector, cluster, own, left()).await {
             Err(error @ JoinError::NoAnswer { .. }) if left() > ASK_AGAIN => earlier = Some(error),
-            // Returns the error of the previous attempt, if there was one. The last attempt may have had too
+            // Prefers the error of an earlier attempt, if there was one. This final attempt may have had too
             // little time to learn why the nodes refuse the connection.
             Err(error @ JoinError::NoAnswer { .. }) => return Err(earlier.unwrap_or(error)),
             joined => return joined,

@@ -209,7 +209,7 @@ impl Prepared {
         bound.map(drop).map_err(|source| self.sockets.cannot_listen(source))
     }
 
-    /// Waits until the host name in the listen address resolves to this machine. An orchestrator may publish
+    /// Waits until the host name in the listen address resolves to this computer. An orchestrator may publish
     /// the DNS record only after it has started the process.
     pub(crate) async fn wait_for_own_name(&self, waits_for: &(dyn Fn(String) + Sync)) {
         let Some(address) = self.port() else { return };

@@ -218,8 +218,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Updates the running checksum for an entry that gives the machine no command. A refusal depends on the
-    /// table of sessions, so the checksum also shows whether this table is the same on all replicas.
+    /// Updates the running checksum for an entry that gives the machine no command. The session table decides
+    /// which commands are refused, so the checksum also shows whether the replicas' tables are equal.
     fn add_to_checksum(&mut self, context: &Context, body: &[u8], outcome: &Outcome) {
         let response: &dyn Encode = match outcome {
             Outcome::Again(answer) => &&*answer.bytes,
@@ -266,8 +266,8 @@ impl Applier {
         }
     }
 
-    /// Applies a command, and adds it to the running checksum. The checksum gets the response in the form of
-    /// the version in force, so replicas with different versions of the program have equal checksums.
+    /// Applies a command, and adds it to the running checksum. The response is serialized for the machine
+    /// version in force, so replicas with different versions of the program have equal checksums.
     #[inline(always)]
     fn apply_command(
         &mut self,

@@ -60,8 +60,8 @@ pub(super) struct Commits {
     uses_read_scopes: bool,
     /// Whether the latest database commit or save failed because the disk was full.
     is_full: bool,
-    /// Early apply stays off until the applier has reached this index, so that a database that asks for a
-    /// commit does not have to wait for the log on disk.
+    /// After the database has asked for a commit, early apply stays off until the applier reaches this index.
+    /// If the database asks again meanwhile, that commit need not wait for the log on disk.
     eager_until: LogIndex,
     reader: Option<Reader>,
     /// The work that waits for the next database commit, each with the time at which its wait ends.
@@ -172,8 +172,8 @@ impl Applier {
         }
     }
 
-    /// Ends the transaction of the database. With `Some`, `after` describes the stored bookmark, and this
-    /// call is a commit that appends a change. With `None`, it is a save, which writes a whole bookmark.
+    /// Ends the database's transaction. If `after` holds the frames of the stored bookmark, this is a commit,
+    /// which appends a change to them. If `after` is `None`, this is a save, which writes a whole bookmark.
     fn write_bookmark(&mut self, after: Option<Frames>) -> io::Result<()> {
         if !self.has_database {
             return Ok(());
@@ -238,8 +238,8 @@ impl Applier {
         self.commits.as_ref().is_some_and(|commits| commits.uses_read_scopes)
     }
 
-    /// Passes a query that could wait, such as the poll of a subscription, to the reader after the next
-    /// commit. The query does not cause an earlier commit, so subscriptions do not slow the commands down.
+    /// Passes a query to the reader after the next commit, without making that commit happen earlier. This is
+    /// for queries that may wait, such as a subscription's poll, so that they do not slow commands down.
     pub(super) fn after_next_commit(&mut self, query: Query) {
         let until = self.shared.tasks.runtime.now().saturating_add(COMMIT_WAIT_MAX);
         let Some(commits) = &mut self.commits else { return };

@@ -165,8 +165,8 @@ impl Applier {
     fn is_ready(&self, query: &Query, since: LogIndex) -> bool {
         let Some(seen) = query.seen else { return self.machine.is_ready(&query.value, since) };
         match self.machine_index(self.applied.index).cmp(&seen.index) {
-            // The subscriber has seen an index beyond the last applied one, which must come from another
-            // cluster. The poll is answered at once, so that the subscriber notices the mismatch.
+            // The subscriber's index is beyond the last applied entry, so it must come from another cluster.
+            // The poll is answered at once, so that the subscriber notices the mismatch.
             Ordering::Less => true,
             // The subscriber has seen this state, so the poll waits. The exception is a subscriber that has
             // resumed with `Subscription::after`: such a subscriber lacks the digest of the answer, so the

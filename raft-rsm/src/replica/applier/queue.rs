@@ -112,8 +112,8 @@ pub(crate) enum Report {
 pub(crate) struct Summary {
     /// The log time.
     pub(crate) time: Duration,
-    /// Whether an entry with a time was applied since the last summary, or a snapshot was restored.
-    /// `time` may be the same as before.
+    /// Whether the applier has applied an entry that carries a log time, or has restored a snapshot, since
+    /// the last summary. Even then, `time` may be unchanged.
     pub(crate) has_new_time: bool,
     /// The machine's next deadline, in log time: see `StateMachine::due`.
     pub(crate) due: Option<Duration>,

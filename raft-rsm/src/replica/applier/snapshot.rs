@@ -194,11 +194,11 @@ fn write_image(
     let last = meta.last;
     let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes: u64| match is_full {
         true => {
-            // The driver delays its next attempt until the size in this report is free. If the partial image
-            // has taken about half of `free_bytes` or more, the whole image is probably too large for the disk.
-            // The report then names `free_bytes + 1`, so that the driver waits for more space than this attempt
-            // had. If the partial image is smaller, another program has filled the disk, and the report names
-            // the bytes that were written.
+            // The driver delays its next attempt until the disk has room for the reported size. If the
+            // partial image has taken about half of `free_bytes` or more, the whole image is probably too
+            // large for the disk. The report then names `free_bytes + 1`, so that the driver waits for more
+            // space than this attempt had. If the partial image is smaller, another program has filled the
+            // disk, and the report names the bytes that were written.
             let near_bytes =
                 written_bytes.saturating_add(IMAGE_BUFFER_BYTES as u64).saturating_mul(2);
             let used = free_bytes.filter(|free| *free <= near_bytes);

@@ -410,7 +410,7 @@ fn query_after_its_wait_is_answered_at_once() {
     assert_eq!(answers_to_queries(&applier), [0]);
 }
 
-/// The applier keeps the query itself. If it did not remove the query after the timeout, the query
+/// A waiting query is stored in the applier. If the applier did not remove it after the timeout, the query
 /// would stay in memory for as long as the node runs.
 #[test]
 fn applier_forgets_a_query_that_has_timed_out() {

@@ -85,7 +85,7 @@ impl Callers {
     }
 
     /// Stores the caller, and returns the `Query` for the applier. `wait` is how long the query may wait for
-    /// the machine to become ready. This time is added to the request timeout.
+    /// the machine to become ready. It is capped at the request timeout, and extends the query's deadline.
     pub(super) fn add_query(
         &mut self,
         value: Value,
@@ -145,8 +145,8 @@ impl Callers {
         self.queries.take_read(read);
     }
 
-    /// Ends the waits for entries up to `last`, which a snapshot replaces. This includes committed entries
-    /// that are still in the applier's queue.
+    /// Fails the callers that wait for entries up to `last`, because a snapshot replaces these entries. This
+    /// includes committed entries that are still in the applier's queue.
     pub(super) fn passed_by_snapshot(&mut self, last: EntryId) {
         self.proposed.passed_by_snapshot(last);
         self.committed.passed_by_snapshot(last);

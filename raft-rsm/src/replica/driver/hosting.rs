@@ -42,8 +42,8 @@ pub(crate) trait Hosting: Send + Sync {
     /// input.
     fn await_start(&self, intake: Arc<Intake>) -> BoxFuture<'static, ()>;
 
-    /// Returns the limits that all replicas of the host share. The `options` of the first replica that calls
-    /// this method set the rate for all.
+    /// Returns the limits on snapshot transfers, which all replicas of the host share. The `options` of the
+    /// first replica that calls this method set `snapshot_bytes_per_second_max` for all.
     fn snapshot_limits(&self, options: &Options) -> SnapshotLimits;
 
     /// Is called once, before the first round.

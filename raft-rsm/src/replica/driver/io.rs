@@ -57,7 +57,7 @@ pub(crate) struct Io {
     write: MaybeDone<BoxFuture<'static, Result<Written, StorageError>>>,
     /// The `Storage::check` in progress. It keeps the data directory locked, so a shutdown waits for it.
     check: Option<BoxFuture<'static, Completion>>,
-    /// The other calls in progress. A shutdown drops them without waiting.
+    /// The free-space and status calls in progress. A shutdown drops them without waiting.
     calls: Option<FuturesUnordered<BoxFuture<'static, Completion>>>,
     /// The queue to the task that receives snapshots. The first chunk starts this task.
     chunks: Option<Arc<Chunks>>,
@@ -106,8 +106,8 @@ impl Io {
         self.parts.runtime.now()
     }
 
-    /// Adds the results of calls to `completions`. Returns `Ready` if that list has items or a write has
-    /// ended.
+    /// Polls the storage check, the free-space measurement and the status requests to peers, and adds their
+    /// results to `completions`. Returns `Ready` if that list has items or a write has ended.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -126,7 +126,7 @@ impl Io {
         if self.has_written() || !completions.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns whether a call is in progress, apart from a write.
+    /// Returns whether a storage check, a free-space measurement or a status request is in progress.
     pub(super) fn has_calls(&self) -> bool {
         self.check.is_some() || self.calls.as_ref().is_some_and(|calls| !calls.is_empty())
     }
@@ -277,8 +277,8 @@ impl Io {
         chunks.push(chunk);
     }
 
-    /// If `until` is set, runs the applier in this task until that time. The remaining work then runs on
-    /// another thread. If `until` is `None`, all work runs on another thread.
+    /// Runs the applier in this task up to the time `until`, and moves any remaining work to another thread.
+    /// If `until` is `None`, all work runs on another thread.
     pub(super) fn run_applier(&self, mut applier: Box<Applier>, until: Option<Duration>) {
         if until.is_some() {
             applier = match catch_unwind(AssertUnwindSafe(|| applier.run(until))) {

@@ -22,8 +22,8 @@ use self::estimate::Estimate;
 /// the log time advances with the leader's own clock.
 #[derive(Debug)]
 pub(crate) struct LogClock {
-    /// The term, the log time and the time on the leader's own clock when this clock started.
-    /// `None` before the start.
+    /// The moment at which this `LogClock` started: the term, the log time, and the time on the leader's own
+    /// clock. `None` before the start.
     anchor: Option<Anchor>,
     estimate: Estimate,
     /// The latest log time that was passed to the state machine.
@@ -210,8 +210,8 @@ mod tests {
         LogClock::new(&raft_core::Options::new(NodeId(1)))
     }
 
-    /// The log time is 10 s at 100 s. The node follows term 1 for three more seconds, and is then
-    /// elected in term 2.
+    /// Returns the `LogClock` of a new leader. When the node's own clock shows 100 s, the log time is 10 s.
+    /// The node follows the leader of term 1 for three more seconds, and is then elected in term 2.
     fn elected() -> LogClock {
         let mut clock = clock();
         clock.time_applied(10 * SECOND);

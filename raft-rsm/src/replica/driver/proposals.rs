@@ -39,8 +39,8 @@ pub(super) struct Proposal {
     pub(super) arrived_at: Duration,
 }
 
-/// After a `release_*` method has returned `true`, the driver must [pop](Proposals::pop) the whole
-/// batch.
+/// Collects waiting proposals into a batch. After a `release_*` method has returned `true`, the driver must
+/// [pop](Proposals::pop) the whole batch.
 #[derive(Default)]
 pub(super) struct Proposals {
     batch: VecDeque<Proposal>,

@@ -197,9 +197,8 @@ impl Driver {
     }
 }
 
-/// Converts an error of the core. The core counts the header of a command as part of its length,
-/// but the caller knows only the command. The length of the header, `overhead`, is therefore
-/// subtracted.
+/// Converts an error of the core. The sizes in the core's error include the command's header, which the
+/// caller never sees. So the header's size in bytes, `overhead`, is subtracted from them.
 fn convert(error: raft_core::ProposeError, overhead: usize, state: &mut State) -> ProposeError {
     match error {
         raft_core::ProposeError::NotLeader { leader } => ProposeError::NotLeader { leader },

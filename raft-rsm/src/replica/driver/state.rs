@@ -191,8 +191,8 @@ impl State {
         self.clock.time(self.leads().then(|| self.node.term()), self.now)
     }
 
-    /// Tells the clock where the log ends. Also starts the clock if this node leads, and the only unapplied
-    /// entry is the first one of its term. That entry carries no log time.
+    /// Tells the `LogClock` where the log ends. Also starts that clock if this node leads, and the only
+    /// unapplied entry is the first one of the current term, which carries no log time.
     pub(super) fn update_clock(&mut self) {
         let last = self.node.last();
         let term = self.node.term();

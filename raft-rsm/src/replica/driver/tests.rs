@@ -231,8 +231,8 @@ impl StateMachine for Panicking {
     }
 }
 
-/// After a panic, the applier reports the cause, and its task is reported as lost. The second report may reach
-/// the driver before the wake-up for the first one.
+/// After a panic, the applier reports the cause, and a `Completion::Stop` says that its task was lost. The
+/// completion may reach the driver before the applier's report has woken the driver.
 #[test]
 fn panic_is_the_stop_reason_even_if_its_wake_up_is_late() {
     let mut harness = Harness::with_machine(Box::new(Panicking));

@@ -241,7 +241,7 @@ fn empty_node(options: raft_core::Options) -> Result<Node, StartError> {
 }
 
 impl OwnStorage {
-    /// Like [`Raft::start_with_connector`], for a `storage` that wraps this one.
+    /// Like [`Raft::start_with_connector`], for a `storage` that is a wrapper around `self`.
     ///
     /// # Errors
     /// The same as those of [`Raft::start`].

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use super::SessionId;
 
-/// The number of parts. The copy of a map shares all parts with the original. Making the copy
-/// increments this many reference counts. When either map then changes a shared part for the first
-/// time, only this part is copied, which is about a 512th of the map.
+/// The number of parts into which a map is split. A copy of the map shares all parts with the original.
+/// Making the copy increments this many reference counts. When either map then changes a shared part for the
+/// first time, only this part is copied, which is about a 512th of the map.
 const SHARDS: usize = 512;
 
 /// A map in parts. Two maps with the same content are iterated in the same order.

@@ -100,8 +100,8 @@ fn worker_loses_no_wake_up_in_any_order() {
     explore(ORDERS, || use_replicas(|worker| block_on(worker.run())));
 }
 
-/// Ignores the wake-ups of other threads while the worker is polled. A mailbox would have this error if it stored
-/// the waker only after it had looked for inputs.
+/// A waker that ignores wake-ups from other threads while the worker is polled. It imitates a faulty mailbox,
+/// which stores the waker only after it has looked for inputs.
 struct DeafWaker {
     waker: Waker,
     polled_by: Arc<Mutex<Option<ThreadId>>>,

@@ -143,11 +143,11 @@ impl EventLoop {
 }
 
 impl<S: Source> Registered<S> {
-    /// Runs `call` on the socket, unless the socket is known not to be ready. If the call would block, returns
-    /// `Pending`, and the next event wakes the task.
+    /// Runs `call` on the socket, unless the socket is known not to be ready. If the call would block,
+    /// returns `Pending`, and the next event wakes the task.
     ///
-    /// `is_drained` tells from a result, such as a short read, that the next call would block. The next poll
-    /// then skips that call, and waits for an event right away.
+    /// `is_drained` returns whether a result, such as a short read, shows that the next call would block. If
+    /// so, the next poll skips that call, and waits for an event right away.
     pub(crate) fn poll<T>(
         &self,
         side: Side,

@@ -52,9 +52,8 @@ impl Waiters {
         }
     }
 
-    /// Moves the callers that wait for one of these committed entries to `to`. If another entry is
-    /// committed at the index of a caller, the caller gets an error. Returns whether any caller was
-    /// moved.
+    /// Moves each caller whose entry is in `committed` into the list `to`. If a different entry is committed
+    /// at a caller's index, that caller gets an error. Returns whether any caller was moved.
     pub(super) fn hand_over(&mut self, committed: &[Entry], to: &mut Waiters) -> bool {
         let (Some(first), Some(last)) = (committed.first(), committed.last()) else { return false };
         let mut moved = false;

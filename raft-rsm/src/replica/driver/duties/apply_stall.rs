@@ -111,8 +111,8 @@ impl ApplyStall {
         current.lead.filter(|_| self.leads).map_or(late_at, |(_, at)| at.min(late_at))
     }
 
-    /// `completed` is the last entry that the applier has applied. Returns whether the status or the core may
-    /// have changed.
+    /// Checks whether the state machine has stalled. `completed` is the last entry that the applier has
+    /// applied. Returns whether the status or the core may have changed.
     pub(super) fn run(
         &mut self,
         state: &mut State,

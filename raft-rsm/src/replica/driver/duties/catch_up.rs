@@ -110,8 +110,8 @@ impl CatchUps {
     }
 
     /// Returns whether a node is catching up, or a sample is due. A sample is due only once a heartbeat or
-    /// its response has arrived. No lagging follower is overlooked this way, because a leader keeps sending
-    /// heartbeats as long as a follower is behind.
+    /// its response has arrived. Waiting for a heartbeat hides no lagging follower, because a leader keeps
+    /// sending heartbeats as long as a follower is behind.
     pub(super) fn has_work(&self, state: &State) -> bool {
         !self.shown.is_empty() || (self.has_heartbeat && state.now >= self.sample_at)
     }

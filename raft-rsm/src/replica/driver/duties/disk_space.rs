@@ -33,15 +33,15 @@ const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub(crate) struct DiskSpace {
     /// The latest result of [`crate::Storage::room_bytes`].
     measured_bytes: Option<u64>,
-    /// This replica's share of a disk that it uses together with other replicas. If there is a claim, the
-    /// replica reads the free space from the claim, and measures nothing itself.
+    /// This replica's share of a disk that other replicas use too. If this is `Some`, the replica reads the
+    /// free space from the `Claim`, and measures nothing itself.
     claim: Option<Claim>,
     /// The size of the entries that were written since the measurement of `measured_bytes` began.
     written_bytes: u64,
     /// The size of the commands that this leader has accepted, and has not written yet.
     unwritten_bytes: u64,
-    /// After a command was refused: the size of the commands that did not fit, in bytes. The disk
-    /// counts as full until this much space is free.
+    /// After a command was refused: the bytes needed for that command and for the accepted ones that are not
+    /// written yet. The disk counts as full until more than this is free.
     wanted_bytes: u64,
     /// The space that is kept free for the machine's database, in bytes. The database needs room to store the
     /// commands that the leader has accepted.

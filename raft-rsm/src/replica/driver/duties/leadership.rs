@@ -21,8 +21,8 @@ pub(crate) struct LeadershipTransfer {
 
 struct Transfer {
     to: NodeId,
-    /// Whether the caller has chosen `to`. If not, the transfer succeeds when any other node becomes the
-    /// leader.
+    /// Whether the caller has chosen the target `to`. If not, the transfer counts as a success as soon as any
+    /// node other than this one leads.
     is_chosen: bool,
 }
 

@@ -117,8 +117,8 @@ impl Membership {
         }
     }
 
-    /// The driver calls this when a replica on `host` has answered. If that replica is a voter, this method
-    /// cancels a change that would replace the voter with a new incarnation. A host has only one replica of a
+    /// Cancels a change that would replace the voter on `host` with a new incarnation, if that voter still
+    /// runs. The driver calls this when a replica on `host` has answered. A host has only one replica of a
     /// group. So if the old incarnation is running, the new incarnation cannot be running, and the change is
     /// outdated. If the change went on, the leader would ignore the running voter for `catch_up_max`.
     pub(crate) fn keep_running_voter(

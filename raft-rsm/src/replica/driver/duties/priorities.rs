@@ -136,9 +136,9 @@ impl Priorities {
         let Some(stored) = stored_by_voter(id, state) else { return };
         let now = state.now;
         let last = state.node.last().index;
-        // On hosts, the wait counts from `in_contact_since`, and not from the first offer. This saves each of
-        // a host's many groups from sending offers during the whole wait. The beats of the sender's host
-        // already show that this host has been up since `in_contact_since`.
+        // On hosts, the sender's wait for the leadership begins at `in_contact_since`, not at its first
+        // offer, because beats already show that its host has been up since then. So a host's many groups
+        // need not each send offers during the whole wait.
         let since = in_contact_since.map_or(now, |since| since.max(self.attempts.began_at(id)));
         let (mut steady_since, mut lag) =
             earlier.map_or((since, Lag::default()), |it| (it.steady_since, it.stored));

@@ -138,8 +138,8 @@ mod tests {
         assert_eq!(Routes::default().follow(&configuration, None, Duration::ZERO), None);
     }
 
-    /// After a node has lost its disk, the old machine and its replacement may both use the id of
-    /// the node. A configuration that lags behind names the incarnation of the old machine.
+    /// After a node has lost its disk, the old computer and its replacement may both use the node's id. An
+    /// outdated configuration still names the incarnation on the old computer.
     #[test]
     fn routes_use_the_incarnation_of_the_current_leader() {
         let member = |id, incarnation| {

@@ -53,8 +53,8 @@ pub(crate) struct Snapshots {
     paused_until: Duration,
     /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
     database: Option<Database>,
-    /// The free space to wait for, in bytes, because the last snapshot did not fit on the disk. 0 if that
-    /// snapshot was stored completely.
+    /// If the last snapshot did not fit on the disk: the free space, in bytes, that the node waits for before
+    /// it tries again. 0 if that snapshot was stored completely.
     unfit_bytes: u64,
     /// From this time on, the node attempts a snapshot even if it seems too large, because the state may have
     /// shrunk.
@@ -138,8 +138,8 @@ impl Snapshots {
         self.newest.is_some() && log.applied >= log.snapshot
     }
 
-    /// Returns the log's size and key indexes. Also updates the log's growth limit, because a host changes each
-    /// replica's share of its log budget over time.
+    /// Returns the log's size, and the indexes that decide whether a snapshot is due. Also updates the log's
+    /// growth limit, because each replica's share of the host's log budget changes over time.
     fn measure_log(&mut self, state: &State, disk: &DiskSpace) -> LogExtent {
         let growth_bytes_max = state.options.snapshot_log_bytes.min(state.log_share_bytes);
         self.compaction.set_growth_bytes_max(growth_bytes_max);

@@ -46,8 +46,8 @@ impl Transport for Receiver {
     async fn shutdown(&self) {}
 }
 
-/// Sends an image to a receiver with these answers. Returns the result, the duration, and the
-/// number of chunks that were sent.
+/// Sends an image to a receiver whose answer to each chunk comes from `answer`. Returns the result, the
+/// duration, and the number of chunks that were sent.
 fn transfer(
     answer: impl FnMut(&SnapshotChunk) -> Option<SnapshotStatus> + Send + 'static,
 ) -> (TransferResult, Duration, u64) {
@@ -234,8 +234,8 @@ fn few_chunks_are_in_flight_after_a_loss() {
     assert_eq!(fill(&mut window, now).len(), 8);
 }
 
-/// A link of 250 kbit/s delivers in order, and loses nothing. But a stall of its answers makes the
-/// sender repeat its first chunks. The needless copies must not cause further ones.
+/// A link of 250 kbit/s delivers in order, and loses nothing. But the receiver's answers stall, so the sender
+/// retransmits its first chunks. These needless copies must not cause further retransmissions.
 #[test]
 fn needless_repetition_does_not_spread() {
     const IMAGE_BYTES: u64 = 300_000;

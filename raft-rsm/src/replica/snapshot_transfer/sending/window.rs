@@ -64,8 +64,8 @@ pub(super) struct Window {
     next: u64,
     /// The chunks from `confirmed` up to `next`, by their offsets.
     sent: BTreeMap<u64, Sent>,
-    /// The number of transmissions of chunks so far, including retransmissions. The first transmission has
-    /// the number 1.
+    /// Counts the transmissions of chunks so far, including retransmissions. The counter also gives each
+    /// transmission its sequence number, beginning with 1.
     transmissions: u64,
     /// Later packets have overtaken all transmissions with a number below this one. Their chunks count as
     /// lost, unless the receiver has reported that it has them.
@@ -246,8 +246,8 @@ impl Window {
         // While the receiver writes the chunk at `offset` to its disk, it lists that chunk in `held`. So the
         // receiver lacks the chunk only if `held` does not contain it.
         let waits_for_next = offset == self.confirmed && !held.contains(&offset);
-        // A receiver that runs out of room may drop a chunk that it has reported as held. So the flag is
-        // cleared, which allows a retransmission.
+        // A receiver that runs out of room may drop a chunk that it has reported as held. So the chunk's
+        // `held` flag is cleared, which allows a retransmission.
         if waits_for_next && let Some(next) = self.sent.get_mut(&offset) {
             next.held = false;
         }

@@ -45,7 +45,7 @@ enum Knowledge {
 }
 
 impl NewVoters {
-    /// Asks the new voters for their versions, and holds the core's change until all have answered.
+    /// Asks the new voters for their versions, and pauses the membership change until all have answered.
     /// Returns when to ask next, or why the change was cancelled.
     pub(super) fn run(
         &mut self,

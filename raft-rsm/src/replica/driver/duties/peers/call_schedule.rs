@@ -26,8 +26,8 @@ impl CallSchedule {
         CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
     }
 
-    /// Returns the earliest time at which a node may be asked again. Only the nodes that were passed as
-    /// `unanswered` to the last [`CallSchedule::begin`] count.
+    /// Returns the earliest time at which a node may be asked again. It considers only the nodes that were
+    /// passed as `unanswered` to the last [`CallSchedule::begin`].
     pub(super) fn next_deadline(&self) -> Duration {
         self.next_deadline
     }

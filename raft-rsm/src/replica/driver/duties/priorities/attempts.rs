@@ -12,7 +12,7 @@ use raft_core::{NodeId, Term};
 
 use crate::replica::driver::state::State;
 
-/// For how many election timeouts a node without recent attempts must be healthy before it gets the
+/// A node without recent attempts must be healthy for this many election timeouts before it gets the
 /// leadership.
 const WAIT_MIN_TIMEOUTS: u32 = 6;
 const DOUBLINGS_MAX: u32 = 5;

@@ -41,8 +41,8 @@ pub(crate) struct Compaction {
     growth_bytes_max: u64,
     /// On a disk with enough room, the log may also grow by this many times `image_bytes`.
     ratio: u32,
-    /// The size of the newest snapshot's image, in bytes. The log may always grow by this size.
-    /// Otherwise a large state would be written again and again for a few new entries.
+    /// The size of the newest snapshot's image, in bytes. The log must grow by more than this before the next
+    /// snapshot is due. Otherwise a large state would be written again and again for a few new entries.
     image_bytes: u64,
     /// The size, in bytes, of the entries that the last compaction kept for lagging followers although the
     /// snapshot covers them. They do not count as growth of the log.
@@ -86,10 +86,10 @@ impl Compaction {
     /// Returns whether to begin a snapshot now.
     pub(crate) fn is_due(&self, log: &LogExtent) -> bool {
         let growth = log.bytes.saturating_sub(self.floor_bytes);
-        // A longer log must not take the space that the next image needs. That image may be as large as the
-        // present image and the log together. So `ratio` applies only while the free space is at least twice
-        // that sum. Otherwise the ratio is 1. With that ratio, the disk needs to be only three times as large
-        // as the state.
+        // A high `ratio` lets the log grow long, but the log must leave room for the next image. That image
+        // may be as large as the present image and the log together. So `ratio` applies only while the free
+        // space is at least twice that sum. Otherwise the ratio is 1, and the disk needs to be only three
+        // times as large as the state.
         let used_bytes = self.image_bytes.saturating_add(log.bytes);
         let has_room = log.free_bytes.is_some_and(|free| free / 2 >= used_bytes);
         let ratio = if has_room { self.ratio.into() } else { 1 };

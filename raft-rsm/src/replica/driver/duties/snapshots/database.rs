@@ -125,9 +125,9 @@ impl Database {
         self.unsaved_bytes > self.unsaved_bytes_max
     }
 
-    /// Counts the entries that the applier gets. Only their payloads count here. In contrast, a stub becomes
-    /// due by the size of the whole log, and that size grows faster than the sum of the payloads. So a stub,
-    /// which includes a save, is usually due before [`Database::wants_save`] is true.
+    /// Adds the payload bytes of the entries that the applier gets to `unsaved_bytes`. A stub, in contrast,
+    /// becomes due by the size of the whole log, which grows faster than the payloads alone. So a stub, which
+    /// includes a save, is usually due before [`Database::wants_save`] is true.
     pub(super) fn handed_out(&mut self, entries: &Entries) {
         let bytes = entries.cost_bytes().saturating_sub(entries.len() * Entry::OVERHEAD_BYTES);
         self.unsaved_bytes = self.unsaved_bytes.saturating_add(bytes as u64);

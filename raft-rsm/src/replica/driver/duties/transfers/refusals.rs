@@ -14,8 +14,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// restarts the follower, which ends the pause.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The followers that have refused a snapshot because of its length, at most as many as there are
-/// members.
+/// The followers that have refused a snapshot because its image is too long. There is at most one item for
+/// each member.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     by_peer: BTreeMap<NodeId, Refusal>,
