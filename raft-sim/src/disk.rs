@@ -71,8 +71,9 @@ struct State {
     /// The inode of the latest write.
     last_written: u64,
     counters: DiskCounters,
-    /// The generator for the effects of faults. Additional disk work or reads must not change these effects,
-    /// so `time_random` draws the durations of disk work, and `read_random` the lengths of short reads.
+    /// The random generator for the effects of faults. Additional disk work or reads must not change these
+    /// effects, so they have separate generators: `time_random` for the durations of disk work, and
+    /// `read_random` for the lengths of short reads.
     random: Random,
     time_random: Random,
     read_random: Random,

@@ -32,8 +32,8 @@ pub(crate) fn is_version_too_old(message: &str, offered: u32) -> bool {
     message.contains(&format!("this node offers only version {offered}"))
 }
 
-/// Returns whether a backup was refused because of its database, for any reason except that the node has not
-/// started since a recovery.
+/// Returns whether `refusal` says that the node's database cannot be backed up. One such refusal is excluded:
+/// the one for a node that has not started since a recovery.
 pub(crate) fn is_database_unfit_for_backup(refusal: &StorageError) -> bool {
     let message = refusal.to_string();
     message.contains("this database cannot be backed up")

@@ -261,8 +261,8 @@ impl Kind {
         kinds
     }
 
-    /// Draws a fault. A seed must draw the same kinds of faults at the same times in a smaller cluster too.
-    /// So this method consumes the same number of random values for every size of the cluster.
+    /// Draws a fault. This method consumes the same number of random values for every cluster size, because a
+    /// seed must give the same kinds of faults at the same times when it is run with fewer nodes.
     fn draw(self, random: &mut Random, ids: &[NodeId], clients: usize) -> Fault {
         let place = random.index(ids.len());
         let id = ids[place];

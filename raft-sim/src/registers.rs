@@ -18,8 +18,8 @@ use crate::model::register::{Reply, Request, VersionedStore};
 use crate::random::Random;
 use crate::workload::{Factory, Session, Workload, command_failed};
 
-/// Sending a value of this length over the slowest link takes longer than any election timeout that a plan
-/// can choose.
+/// In a run with slow links, the maximum length of a value is raised to this many bytes. Sending such a value
+/// over the slowest link takes longer than any election timeout that a plan can choose.
 const SLOW_LINK_VALUE_BYTES_MAX: usize = 20_000;
 
 /// A set of registers. The version of a register is the number of its writes.

@@ -104,9 +104,9 @@ impl Runtime for ProcessRuntime {
         true
     }
 
-    /// Turns audits on in only half of the processes, because an audit can itself hide a bug. In an audit,
-    /// the driver verifies that the duties really had no work when a light step skipped them. So the duties
-    /// run more often than in production.
+    /// Turns audits on in only half of the processes. In an audit, the driver runs the duties that a light
+    /// step would skip, to verify that they have no work. The duties then run more often than in production,
+    /// which can hide a bug.
     fn audits_steps(&self) -> bool {
         self.process.is_odd()
     }

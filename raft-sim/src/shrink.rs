@@ -206,9 +206,9 @@ impl<W: Workload> Search<'_, W> {
         self.fewer(|bounds| &mut bounds.operations);
     }
 
-    /// Reduces one of the numbers in the bounds, such as the number of operations. The first amount to
-    /// subtract is half of the number. Whenever the smaller run no longer fails, the amount is halved, until
-    /// it is zero.
+    /// Reduces the bound that `number` selects, such as the number of operations. The search repeatedly
+    /// subtracts an amount, which starts at half of the bound. Whenever the smaller run no longer fails, the
+    /// search halves that amount, and it ends when the amount is zero.
     fn fewer(&mut self, number: fn(&mut Bounds) -> &mut Option<usize>) {
         let mut less = number(&mut self.best.0).unwrap_or(0) / 2;
         while less > 0 {

@@ -21,24 +21,24 @@ use crate::{SqlError, lock};
 
 /// A background checkpoint starts whenever the WAL has grown by this many pages.
 const STEP_PAGES: i32 = 256;
-/// If the WAL has at least this many pages, the writer itself moves the pages that are still only in the WAL
-/// after a background checkpoint.
+/// A background checkpoint leaves behind the pages that were committed while it ran. The writer moves these
+/// remaining pages itself if the whole WAL has at least this many pages.
 const LONG_PAGES: i32 = 4096;
 /// If the WAL has at least this many pages, new queries wait until SQLite reuses it from its beginning.
 const TOO_LONG_PAGES: i32 = 16_384;
 /// The longest time for which a new query is held back while the WAL is too long.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The length of the WAL. A checkpoint cannot move pages that were written after a running query began. So as
-/// long as some query is always running, no checkpoint completes, and the WAL grows. If the WAL is too long,
-/// this type holds new queries back, so that the running ones can end.
+/// Tracks the length of the WAL, and holds new queries back while the WAL is too long, so that the running
+/// ones can end. This is needed because a checkpoint cannot move pages that were written after a running
+/// query began. As long as some query is always running, no checkpoint completes, and the WAL grows.
 #[derive(Default)]
 pub(crate) struct WalLength {
     /// The length of the WAL after the latest commit, in pages.
     pages: AtomicI32,
-    /// The length of the WAL when a new query last stopped waiting after `WAIT_MAX`, or 0. Such a timeout
-    /// means that a long read blocks the checkpoints. New queries are held back again only once the WAL has
-    /// doubled.
+    /// The length of the WAL at the last time that a query was held back for the full `WAIT_MAX`, or 0. Such
+    /// a timeout means that a long read blocks the checkpoints. New queries are held back again only once the
+    /// WAL has twice this length.
     waited_at_pages: Mutex<i32>,
 }
 
@@ -106,8 +106,8 @@ impl Checkpoints {
         Checkpoints { shared: Arc::new(shared), started_at_pages: 0, thread: None }
     }
 
-    /// Starts or completes a checkpoint if one is due. Call this after each commit of `writer`. Also fails if
-    /// an earlier background checkpoint has failed.
+    /// Starts or completes a checkpoint if one is due. Call this after each commit of `writer`. If an earlier
+    /// background checkpoint has failed, returns its error.
     pub(crate) fn committed(&mut self, writer: &Connection) -> io::Result<()> {
         let Shared { file, is_nearly_done, failure, .. } = &*self.shared;
         if let Some(error) = lock(failure).take() {

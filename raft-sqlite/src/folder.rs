@@ -165,8 +165,8 @@ impl Folder {
         match differences.as_deref() {
             Some([]) => io::Error::other(format!("{error}; all pages match their checksums")),
             Some([page]) => Damage::at(*page),
-            // If several pages differ from their checksums, that proves no damage: the checksums may belong
-            // to another database file.
+            // Several differing pages do not prove that the database is damaged, because the checksums may
+            // belong to another database file.
             Some(_) | None => error.into_io(),
         }
     }

@@ -117,8 +117,8 @@ pub(crate) fn converts_to_utc(tokens: &[Token<'_>]) -> bool {
     })
 }
 
-/// Returns whether an expression has a call whose result would differ between nodes if SQLite used its own
-/// function, and not the replacement.
+/// Returns whether an expression calls a function whose result would differ between nodes without this
+/// module's replacements.
 pub(crate) fn has_unsteady_call(tokens: &[Token<'_>]) -> bool {
     let is_clock = |token: &Token<'_>| NOW.iter().chain(&ZONES).any(|word| token.is_named(word));
     let has_keyword = tokens.iter().any(|it| KEYWORDS.iter().any(|(word, _)| it.is_keyword(word)));
@@ -251,8 +251,9 @@ impl<'a> Call<'a> {
         let present = Vec::from_iter(times.filter(is_now));
         for &at in &present {
             let given = std::mem::replace(&mut self.arguments[at], Argument::Date(date));
-            // SQLite ignores the modifier `'utc'` after `'now'`. After an explicit date, the modifier would
-            // convert from the node's time zone, which can differ between nodes. So the modifier is removed.
+            // Removes a modifier `'utc'` that followed `'now'`, where SQLite ignores it. `'now'` has just
+            // been replaced by an explicit date, which the modifier would convert from the node's time zone.
+            // That zone can differ between nodes.
             if takes_modifiers && self.arguments.get(at + 1).is_some_and(|it| it.is_among(&["utc"]))
             {
                 self.arguments.remove(at + 1);

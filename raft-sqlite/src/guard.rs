@@ -78,9 +78,9 @@ const ADDED_CHECK: &str = "SQLite would check the old rows with this node's own 
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Clock {
     pub(crate) log_time: Duration,
-    /// The date of the entry, or `None` while version 2 of the library is not in force. Members may then
-    /// still run release 0.1.2, so a command must have the same result as in that release. This is why the
-    /// newer rules of this crate apply only if there is a date.
+    /// The date of the entry, or `None` while version 2 of the library is not in force. Until that version is
+    /// in force, members may still run release 0.1.2, so a command must have the same result as in that
+    /// release. This is why the newer rules of this crate apply only if there is a date.
     pub(crate) date: Option<SystemTime>,
 }
 
@@ -119,7 +119,8 @@ pub(crate) struct Seen {
     /// Whether a statement has run that changes the schema in any way.
     pub(crate) has_changed_schema: bool,
     /// Whether a change of the schema has declared a deferred foreign key. SQLite checks such a key only at
-    /// the database commit, which a violation would make fail even if the command has dropped the key again.
+    /// the database commit. A violation would make that commit fail, even if the command has dropped the key
+    /// again.
     pub(crate) has_deferred_key: bool,
     /// The shadow tables that the statements of this call have created.
     new_shadow_tables: Vec<String>,
@@ -390,8 +391,8 @@ impl Call {
         if is_migration && is_pragma(action, "legacy_alter_table") {
             return Authorization::Allow;
         }
-        // Only the user's own `PRAGMA data_version` counts. Full-text tables run this pragma internally, but
-        // always with a database name, as in `PRAGMA main.data_version`.
+        // Detects the user's own `PRAGMA data_version` by its lack of a database name. Full-text tables run
+        // this pragma internally too, but always with a name, as in `PRAGMA main.data_version`.
         let reads_data_version =
             context.database_name.is_none() && is_pragma(action, "data_version");
         self.seen.has_prepared_local_read |= reads_data_version;

@@ -47,8 +47,8 @@ impl<M: SqlMachine> Sqlite<M> {
         })
     }
 
-    /// Runs the first migration if it was postponed until an entry has a date, and this entry has one.
-    /// Returns whether the database has a schema.
+    /// A first migration that needs a date is postponed until an entry has one. This method runs such a
+    /// migration if `context` has a date. Returns whether the database has a schema.
     fn ensure_schema(&self, context: &Context) -> bool {
         let store = self.store();
         if store.lacks_schema.load(Ordering::Relaxed) && context.date().is_some() {
@@ -337,8 +337,8 @@ fn unless_damaged<T>(store: &Store, answer: Result<T, SqlError>) -> Result<T, Sq
     answer
 }
 
-/// In SQLite up to 3.51.2, a checkpoint that runs during a commit can damage the database. The correction is
-/// also in 3.44.6 and 3.50.7.
+/// Warns once if the linked SQLite has a known bug: a checkpoint that runs during a commit can damage the
+/// database. The bug is fixed in 3.51.3, and the fix was backported to 3.44.6 and 3.50.7.
 fn warn_of_known_fault() {
     static WARNED: Once = Once::new();
     let is_corrected = matches!(rusqlite::version_number(), 3_044_006..3_045_000 | 3_050_007..3_051_000 | 3_051_003..);

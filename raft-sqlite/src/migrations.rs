@@ -27,8 +27,8 @@ pub(crate) struct Findings {
     /// the migration's version and the error message.
     refused: Vec<(u32, String)>,
     /// The versions whose migrations may need an entry's date. Version 1 is never listed, because the first
-    /// migration can be postponed until an entry has a date. Version 2 is then listed in its place, because
-    /// the second migration cannot run before the first.
+    /// migration can be postponed until an entry has a date. If it needs a date, version 2 is listed in its
+    /// place, because the second migration cannot run before the first.
     pub(crate) dated: BTreeSet<u32>,
 }
 
@@ -108,8 +108,8 @@ pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
 /// function. Found here, such a mistake only keeps one node from starting. If it were found when the
 /// migration runs, it would stop all nodes at once.
 pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
-    // The first migration is exempt. It always runs on an empty database, so the trial has shown that it
-    // works.
+    // The first migration is not checked for refused functions. It always runs on an empty database, and
+    // `trial` has shown that it works there.
     trial::<M>()?.refused.into_iter().find(|(to, _)| *to > version.max(1)).map_or(Ok(()), |(to, problem)| {
         Err(SqlError::new(format!(
             "the migration to version {to} would fail for any row: {problem}; if it is in force already, it has met no \

@@ -82,8 +82,9 @@ pub(crate) struct Found {
     pub(crate) commit: CommitId,
     pub(crate) page_bytes: usize,
     pub(crate) pages: usize,
-    /// The length of the WAL in frames, if SQLite has reported it. This is more reliable than the WAL file,
-    /// which may contain one more commit than SQLite uses if a process was killed.
+    /// The length of the WAL in frames, if SQLite has reported it. This is more reliable than counting the
+    /// frames in the file: after a process was killed, the file may end with a commit that SQLite does not
+    /// use.
     pub(crate) frames: Option<u32>,
 }
 
@@ -332,8 +333,8 @@ impl Pages {
                 if crc32fast::hash(content) == *checksum {
                     continue;
                 }
-                // SQLite may have overwritten the frame by starting the WAL again. In that case a checkpoint
-                // has moved the page to the database file before.
+                // SQLite may have overwritten the frame by reusing the WAL from its beginning. In that case,
+                // a checkpoint has already moved the page to the database file.
                 self.read_database(page, content)?;
             }
             if crc32fast::hash(content) != *checksum {

@@ -103,8 +103,8 @@ fn version_of<M: SqlMachine>(file: &Connection) -> Result<u32, SqlError> {
     migrations::try_all::<M>(|version, trial| {
         let wanted = outline(trial)?;
         missing = Vec::from_iter(wanted.difference(&own).cloned());
-        // Several versions can fit, for example if a migration only drops a table. The best one is the
-        // version whose schema lacks the fewest of the file's objects.
+        // Several versions can fit, for example if a migration only drops a table. `further` counts the
+        // objects that the file has beyond this version's schema. The version with the fewest fits best.
         let further = own.difference(&wanted).count();
         if missing.is_empty() {
             fitting.push((further, version));

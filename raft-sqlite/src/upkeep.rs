@@ -19,8 +19,9 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A database on a host closes after it was not used for this time.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// The maximum number of open databases on a host is the process's descriptor limit divided by this number.
-/// That leaves about half of the descriptors to the rest of the process.
+/// The file descriptors budgeted for each open database. A host keeps at most as many databases open as fit
+/// into the process's descriptor limit at this rate. The budget is generous, so about half of the descriptors
+/// remain for the rest of the process.
 const DESCRIPTORS_PER_DATABASE: u64 = 16;
 const OPEN_MAX: usize = 1024;
 

@@ -34,17 +34,17 @@ const SETTINGS: &str = "
     CREATE TEMP TABLE _raft_reset (unused);
     CREATE TABLE IF NOT EXISTS _raft_bookmark (frame BLOB NOT NULL);";
 
-/// Finds the tables that release 0.1.2 refuses for a deferred foreign key. The search is inexact, but a
-/// command without a date must get the same result as in that release.
+/// Finds the tables that release 0.1.2 refuses because they seem to have a deferred foreign key. The search
+/// is inexact. It is kept because a command in an entry without a date must get the same result as in that
+/// release.
 const SEEMS_DEFERRED: &str = "
     SELECT name FROM sqlite_schema
     WHERE type = 'table' AND sql LIKE '%REFERENCES%DEFERRABLE%INITIALLY%DEFERRED%'";
 
 const CACHED_STATEMENTS: usize = 256;
 
-/// After a rollback of the whole transaction, the writer asks the node for frequent database commits, so that
-/// few commands must be repeated after another rollback. This is the number of commands for which it keeps
-/// doing so.
+/// For this many commands after a rollback of the whole transaction, the writer asks the node for frequent
+/// database commits. If another rollback follows, only a few commands then have to be repeated.
 const WARY_COMMANDS: u32 = 1000;
 /// While `Writer::wary_commands` is above 0, the writer asks for a database commit after this many commands.
 /// Repeating them costs about as much as one commit.
@@ -85,8 +85,8 @@ pub(crate) struct Writer {
     has_reloaded: bool,
     /// For how many more commands the writer asks for short transactions: see [`WARY_COMMANDS`].
     wary_commands: u32,
-    /// Whether the changes are repeated because a full-text table has made their database commit fail: see
-    /// `merges.rs`.
+    /// Whether the automatic merges of full-text tables are turned off. That is so while the writer repeats
+    /// changes whose database commit has failed because of such a table: see `merges.rs`.
     suspends_merges: bool,
 }
 
@@ -135,8 +135,9 @@ impl Writer {
         std::mem::take(&mut self.uncommitted)
     }
 
-    /// Runs a command, and undoes it if it fails. `again` must do the same as `work`. The outer error means that
-    /// the database has failed.
+    /// Runs a command by calling `work`, and undoes the command if it fails. The writer calls `again`
+    /// whenever it has to repeat the command, so `again` must do the same as `work`. The outer error means
+    /// that the database has failed.
     pub(crate) fn command<T>(
         &mut self,
         clock: Clock,

@@ -17,8 +17,8 @@ const BLOCK_PORTS: u32 = 100;
 /// The maximum number of blocks that a process keeps. A long test gives up its oldest block.
 const BLOCKS_MAX: usize = 30;
 
-/// Returns an address with a free port. Neither the system nor another test, in this process or in another
-/// one, takes the port, even while the node that uses the port is down.
+/// Returns an address with a free port. The port stays reserved even while the node that uses it is down:
+/// neither the operating system nor a test in any process takes it.
 pub fn free_address() -> String {
     static RESERVED: Mutex<Reserved> =
         Mutex::new(Reserved { blocks: VecDeque::new(), unused: 0..0 });
@@ -45,8 +45,8 @@ impl Reserved {
 
     fn reserve_block(&mut self) {
         let count = (PORTS.end - PORTS.start) / BLOCK_PORTS;
-        // The first block depends on the process id, so that test processes rarely start with the same block.
-        // Nodes left over from an earlier test process may still be using its ports.
+        // Nodes left over from an earlier test process may still be using that process's ports. So the first
+        // block depends on the process id, and test processes rarely start with the same block.
         let first = match self.blocks.is_empty() {
             true => std::process::id() % count,
             false => (self.unused.end - PORTS.start) / BLOCK_PORTS,

@@ -31,7 +31,7 @@ pub struct Liveness {
     healed_commit: LogIndex,
     /// The last time at which a node made progress towards `healed_commit`. An operation that began before
     /// this time is allowed to fail, because a restarted node may answer queries too late while it replays
-    /// its log. A node that is stuck does not advance this time, so it excuses no later failure.
+    /// its log. A node that is stuck does not advance this time, so later failures are still violations.
     catching_up_at: Option<Duration>,
     /// Whether the cluster has had a leader since `healed_at`.
     led_since: bool,

@@ -55,8 +55,9 @@ impl ReadRounds {
                 self.in_flight.insert(parcel, envelope.clone());
             }
             Message::ReadIndexResponse { context, outcome } => {
-                // The leader might already use a newer configuration than `view` shows, with one voter fewer.
-                // So `needed` is the number of peers that a majority needs in that smaller configuration.
+                // `needed` is the number of peers that form a majority together with the leader. It assumes
+                // one voter fewer than `view` shows, because the leader might already use a newer, smaller
+                // configuration.
                 let voters = view.node(from).map_or(0, |node| node.configuration.voters().len());
                 let needed = voters.saturating_sub(1) / 2;
                 let leader = self.leader(from, term);

@@ -83,8 +83,8 @@ impl Stored {
         }
     }
 
-    /// Returns the entry that the log must at least reach after a crash. The write in progress might or might
-    /// not survive. So this method compares the log's last entry with and without that write, and returns the
+    /// Returns a lower bound for the log's last entry after a crash. The write in progress might or might not
+    /// survive. So this method compares the log's last entry with and without that write, and returns the
     /// less up-to-date one.
     pub(super) fn least_last(&self) -> EntryId {
         let written = self.writing.iter().map(|writing| self.durable.with(writing).log.last());

@@ -38,8 +38,8 @@ struct Comparing<M: StateMachine> {
 #[derive(Default)]
 struct Choice {
     has_chosen: bool,
-    /// How many foreign nodes had started when the client chose its cluster. The next foreign node
-    /// cancels the choice, so that the client must choose again, as if it had just started.
+    /// How many foreign nodes had started when the client chose its cluster. The choice holds only until
+    /// another foreign node starts. The client must then choose again, like a new client.
     holds_for: Option<u64>,
     /// The recent rounds of `identify` calls, by their start time. There can be several, because clients can
     /// share a connector.

@@ -109,9 +109,9 @@ impl<M: StateMachine> Cluster<M> {
         ObservedMachine::new(Arc::new(Mutex::new((shared.machine)())), observer).with_folder(folder)
     }
 
-    /// Draws whether the node runs an old program, which has no database. A node that offers an old state
-    /// machine version can stand for either of two programs: the old one, or the new one with a low
-    /// `version_max`. The draw chooses between the two.
+    /// Decides at random whether the node runs an old program, which has no database. This is possible only
+    /// if the node offers an old state machine version. Such a node simulates either the old program, or the
+    /// new one with a low `version_max`.
     fn is_old_program(
         &self,
         databases: Databases,

@@ -184,7 +184,8 @@ impl<M: StateMachine> Cluster<M> {
             .cloned()
     }
 
-    /// Returns the node `second` of a second founding, if the node `id` of the real cluster can reach it.
+    /// Returns the endpoint of the foreign node with the id `second`, if that node belongs to a second
+    /// founding and the node `id` of the real cluster can reach it.
     ///
     /// The simulator connects the two nodes only if node `id` can tell the two clusters apart, which the
     /// manual does not always promise. Three conditions must hold. First, node `id` knows that at least one

@@ -150,8 +150,8 @@ impl Start {
         Ok(Opened::Files(Arc::new(opened.await?)))
     }
 
-    /// Creates the data directory. If a crash interrupted the first start, this method creates it again,
-    /// as an operator would do. Returns `None` if the directory turns out to be complete.
+    /// Creates the data directory. If a crash interrupted the first start, this method creates the directory
+    /// again, as an operator would do. Returns `None` if a complete directory already exists.
     async fn create(
         &self,
         options: FileStorageOptions,

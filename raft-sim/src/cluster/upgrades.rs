@@ -25,9 +25,10 @@ pub(super) struct Versions {
     /// Whether the node was outside the configuration when a state machine version came into force. The
     /// cluster did not wait for this node, so the node may be too old when it becomes a member.
     was_outside: bool,
-    /// The leader's last index when its configuration first listed this joining node. Entries up to this index
-    /// may predate the node's membership, so they can put a state machine version in force that the node does
-    /// not support. Reset to `None` once the leader has applied this index.
+    /// For a joining node: the last index of the leader's log when the leader first listed the node as a
+    /// member. Entries up to this index may predate the node's membership, so they can put in force a state
+    /// machine version that the node does not support. Reset to `None` once the leader has applied this
+    /// index.
     joins_at: Option<LogIndex>,
     /// Whether the configuration in the leader's latest status contains the node.
     is_listed: bool,

@@ -13,9 +13,9 @@ use raft_rsm::transport::Packet;
 
 use super::Cluster;
 
-/// For how many election timeouts the simulator relies on the node's vote limit. For four timeouts by the
-/// node's own clock, that limit also covers the peers' uncommitted entries. The simulator relies on it for
-/// only three, because the node's clock can be fast.
+/// For how many election timeouts the simulator relies on the node's vote limit (the entry that a candidate's
+/// log must reach to get the node's vote). The node includes its peers' uncommitted entries in that limit for
+/// four timeouts. This value is lower, because the node's clock can be fast.
 const CAREFUL_TIMEOUTS: u32 = 3;
 
 /// How long the simulator relies on the node to wait for answers. The node itself waits for one second. This
@@ -97,9 +97,9 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Whether this watched node has not got its answers in time, and must be restarted with `verify_start`.
-    /// The simulator usually keeps such a node harmless by dropping its packets. But the only voter of a
-    /// cluster (`votes_alone`) elects itself without a packet, so it must be restarted before its vote limit
-    /// ends.
+    /// The simulator usually keeps such a node harmless by dropping its packets. That is not enough if the
+    /// node is the only voter, which `votes_alone` indicates. The node then elects itself without a packet,
+    /// so it must be restarted before its vote limit expires.
     pub(crate) fn lacks_witnesses(&self, id: NodeId, votes_alone: bool) -> bool {
         self.ports().old_copies.get(&id).is_some_and(|all| {
             let is_late = all.is_one_silent() && !all.is_waited_for(self.now());

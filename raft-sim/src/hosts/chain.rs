@@ -144,8 +144,9 @@ impl Checks {
         self.of(group, |history| history.acknowledged)
     }
 
-    /// Checks the `state` in an answer: it must be part of the history, and have at least `before` commands.
-    /// For a read, `before` is the result of [`Checks::acknowledged`] when the call began.
+    /// Checks the `state` in an answer: it must be part of the history, and its number of applied commands
+    /// must be at least `before`. For a read, `before` is what [`Checks::acknowledged`] returned when the
+    /// read began.
     pub(super) fn read(&self, group: GroupId, before: usize, state: State) {
         self.of(group, |history| {
             assert!(

@@ -151,8 +151,8 @@ impl World {
             .await;
     }
 
-    /// Waits until each group has had a period of the length `time` in which `count` has not grown. Panics if
-    /// this takes longer than `within`.
+    /// Waits until each group has been quiet for the duration `time`. A group is quiet while the counter that
+    /// `count` selects from its totals does not grow. Panics if the wait takes longer than `within`.
     async fn await_none(
         &self,
         groups: &[GroupId],

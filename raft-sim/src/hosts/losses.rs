@@ -64,8 +64,8 @@ impl World {
         }
     }
 
-    /// Returns the host that may lose data next. Returns `None` if the run has no losses, or if a group
-    /// already lacks a voter on another host.
+    /// Returns the host that may lose data next. Returns `None` if the run allows no loss of data, or if a
+    /// group already lacks a voter on another host.
     fn next_victim(&self, random: &mut Random) -> Option<NodeId> {
         let mut victim = (*lock(&self.unreliable))?;
         let other = *random.choose(&self.ids);

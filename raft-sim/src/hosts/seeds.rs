@@ -127,9 +127,9 @@ pub(crate) fn sweep(
     (counts.into_inner().unwrap(), failed.into_inner().unwrap())
 }
 
-/// Runs the seeds of a test, and panics if one of them fails. If there are at least as many seeds as by
-/// default, it also checks the coverage: every kind of fault, and every event named in `work`, must have
-/// occurred in at least one run.
+/// Runs the seeds of a test, and panics if one of them fails. Also checks the coverage: every kind of fault,
+/// and every event named in `work`, must have occurred in at least one run. That check is skipped if
+/// `HOST_SEEDS` selects fewer seeds than the default.
 pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, String> + Sync) {
     let seeds = std::env::var("HOST_SEEDS").map_or(0..SEEDS, |text| {
         let (first, end) = text.split_once("..").unwrap();

@@ -22,8 +22,8 @@ const CLONE: u64 = u64::MAX;
 
 const DIAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this many refusals in a row, a peer must refuse the clone even if the original is not
-/// connected.
+/// Once a peer has refused the clone this many times in a row, the peer must keep refusing it, even while the
+/// original node is not connected.
 const KNOWN_AFTER: u32 = 13;
 
 /// The connections of one process of a peer.

@@ -19,7 +19,7 @@ use crate::random::Random;
 const WRONG_REMOVAL: &str = "wrong removal";
 const OLD_PROGRAM: &str = "old program";
 
-/// How long the operator waits until no other change is in progress, and how long it waits for the
+/// The time limit for each of the operator's two waits: for other membership changes to end, and for the
 /// leader's answer.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -29,8 +29,9 @@ impl<M: StateMachine> Nemesis<M> {
         self.operator().tries_invalid_changes = true;
     }
 
-    /// Starts a task that tries both invalid changes before the time `until`, as far as the current
-    /// members allow them. `pick` contains the random bits of the preceding change.
+    /// Starts a task that tries both invalid changes before the time `until`, as far as that is possible with
+    /// the current members. `pick`, the random number of the preceding planned change, seeds the task's
+    /// choices.
     pub(super) fn try_invalid_changes(&self, pick: u64, until: Duration) {
         if !self.operator().tries_invalid_changes {
             return;

@@ -366,10 +366,10 @@ impl<M: StateMachine> Nemesis<M> {
             && !own.configuration.members().iter().any(is_present)
     }
 
-    /// For the time `during`, keeps all nodes that are not members shut down. A node that becomes a member is
-    /// started again. This is only necessary if a node runs without PreVote or CheckQuorum. A removed node
-    /// that does not know of its removal then starts elections forever (Raft dissertation, §4.2.3), so the
-    /// operator has to stop it.
+    /// Keeps all non-members shut down until `during` has elapsed, and starts a node again if it becomes a
+    /// member. The shutdown is only necessary if some node runs without PreVote or CheckQuorum. A removed
+    /// node that does not know of its removal then starts elections forever (Raft dissertation, §4.2.3), so
+    /// the operator has to stop it.
     pub(crate) async fn shut_down_others(&self, during: Duration) {
         let cluster = &self.cluster;
         let until = cluster.now().saturating_add(during);

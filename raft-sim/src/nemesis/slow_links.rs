@@ -18,8 +18,8 @@ const CHANCE: f64 = 0.125;
 
 const SLOW_LINK: &str = "slow link";
 
-/// The link for the last catch-up gets enough bandwidth to carry the leader's snapshot and log within this
-/// many seconds.
+/// At the end of a run, a follower catches up over a slow link. That link gets enough bandwidth to carry the
+/// leader's snapshot and log within this many seconds.
 const PAYLOAD_SECONDS_MAX: u64 = 10;
 
 /// The time limit for the last catch-up. It is generous, because a catch-up with small snapshot chunks and

@@ -339,9 +339,9 @@ impl Network {
 }
 
 impl State {
-    /// Returns the time after which a client notices that a node is unreachable. `None`: the client
-    /// does not notice it and waits for its deadline. This method always draws two random numbers,
-    /// so that the result does not change the random numbers of later calls.
+    /// Returns the time after which a client notices that a node is unreachable. `None`: the client does not
+    /// notice it and waits for its deadline. This method draws two random numbers in either case, so that
+    /// later calls get the same numbers whichever case occurs.
     fn draw_notice(&mut self, from: Site, to: Site) -> Option<Duration> {
         let link = self.links.entry((from, to)).or_default();
         let conditions = link.conditions.as_deref().unwrap_or(&self.conditions);

@@ -40,9 +40,9 @@ pub struct ObservedMachine<M> {
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
     stalls: Option<Random>,
-    /// Makes the inner machine see the same [`Context::date`] as the model that checks its answers. These are
-    /// the `Rules` that apply outside of a node, under which the date depends only on the log time. The
-    /// ledger still compares the dates that the nodes really pass.
+    /// The `Rules` under which the inner machine runs. They are those that apply outside of a node, where
+    /// [`Context::date`] depends only on the log time. So the inner machine sees the same date as the model
+    /// that checks its answers. The ledger still compares the dates that the nodes really pass.
     rules: Rules,
 }
 
@@ -61,9 +61,9 @@ impl<M> ObservedMachine<M> {
         }
     }
 
-    /// Draws whether this wrapper passes the inner machine's `never_blocks` on to the node, or always returns
-    /// false. `is_quick` says that commands take little virtual time. If they do not, the wrapper's
-    /// `never_blocks` always returns false.
+    /// Decides at random whether this wrapper's `never_blocks` returns the inner machine's value, or always
+    /// false. It is always false unless `is_quick` is true, which means that commands take little virtual
+    /// time.
     pub(crate) fn draw_inline(self, is_quick: bool, mut random: Random) -> ObservedMachine<M> {
         let may_run_inline = is_quick && random.chance(0.5);
         ObservedMachine { may_run_inline, stalls: Some(random), ..self }

@@ -19,9 +19,9 @@ const RECENT: Duration = Duration::from_millis(15);
 pub(super) struct Overlaps(BTreeMap<NodeId, VecDeque<(u64, Duration)>>);
 
 impl Overlaps {
-    /// Returns whether read rounds overlap, which is assumed if `sent` starts a heartbeat round while two
-    /// recent rounds are unanswered. At most one of these three rounds is periodic. So the other two were
-    /// started for reads or, rarely, for a membership change.
+    /// Returns whether `sent` starts a heartbeat round while two recent rounds are unanswered. This counts as
+    /// an overlap of read rounds: at most one of the three rounds is periodic, so the other two were started
+    /// for reads or, rarely, for a membership change.
     pub(super) fn starts_one(&mut self, now: Duration, sent: &Envelope) -> bool {
         if let Message::HeartbeatResponse { round, .. } = sent.message {
             self.0.entry(sent.to).or_default().retain(|(open, _)| *open > round_number(round));

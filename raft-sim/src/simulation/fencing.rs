@@ -40,8 +40,9 @@ impl Numbers {
         self.started.last_key_value().map_or(self.inherited, |(_, number)| *number)
     }
 
-    /// Checks and records the fencing number of work that starts. The numbers must grow with the terms, and
-    /// not with the start times, because the work of a paused leader can start after that of its successor.
+    /// Checks and records the fencing number when a leader's work starts. The numbers must grow with the
+    /// terms. They need not grow with the start times, because the work of a paused leader can start after
+    /// that of its successor.
     fn start(&mut self, term: Term, number: u64) {
         let before = self.started.range(..=term).next_back().map_or(self.inherited, |(_, it)| *it);
         let after = self.started.range(term..).next().map_or(u64::MAX, |(_, it)| *it);

@@ -5,8 +5,8 @@ use crate::cluster::NodeSetup;
 
 /// Creates the budgets checker, with limits that follow from the nodes' settings.
 pub(super) fn budgets(setups: &[NodeSetup]) -> BudgetsChecker {
-    /// How many heartbeats per second are allowed in addition to `1 s / interval`. There are three
-    /// reasons for more: clocks can run fast, a new leader sends a heartbeat at once, and a
+    /// How many heartbeats per second are allowed beyond the rate that the heartbeat interval gives. There
+    /// are three reasons for this margin: clocks can run fast, a new leader sends a heartbeat at once, and a
     /// membership change checks twice that a majority answers.
     const HEARTBEATS_MORE: u128 = 5;
     /// By how many bytes the log is allowed to exceed its limit. There are two reasons for this margin.

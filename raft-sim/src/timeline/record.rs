@@ -26,8 +26,9 @@ pub(super) struct Record {
     pub(super) fact: Fact,
 }
 
-/// The fields of an [`Event`] that the page and `steps.rs` need. `runs` contains the last entry of
-/// each term. Packets and calls take their `id` from the same sequence.
+/// The fields of an [`Event`] that the page and `steps.rs` need. A field `runs` summarizes log entries by
+/// listing the last entry of each term. A field `id` of a packet never equals that of a call, because both
+/// come from the same sequence.
 pub(super) enum Fact {
     /// `loss` describes durable data that the node no longer has.
     Started {

@@ -263,8 +263,9 @@ fn summary<A: serde::Serialize>(update: Update<A>) -> (LogIndex, Digest) {
     (update.index, Digest::of_value(&update.answer))
 }
 
-/// Returns whether `machine` gives this answer. The answer is accepted in two forms. A subscriber on a client
-/// gets it as serialized for the version in force. A subscriber on a node gets it unchanged.
+/// Returns whether `answer` is the digest of `machine`'s answer to `query`. Two forms of that answer are
+/// accepted: a subscriber on a node gets it unchanged, and a subscriber on a client gets it as serialized for
+/// `version`, the version in force.
 fn gives<M: StateMachine>(machine: &M, version: u32, query: M::Query, answer: Digest) -> bool {
     let own = machine.query(query);
     Digest::of_value(&own) == answer
@@ -277,8 +278,8 @@ mod tests {
     use crate::Simulation;
     use crate::registers::{Registers, Write};
 
-    /// Writes a register, and passes items to a subscriber of it. Each item is given by the distance of
-    /// its index from the write, and by whether it shows the write. Returns the verdict.
+    /// Writes a register, passes `items` to a subscriber of that register, and returns the verdict. Each item
+    /// is a pair: its log index relative to that of the write, and whether its answer shows the write.
     fn verdict(items: &'static [(i64, bool)]) -> Result<(), String> {
         let (sender, receiver) = std::sync::mpsc::channel();
         let scenario = move |cluster: Cluster<Registers>| async move {

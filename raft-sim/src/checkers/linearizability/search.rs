@@ -93,16 +93,16 @@ enum Stage {
     /// The operations that were already called, but whose answers come after the next answer.
     Early,
     /// The operations of unknown outcome that lead to a state in which the next recorded answer is right. The
-    /// search tries one at a time. The number says how many kinds (groups of equal operations) the search has
+    /// search tries one at a time. The field holds how many kinds (groups of equal operations) the search has
     /// already examined for this prefix.
     Fitting(u32),
     /// The operations of unknown outcome that lead to a state in which the next recorded answer is wrong.
     Rest,
 }
 
-/// A prefix with a stage to try. The search takes the greatest task first, which is the one with
-/// the most explained answers. Among several such tasks, it prefers the fewest unknown operations,
-/// and then the fewest operations since the last explained answer.
+/// A prefix, and the `Stage` that says with which operations to extend it. The search takes the task with the
+/// most explained answers first, so that task compares as the greatest. Among several such tasks, it prefers
+/// the fewest unknown operations, and then the fewest operations since the last explained answer.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Task {
     position: u32,

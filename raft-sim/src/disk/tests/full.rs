@@ -42,8 +42,8 @@ impl Runtime for GrowingDisk {
     }
 }
 
-/// Runs the writes, with a crash after this many changes. Returns the disk if all writes were
-/// complete before the crash.
+/// Runs the writes, with a crash after the first `changes` changes of the disk. Returns the disk if all
+/// writes were complete before the crash.
 fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> {
     let disk = Disk::new(Random::new(changes.into()));
     let runtime = Arc::new(GrowingDisk(disk.clone()));
@@ -131,7 +131,8 @@ fn zeroes_are_written_only_while_records_are_short() {
     let storage = block_on(created).unwrap();
     block_on(storage.load_partial()).unwrap();
     let mut indexes = (1..).map(LogIndex);
-    // Appends 400 kB in records of these lengths. Returns the written bytes as a percentage of that.
+    // Appends 400 kB of commands, one in each record, whose sizes cycle through `lengths`. Returns the bytes
+    // written to the disk as a percentage of the 400 kB.
     let mut percent_written = |lengths: &[usize]| {
         let before = disk.counters().written_bytes;
         for length in lengths.repeat(400_000 / lengths.iter().sum::<usize>()) {

@@ -171,8 +171,8 @@ impl Story<'_> {
         self.assert_caught_up(&answered, &restarted);
     }
 
-    /// Checks that each voter of these groups runs. A voter on one of `hosts` must also have a durable log up
-    /// to the index that `groups` gives for its group.
+    /// `groups` pairs each group with a log index. Checks that each voter of these groups runs, and that the
+    /// voters on `hosts` have a durable log up to that index.
     fn assert_caught_up(&self, groups: &[(GroupId, LogIndex)], hosts: &[NodeId]) {
         for (id, answered) in groups {
             let statuses = self.world.watch.statuses(*id);

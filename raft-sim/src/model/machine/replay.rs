@@ -35,11 +35,9 @@ pub(super) struct Replay<'h, M: StateMachine> {
     last: Context,
     /// The version of the state machine that is in force since the last entry.
     version: u32,
-    /// The operations that were called after the last entry was applied, in the order of their
-    /// calls.
+    /// The operations that the replay has not reached yet, in the order of their calls.
     calls: Peekable<slice::Iter<'h, Recorded>>,
-    /// The operations that were called before the last entry was applied, and whose answers are not
-    /// explained yet.
+    /// The answered operations that the replay has reached, but whose answers it has not explained yet.
     open: Vec<Open<'h>>,
     /// The commands with an unknown outcome that clients have sent up to this point of the replay, and that
     /// have not appeared in the log yet.

@@ -308,8 +308,8 @@ fn disk_with(files: &Files) -> Result<Arc<dyn FileSystem>, StorageError> {
     Ok(source)
 }
 
-/// Returns the runtime for the operator's recovery tool. The recovery uses its first random number as the new
-/// cluster id. So that number is fixed to the id that the simulated nodes expect.
+/// Returns the runtime for the operator's recovery tool. The recovery uses the runtime's first random number
+/// as the new cluster id. So this runtime first returns the id that the simulated nodes expect.
 fn tool_runtime(wall_time: Duration, seed: u64) -> Arc<Inline> {
     Inline::new(wall_time, CLUSTER.0, seed)
 }

@@ -228,8 +228,8 @@ impl Run {
         reply
     }
 
-    /// If this request can show the fault, causes the fault and returns the answer that the client
-    /// gets.
+    /// Injects the run's fault into this request, if the request is suitable for it. Returns the answer that
+    /// the client then gets.
     fn break_once(
         &mut self,
         id: OperationId,
