@@ -112,8 +112,8 @@ pub enum SubscriptionError {
     /// subscription ([`Subscription::after`]).
     #[error("the node has stopped")]
     Stopped,
-    /// The subscription was to continue after an index that the cluster has not reached. So either the index
-    /// is from another cluster, or this cluster was founded anew.
+    /// The cluster has not reached the index after which the subscription should continue. So either the
+    /// index is from another cluster, or this cluster was founded anew.
     #[error(
         "the subscription continues after index {after}, but the cluster is only at index {index}; subscribe again without an index"
     )]
@@ -219,9 +219,9 @@ impl<A: Serialize> Subscriber<A> {
         if index < self.position.index {
             return Err(SubscriptionError::Ahead { after: self.position.index, index });
         }
-        // A position without a digest means that the subscriber has no answer yet, and such a position is not
-        // stored. If it were, the next poll would carry that position's index. The node would then assume
-        // that the subscriber has the answer at that index, and would not send it.
+        // Store the position only if it has a digest, which means that the subscriber has an answer. The next
+        // poll carries the stored index, and the node assumes that the subscriber has the answer at that
+        // index. So storing a position too early would keep the node from sending the first answer.
         if position.digest.is_some() {
             self.position = position;
         }

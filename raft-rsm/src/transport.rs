@@ -136,8 +136,8 @@ pub trait Transport: Send + Sync + 'static {
     /// this node's id.
     ///
     /// This detects a node that has lost its disk, and has then founded a new cluster alone instead of
-    /// rejoining its old one. If a foreign peer dials a sole founder, the founder was probably a member of
-    /// that peer's cluster, and so reports that it is not ready.
+    /// rejoining its old one. A node that has founded its cluster alone and is dialled by a foreign peer was
+    /// probably a member of that peer's cluster. The node then reports that it is not ready.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }

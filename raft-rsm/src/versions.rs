@@ -20,8 +20,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// version.
 pub(crate) const FIRST: u32 = 1;
 
-/// The version in force until all members have reported their versions to the leader. Until then, a member
-/// may still run an older release that does not support state machine versions.
+/// The placeholder for the version in force, used until all members have reported their versions to the
+/// leader. Until then, a member may still run an older release that does not support state machine versions.
 pub(crate) const UNKNOWN: u32 = 0;
 
 /// The latest version of this library's own entries, images and rules. Like a version of the state machine,
@@ -39,8 +39,8 @@ pub(crate) const LIBRARY_WITH_DATES: u32 = 2;
 /// the beginning of 2025, in nanoseconds since 1970.
 const TEST_DATE_NANOS: u64 = 1_735_689_600_000_000_000;
 
-/// The library's own replicated settings during a call of the state machine. They are the same on every
-/// node at the same entry.
+/// The library's own replicated settings, which apply while the node calls the state machine. They are the
+/// same on every node at the same entry.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
     /// The version of the library that is in force.
@@ -82,8 +82,8 @@ struct Form {
     written: u32,
     /// The version in which values are read.
     read: u32,
-    /// The highest version among the fields that had a non-default value, but were left out because they are
-    /// newer than `written`.
+    /// The version that is needed to write the value without loss: the highest version of any field that had
+    /// a non-default value, but was left out because it is newer than `written`.
     needed: u32,
 }
 

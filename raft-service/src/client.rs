@@ -167,7 +167,7 @@ pub(crate) fn on_current_runtime(mut options: ConnectOptions) -> ConnectOptions 
     crate::streams::current().into_iter().fold(options, ConnectOptions::streams)
 }
 
-/// Sets the time limit of a command to `timeout`, and derives the time limit of each call to a node.
+/// Sets the time limit of a subcommand to `timeout`, and derives the time limit of each call to a node.
 ///
 /// A call gets at least a tenth of `timeout`, so a user on a slow network can raise both limits with
 /// `--timeout`. A fixed limit per call could be too short on such a network, because a write through a new

@@ -11,9 +11,9 @@ use raft_rsm::{Budget, Exceeded, Quoted};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// This cap keeps a JSON request from getting a much higher memory limit than the same request in postcard.
-/// The memory limit for a decoded value is a fixed amount plus the length of the value's encoding, and JSON
-/// is longer than postcard. So at most this many bytes of a JSON text are added to the limit.
+/// The maximum number of bytes of a JSON text that raise the memory limit for decoding it. That limit is a
+/// fixed amount plus the length of the encoded value. JSON is longer than postcard, so without this cap a
+/// JSON request would get a much higher limit than the same request in postcard.
 const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
@@ -23,7 +23,7 @@ static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
 ///
 /// Call this function if a dropped field would change what a command does. Suppose that a client writes
 /// `verison` for an optional `version`. By default, the node only logs the unknown name, and applies the
-/// command without its condition. The drawback of this function is that an older node also refuses the
+/// command as if it had no `version`. The drawback of this function is that an older node also refuses the
 /// fields that a newer client has added.
 pub fn refuse_unknown_fields() {
     REFUSES_UNKNOWN_FIELDS.store(true, Ordering::Relaxed);

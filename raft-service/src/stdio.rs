@@ -120,7 +120,7 @@ fn as_json(level: &str, message: &str) -> Option<String> {
     LOGS_JSON.load(Ordering::Relaxed).then(line)
 }
 
-/// Waits until all lines are written, for up to one second for each stream. Call this function
+/// Waits until all lines are written, but at most one second each for stdout and stderr. Call this function
 /// before the process ends.
 pub fn finish() {
     STDOUT.finish();

@@ -98,8 +98,8 @@ impl Nodes<'_> {
         let (member, transport) = self.parts.transport(id);
         let own = (id == THREE).then(|| self.parts.storage(true)).flatten();
         let storage = own.unwrap_or_else(|| {
-            // A node with an empty disk needs a new incarnation. So if the transport still has the old
-            // incarnation, the node keeps its old disk.
+            // A node may start with an empty disk only under a new incarnation. So if the new transport has
+            // the same incarnation as the previous one, the node keeps its old disk.
             let kept = self.disk_for(&member).filter(|_| member.incarnation.is_some());
             kept.unwrap_or_else(|| self.new_disk(&member, Configuration::default()))
         });

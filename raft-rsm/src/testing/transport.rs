@@ -181,8 +181,8 @@ rules! {
     /// requests are not affected.
     calls::a_request_arrives_although_its_caller_has_gone_away;
 
-    /// `Connector::nodes`: returns the nodes that can be called, sorted. Those given at creation stay after
-    /// `learn`.
+    /// `Connector::nodes`: returns the nodes that can be called, sorted. `learn` does not remove the nodes
+    /// that the connector was created with.
     calls::a_client_knows_the_nodes;
 
     /// `Connector::learn`: the list replaces that of the previous call.
@@ -203,6 +203,6 @@ rules! {
     /// A cluster on this transport adds, wipes and removes a node. If the transport has a `connector`, the
     /// cluster also forwards a command, which must arrive at `Service::call_from_node`.
     ///
-    /// If a new transport has the same incarnation as the one before, its node restarts with its data instead.
+    /// The node is not wiped, but restarts with its data, if its new transport keeps the old incarnation.
     delivery::a_cluster_changes_its_members;
 }

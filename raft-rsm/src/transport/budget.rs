@@ -98,8 +98,8 @@ impl ConnectionBudget {
     /// Returns whether the process is about to run out of descriptors. This counts all of its descriptors,
     /// not only those of connections.
     ///
-    /// If so, and a server closes its connections in other tasks, the accepting task should pause for a
-    /// moment before each accept. Otherwise the server may accept connections faster than it closes them.
+    /// A server that accepts connections in one task and closes them in others may accept faster than it
+    /// closes. While this function returns true, such a server should pause briefly before each accept.
     #[must_use]
     pub fn are_files_scarce() -> bool {
         let limit = open_files_max();

@@ -51,9 +51,9 @@ use crate::{Principal, TlsStatus};
 /// that a half-written file is never used.
 const READ_EACH: Duration = Duration::from_millis(250);
 
-/// Limits the CPU time spent on checking refused files again, which can be slow with a long revocation list.
-/// The pause before the next attempt is the duration of the last attempt times this factor. Refused files are
-/// tried again even if they do not change, because a certificate may simply not be valid yet.
+/// Before refused files are checked again, there is a pause of this many times the duration of the last
+/// check. The pause limits the CPU load, because a check can be slow with a long revocation list. Refused
+/// files are checked again even if they do not change, because a certificate may simply not be valid yet.
 const RETRY_PAUSE_FACTOR: u32 = 50;
 
 /// Within this interval, each distinct refusal is logged only once, and at most [`WARNINGS_MAX`] refusals are

@@ -189,9 +189,9 @@ pub(super) fn settings(
 fn overridden_by(command: &Command, option: &str) -> &'static [&'static str] {
     match (command.get_name(), option) {
         (_, "auto") => &["init", "join", "rejoin"],
-        // Keep a run such as `certs --renew` from issuing new certificates to nodes whose folders were
-        // revoked and deleted. That would happen if `--cluster` were taken from the environment or the file,
-        // because with `--cluster`, `certs` creates a certificate for each listed node.
+        // With `--cluster`, `certs` creates a certificate for each listed node. So a run such as
+        // `certs --renew` must not take `--cluster` from the environment or the file. It would otherwise
+        // issue new certificates to nodes whose folders were revoked and deleted.
         ("certs", "cluster") => &["renew", "revoke", "client"],
         _ => &[],
     }

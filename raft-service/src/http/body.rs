@@ -82,9 +82,8 @@ fn unread(error: &axum::Error) -> HttpError {
 #[error("the body arrives too slowly")]
 struct TooSlow;
 
-/// Wraps a body so that reading fails if the client sends too slowly. The wrapper enforces the time limit,
-/// instead of [`read`], so that the limit also applies when a user's route reads the body with an axum
-/// extractor.
+/// Wraps a body so that reading fails if the client sends too slowly. The time limit is enforced here and not
+/// in [`read`], so that it also applies when a user's route reads the body with an axum extractor.
 pub(super) fn with_time_limit<B>(body: B) -> Body
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,

@@ -155,8 +155,8 @@ impl<M: StateMachine> Caller<M> {
     }
 
     /// Like [`Caller::reserve`], but waits up to `wait` for other responses to release the memory. Drop the
-    /// response's data before you call this method, because that memory is not counted while you wait. Fetch
-    /// the data again afterwards.
+    /// data for your own response before you call this method, because no reservation covers that data while
+    /// you wait. Fetch the data again afterwards.
     ///
     /// # Errors
     /// `503` with the code `busy`, if the time is over.

@@ -55,8 +55,8 @@ const AGE_MAX: Duration = Duration::from_secs(600);
 pub(super) enum Policy {
     /// A new connection replaces an idle one. If none is idle, the new one gets an error response.
     ReplaceIdle,
-    /// At the limit, the server closes new connections at once. An accepted connection is closed after
-    /// [`AGE_MAX`].
+    /// At the connection limit, the server closes new connections at once. It closes a served connection
+    /// when that connection has been open for [`AGE_MAX`].
     FirstCome,
 }
 
@@ -165,8 +165,8 @@ impl Connections {
                 return None;
             }
             let others = open.values().map(|(other, _)| other);
-            // Keep a flood of unused connections from displacing the connections of real clients: if most
-            // connections have never sent a request, pick the connection to close from those unused ones.
+            // If most connections have never sent a request, close one of those. Otherwise a flood of unused
+            // connections could displace the connections of real clients.
             let is_flood =
                 others.clone().filter(|other| other.is_unused()).count() * 2 > open.len();
             let quiet = others.filter(|other| other.is_quiet() && (other.is_unused() || !is_flood));

@@ -24,8 +24,8 @@ use super::{body, head, json};
 /// still no leader, the node is possibly cut off, and the client should try another node.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// A decoded value up to this size does not count against the memory budget. The limit on connections bounds the
-/// memory of such values.
+/// A value that is decoded from a request counts against the memory budget only if it takes more than this
+/// many bytes. The limit on connections bounds the total memory of the smaller values.
 const UNCOUNTED_BYTES_MAX: usize = 64 * 1024;
 
 /// A request that has passed the checks of the server.

@@ -13,6 +13,8 @@ use super::origins::{Origins, is_browser};
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
+/// Checks the head of a request: its request line and its headers.
+///
 /// # Errors
 /// The head is too large, or HTTP requires a server to refuse it.
 pub(super) fn check(request: &Request) -> Result<(), HttpError> {

@@ -40,8 +40,7 @@ pub(super) async fn linger<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     let _ = timeout(LINGER_MAX, discard).await;
 }
 
-/// A flag that is set when the body of a request has arrived completely. A request without a body
-/// needs no flag.
+/// A flag that is set when the body of a request has arrived completely. `None` for a request without a body.
 pub(super) struct Arrival(Option<Arc<AtomicBool>>);
 
 impl Arrival {

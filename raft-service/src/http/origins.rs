@@ -68,7 +68,8 @@ pub(crate) struct Origins {
 }
 
 impl Origins {
-    /// `is_browser` is the result of [`is_browser`] for this request.
+    /// Checks the request against the allowed host names and origins. `is_browser` is the result of
+    /// [`is_browser`] for this request.
     ///
     /// # Errors
     /// The request may come from a page that is not allowed to use the node.
@@ -166,10 +167,10 @@ fn is_from_page(headers: &HeaderMap) -> bool {
 
 /// Returns whether a browser may have sent the request.
 ///
-/// Over plain HTTP, a page can hide every sign of a browser except the header `Accept-Language`, so that
-/// header counts as a sign too. Node.js also sends it, but must not count as a browser. Node.js is recognized
-/// because it sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`. A browser never sends this combination, and a
-/// page cannot fake it, because a page cannot set either header.
+/// Even the header `Accept-Language` counts as a sign of a browser, because over plain HTTP a page can hide
+/// all other signs. Node.js also sends it, but must not count as a browser. Node.js is recognized because it
+/// sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`. A browser never sends this combination, and a page cannot
+/// fake it, because a page cannot set either header.
 pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     is_from_page(headers)

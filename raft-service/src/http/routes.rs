@@ -85,8 +85,8 @@ impl<M: StateMachine> Routes<M> {
         Routes { program: Some((program.to_owned(), version.to_owned())), ..self }
     }
 
-    /// Renames the metrics of the server. They are called `{prefix}_http_...`, and the number of open
-    /// streams is `{prefix}_http_{streams}`. Default: `raft` and `subscriptions`.
+    /// Renames the metrics of the server. They are called `{prefix}_http_...`, and the metric for the number
+    /// of open streams is called `{prefix}_http_{streams}`. Default: `raft` and `subscriptions`.
     pub fn metric_names(mut self, prefix: &'static str, streams: &'static str) -> Routes<M> {
         self.extras.metric_prefix = prefix;
         self.extras.streams = streams;
@@ -94,8 +94,8 @@ impl<M: StateMachine> Routes<M> {
     }
 
     /// Lets `GET` requests to `route` send their bearer token as the parameter `access_token`, because the
-    /// `EventSource` of a browser cannot set a header. `route` is a path as the router has it. Use this only
-    /// for streams, because proxies write URLs to their logs.
+    /// `EventSource` of a browser cannot set a header. `route` is the path with which the route was added to
+    /// the router. Use this only for streams, because proxies write URLs to their logs.
     pub fn event_source(mut self, route: &'static str) -> Routes<M> {
         self.extras.event_sources.push(route);
         self
@@ -199,8 +199,8 @@ pub struct Extras {
     pub exposed_headers: Vec<HeaderName>,
     /// Finds the HTTP address of the leader, for the error `not-leader`.
     pub http_address_of: Option<Box<HttpAddressOf>>,
-    /// The user's own live page, which is served at `/` and `/v1/status`. The page of the cluster is then at
-    /// `/cluster`.
+    /// The user's own live page, which is served at `/` and `/v1/status`. The built-in page, which shows the
+    /// cluster, is then at `/cluster`.
     pub front_page: Option<Page>,
     /// Whether the server, at its connection limit, closes a new connection instead of an idle one.
     pub keeps_first_connections: bool,

@@ -18,8 +18,8 @@ pub(super) async fn page(State(node): State<Arc<Node>>) -> Response {
     node.page.html()
 }
 
-/// Returns the status as the event stream of the live page if `Accept` lists that media type first.
-/// Otherwise returns the status as JSON.
+/// If the header `Accept` lists `text/event-stream` first, returns the event stream of the live page.
+/// Otherwise returns this node's status as JSON.
 pub(super) async fn status(
     State(node): State<Arc<Node>>,
     _: Parameters<NoParameters>,

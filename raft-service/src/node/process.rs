@@ -27,9 +27,9 @@ pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
 
 /// The process of a node, after it has bound its HTTP port and before it starts its replica.
 ///
-/// [`Node::run`](crate::Node::run) takes both steps at once. Use this type if your state machine or your
-/// routes need the address of the node or a client of the other nodes, or if your settings do not come
-/// from a command line.
+/// [`Node::run`](crate::Node::run) binds the port and starts the replica in one call. Use this type if your
+/// state machine or your routes need the address of the node or a client of the other nodes, or if your
+/// settings do not come from a command line.
 ///
 /// ```no_run
 /// # use raft_service::raft_rsm::StateMachine;
@@ -51,9 +51,9 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Sets up the log and the signals, raises the limit on open files, and binds the HTTP port. Returns
-    /// `None` if a signal stops the process meanwhile. If the program has already set up `tracing`, that
-    /// setup is kept.
+    /// Sets up logging and the signal handlers, raises the limit on open files, and binds the HTTP port.
+    /// Returns `None` if a signal stops the process meanwhile. If the program has already set up `tracing`,
+    /// that setup is kept.
     ///
     /// # Errors
     /// The process cannot listen for signals, or the HTTP server cannot start.

@@ -146,8 +146,8 @@ impl Adding<'_> {
         Ok((answers, view))
     }
 
-    /// Waits until a listed node reports the cluster's members, because all nodes might still be starting.
-    /// Stops waiting if a node refuses the TLS connection.
+    /// Waits until a listed node reports the cluster's members. The wait is needed because all nodes might
+    /// still be starting. Gives up early if a node refuses the TLS connection.
     async fn wait_for_member(&self, listed: &Cluster) -> Result<View, Failure> {
         let mut has_told = false;
         loop {
@@ -299,8 +299,8 @@ fn no_answer(id: NodeId, error: &IdentifyError) -> Failure {
     Failure::environment(format!("cannot identify node {id}: {}{advice}", with_address(error)))
 }
 
-/// Asks the node at an address for its identity, and checks that it is the expected node of the
-/// expected cluster. Takes no longer than until `ends_at`.
+/// Asks the node at an address for its identity, and checks that it is the expected node of the expected
+/// cluster. Gives up at `ends_at`.
 ///
 /// Returns `None` if the expected node runs with `--auto`, and has no data yet.
 async fn identify_node(
@@ -327,9 +327,9 @@ async fn identify_node(
             identity.node
         )));
     }
-    // The node must belong to the same cluster as the other nodes in `--cluster`. If `--cluster` lists no
-    // other node, get the cluster id from this node's address in `--cluster` instead. The node may have moved
-    // away from that address, so skip the check if nothing answers there.
+    // The node to add must belong to the same cluster as the other nodes in `--cluster`. If `--cluster` lists
+    // only the node to add, ask for the cluster id at the address that is listed for it. The node may have
+    // moved away from that address, so skip the check if nothing answers there.
     let joined = match (connector.cluster_id(), list.cluster()) {
         (Some(chosen), _) => Ok(chosen),
         (None, Some(cluster)) => {

@@ -13,8 +13,9 @@ pub(crate) const GROUPS_HELP: &str = "The ids of the groups, such as 7 or 1-100,
 pub(crate) struct GroupList {
     /// In ascending order.
     pub(crate) ids: Vec<GroupId>,
-    /// The group id, if the text is a plain number. `None` for any range, even `7-7`. A script that builds a
-    /// range can then rely on one backup layout, with a folder per group, however many groups the range has.
+    /// The group id, if the list was written as a plain number. `None` for any range, even `7-7`. A script
+    /// that builds a range can then rely on one backup layout, with a folder per group, however many groups
+    /// the range has.
     pub(crate) single: Option<GroupId>,
 }
 

@@ -22,8 +22,8 @@ const REPORT_EACH: Duration = Duration::from_secs(3);
 
 const OUTDATED: &str = "other hosts may have later entries, because this host does not run";
 
-/// Opens a host's directory. If `dir` is not one, returns `None`, or an error if the user has given
-/// `--group`.
+/// Opens a host's directory. Returns `None` if `dir` does not belong to a host. That case is an error instead
+/// if the user has given `--group`, as `names_groups` indicates.
 pub(super) fn open(dir: &Path, names_groups: bool) -> Result<Option<HostDirectory>, Failure> {
     let host = HostDirectory::open(dir).map_err(Failure::caused)?;
     if host.is_none() && names_groups {

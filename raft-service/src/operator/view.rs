@@ -221,9 +221,9 @@ pub(super) async fn ask_all(client: &Client) -> Result<Statuses, ClientError> {
 /// Returns the status of the leader of the newest term. If no such leader answered, returns the
 /// status of the most up-to-date node.
 ///
-/// The nodes may belong to separately bootstrapped clusters ([`foundings`]), whose terms cannot be compared.
-/// So this function considers the nodes of only one such cluster. It prefers a cluster with a leader, and
-/// then the one with the most answering nodes.
+/// The nodes may belong to separately founded clusters ([`foundings`]), whose terms cannot be compared. So
+/// this function considers the nodes of only one such cluster. It prefers a cluster with a leader, and then
+/// the one with the most answering nodes.
 pub(super) fn freshest(statuses: &Statuses) -> Option<&Status> {
     let freshness = |status: &&Status| (status.term, status.role == Role::Leader, status.last);
     let has_leader = |group: &[&Status]| group.iter().any(|status| status.role == Role::Leader);
@@ -234,9 +234,9 @@ pub(super) fn freshest(statuses: &Statuses) -> Option<&Status> {
     known.into_iter().max_by_key(freshness)
 }
 
-/// Groups the nodes by the bootstrap (the first start of a cluster) that they descend from. Two
-/// bootstraps can produce the same cluster id, but they share no incarnation, because incarnations
-/// are random. A node whose configuration names no incarnation is in no group.
+/// Sorts the nodes into one list for each founding (the first start of a cluster) that they descend from. Two
+/// foundings can produce the same cluster id, but they share no incarnation, because incarnations are random.
+/// A node whose configuration names no incarnation is in no list.
 fn foundings(statuses: &Statuses) -> Vec<Vec<&Status>> {
     let mut groups: Vec<(BTreeSet<Incarnation>, Vec<&Status>)> = Vec::new();
     for status in statuses.values().flatten() {

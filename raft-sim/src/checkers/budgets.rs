@@ -30,9 +30,9 @@ pub struct Budgets {
     /// command or with its answer is allowed to exceed it too.
     pub packet_bytes_max: usize,
     /// The greatest size of a node's log on disk at the end of the run, in bytes. The limit only applies to
-    /// members, and only if all faults have ended. A node does not write a large snapshot to compact a small
-    /// log. So the checker raises the limit to the size of the snapshot image times
-    /// ([`Options::snapshot_log_ratio`] + 1), if that product is greater.
+    /// members, and only if all faults have ended. A node with a large snapshot lets its log grow further
+    /// before it takes the next snapshot. So the checker raises the limit to the size of the snapshot image
+    /// times ([`Options::snapshot_log_ratio`] + 1), if that product is greater.
     pub log_bytes_max: u64,
     /// A node holds the end of its log in memory. This is the greatest size of that part, in bytes. The
     /// checker adds room for the longest command, because an entry cannot be split.
@@ -187,8 +187,8 @@ fn configuration_bytes(configuration: &Configuration) -> usize {
 /// Tracks reads and new configurations, because each of them can cause an extra heartbeat round.
 #[derive(Debug, Default)]
 struct Causes {
-    /// The calls of all queries, except stale reads. A query stays here after its client has given
-    /// up, because it may still arrive.
+    /// The call ids of all queries, except stale ones. An id stays here after its client has given up,
+    /// because the query may still reach a node.
     queries: BTreeSet<CallId>,
     /// The packets in which followers have asked the leader for a read index.
     sent_on: BTreeSet<ParcelId>,
@@ -241,9 +241,9 @@ impl Causes {
         }
     }
 
-    /// Returns the number of events that may have caused heartbeats in the last second. It looks
-    /// back two seconds, because a read that arrives during a heartbeat round causes another round
-    /// only after that one has ended.
+    /// Returns the number of events that may explain the heartbeats that `node` has sent in the last second.
+    /// These are the events of the last two seconds, because a read that arrives during a heartbeat round
+    /// causes another round only after that one has ended.
     fn recent_count(&mut self, now: Duration, node: NodeId) -> usize {
         let reached = self.reached.entry(node).or_default();
         while reached.front().is_some_and(|time| now.saturating_sub(*time) >= SECOND * 2) {

@@ -138,8 +138,8 @@ mod tests {
     };
     use super::*;
 
-    /// Checks a run in which node 1 stores two entries of term 1 and its vote in term 3, and then
-    /// the events of `then` happen.
+    /// Checks a run in which node 1 stores two entries of term 1 and its vote in term 3. The run continues
+    /// with the events in `then`.
     fn check(then: &[Event]) -> Result<(), String> {
         let durable = [
             started(1),

@@ -88,7 +88,7 @@ impl Checker for ExactlyOnce {
                     Some(Sent::Plain(command)) => command,
                     Some(Sent::Known(known, command)) => {
                         let was_answered = self.known.entry(known).or_default();
-                        // Only the first answer counts. A refusal does not count, because another
+                        // Record only the first answer to the command. Ignore a refusal, because another
                         // transmission of the same command can still be applied.
                         if *outcome != CallOutcome::Answered || *was_answered {
                             return Ok(());

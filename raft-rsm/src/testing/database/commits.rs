@@ -15,8 +15,8 @@ impl<M: StateMachine> Check<'_, M> {
                 postcard::to_stdvec(&answer).as_ref() == Ok(state)
             })
         };
-        // The states at the latest save and at each database commit since. After a crash, the database is
-        // allowed to be in any of these states.
+        // The states to which a crash may return the database: that of the latest save, and that of each
+        // later database commit.
         let mut points = vec![self.save(&mut machine, b"first")];
         let mut view = None;
         for index in 1..=12_u8 {

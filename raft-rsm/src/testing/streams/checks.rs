@@ -122,8 +122,8 @@ impl<'t> Harness<'t> {
         written.value("the write");
     }
 
-    /// Writes until a write waits, or up to [`BUFFERS_BYTES_MAX`]. Returns the writing task, and the number
-    /// of bytes written so far.
+    /// Writes to `stream` until a write has to wait for the reader, or [`BUFFERS_BYTES_MAX`] bytes are
+    /// written. Returns the writing task, and the number of bytes written so far.
     fn fill(&self, stream: &Stream) -> (Task<()>, usize) {
         let written = Arc::new(AtomicUsize::new(0));
         let stream = Arc::clone(stream);
@@ -136,9 +136,9 @@ impl<'t> Harness<'t> {
             }
             Ok(())
         });
-        // On a busy machine, the writer can stall merely because its thread is not scheduled. Such a stall
-        // must not count as waiting for the reader, so `is_running` is `false` only between two polls of the
-        // writer.
+        // Whether the writer has yet to start, or is in the middle of a poll. On a busy machine, it can stall
+        // there merely because its thread is not scheduled. Such a stall must not be mistaken for a write
+        // that waits for the reader.
         let is_running = Arc::new(AtomicBool::new(true));
         let flag = Arc::clone(&is_running);
         let writer = self.spawn(poll_fn(move |cx| {

@@ -28,8 +28,8 @@ use crate::{Incarnation, Principal};
 /// When the node must close a pending handshake, it considers only this many of the oldest ones.
 const HANDSHAKES_COMPARED: usize = 64;
 
-/// Limits how many idle clients can be evicted by handshakes. If the descriptor budget is exceeded, the node
-/// closes an idle client to make room for a new handshake, but only while handshakes take up less than
+/// The divisor for the handshakes' share of the descriptor budget. If the budget is exceeded, the node closes
+/// an idle client to make room for a new handshake, but only while handshakes take up less than
 /// 1/`HANDSHAKES_PART` of the budget.
 const HANDSHAKES_PART: usize = 8;
 
@@ -39,8 +39,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 /// The open connections that this node has accepted. A connection gets a serial number when its handshake
 /// begins, and a new one when [`admit`] admits it as a client or peer.
 pub(crate) struct Accepted {
-    /// Counts the handshakes and the clients. It does not count the peers, because they use the descriptors
-    /// that the budget reserves for the node itself.
+    /// Counts the descriptors of handshakes and clients. Connections from peers are left out, because they
+    /// use the descriptors that the budget reserves for the node itself.
     pub(crate) budget: ConnectionBudget,
     pub(crate) handshakes: BTreeMap<u64, (Arc<Connection>, Counted)>,
     clients: BTreeMap<u64, (Arc<Requests>, Counted)>,
@@ -313,8 +313,8 @@ fn out_of_files(open: usize) -> Refused {
     ))
 }
 
-/// A listener that accepts slowly while the process is short of descriptors. When [`Accepted`] closes a
-/// connection, the descriptor is freed only once the connection's task runs again. Without the pause, new
+/// A listener that pauses between accepts while the process is short of descriptors. When [`Accepted`] closes
+/// a connection, the descriptor is freed only once the connection's task runs again. Without the pause, new
 /// connections could take descriptors faster than closed ones release them.
 pub(crate) struct PacedListener {
     listener: Box<dyn Listener>,

@@ -95,7 +95,7 @@ impl WriteBatch {
     }
 
     /// Adds a frame whose body is written by `encode`. Each long payload that `encode` records in [`Gaps`]
-    /// becomes a segment of its own, between the encoded bytes before and after it.
+    /// becomes a separate slice of the batch, between the encoded bytes before and after it.
     fn frame_with_gaps<'p>(
         &mut self,
         kind: FrameKind,

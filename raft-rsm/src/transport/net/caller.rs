@@ -173,9 +173,9 @@ impl Caller {
         }
     }
 
-    /// Saves a new client from dialling a node twice: once in [`Caller::identify`], to check which cluster
-    /// the node belongs to, and again for the first request. This method keeps the connection that `identify`
-    /// has opened, if a request to that node would dial the same address.
+    /// Keeps the connection that [`Caller::identify`] has opened, if a request to that node would dial the
+    /// same address. Otherwise a new client would dial each node twice: once to check which cluster the node
+    /// belongs to, and again for the first request.
     fn keep(&self, identity: Identity, address: &str) -> Option<Arc<Calls>> {
         let Identity { cluster, node, .. } = identity;
         let mut state = lock(&self.state);

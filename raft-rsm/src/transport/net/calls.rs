@@ -32,9 +32,9 @@ use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::TcpLimits;
 
-/// A timer for each call would cost a lot of CPU time, and most calls end quickly. So the calls on a connection
-/// share one timer of this duration, the *alarm*. A call starts its own timer only if it is still pending when
-/// the alarm goes off, or if its timeout is shorter than this duration.
+/// The duration of the *alarm*, a timer that all calls on a connection share. A timer for each call would
+/// cost a lot of CPU time, and most calls end quickly. So a call starts its own timer only if it is still
+/// pending when the alarm goes off, or if its timeout is shorter than this duration.
 const ALARM_AFTER: Duration = Duration::from_millis(200);
 
 /// The calls on one connection, which may still be connecting.

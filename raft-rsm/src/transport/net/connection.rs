@@ -29,7 +29,7 @@ pub(crate) struct Connection {
     pub(crate) peer_address: Option<SocketAddr>,
     tls: MaybeTls,
     /// The TLS state, or `None` for plain TCP. On the accepting side, the cell is empty until the first byte
-    /// shows which of the two the dialling side uses.
+    /// shows whether the dialling side uses TLS.
     cipher: OnceLock<Option<Mutex<Box<dyn Cipher>>>>,
     has_answered: AtomicBool,
     /// Set once the other side is authenticated. Until then, a single task both reads and writes, so `read`

@@ -47,8 +47,8 @@ pub(crate) struct Context {
     span: Span,
     /// `None` after [`Context::stop`].
     running: Mutex<Option<Running>>,
-    /// Set by [`Context::stop`]. `running` shows the same, but needs a lock, which is too slow for the check
-    /// that the reading tasks make on each frame.
+    /// Whether [`Context::stop`] has been called. The reading tasks check this for each frame. They could
+    /// also tell from `running`, but locking it would be too slow.
     is_stopped: AtomicBool,
 }
 

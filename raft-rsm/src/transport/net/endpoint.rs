@@ -40,8 +40,8 @@ pub(crate) struct Endpoint {
     /// The peers' addresses from `TcpOptions::peers`. The node falls back on such an address if the peer does
     /// not answer at any other.
     given: Cluster,
-    /// The cluster id and node id of the most recently refused foreign peer. Such a peer has asked for this
-    /// node's id, but belongs to another cluster.
+    /// The cluster id and node id of the most recently refused foreign peer. Such a peer belongs to another
+    /// cluster, but was trying to reach a node with this node's id.
     pub(crate) foreign_peer: Mutex<Option<(ClusterId, NodeId)>>,
     /// `None` after the shutdown has begun.
     pub(super) listener: Mutex<Option<Arc<PacedListener>>>,

@@ -30,8 +30,8 @@ const READ_BYTES_MAX: usize = 256 << 10;
 /// is always copied.
 const COPY_BYTES_MAX: usize = 1 << 10;
 
-/// The body of a keep-alive frame by which the accepting side asks the dialling side to move to a new
-/// connection. Release 0.1.0 ignores the body.
+/// The body of a keep-alive frame that asks the dialling side to move to a new connection. The accepting side
+/// sends this frame. Release 0.1.0 ignores the body.
 pub(crate) const GOODBYE: &[u8] = &[1];
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

@@ -203,8 +203,8 @@ fn authorize(
     Ok(client)
 }
 
-/// Reads the [`RunId`], a random id of the peer's process, which follows the peer's hello. Refuses the peer
-/// if it is a clone. Returns `None` for a connection without a run id.
+/// Reads the [`RunId`] (a random id of the peer's process) that follows the hello. Refuses the peer if it is
+/// a clone. Returns `None` for a connection without a run id.
 async fn admit_run(
     endpoint: &Endpoint,
     reader: &mut FrameReader,
@@ -225,7 +225,7 @@ async fn admit_run(
     let from = || Some(reader.connection.peer_address?.ip().to_string());
     let address = address.or_else(from).unwrap_or_default();
     match runs.connect(Process { node, incarnation, run, address }, &*context.runtime).await {
-        // Do not count a connection without a run id in `Runs`. The process may have sent an id that has not
+        // Keep the connection in `Runs` only if it has a run id. The process may have sent an id that has not
         // arrived yet. If the process were recorded without an id, its next connection, with the id, would
         // look like another process, and would be refused as a clone.
         Ok(connected) => Ok(run.map(|_| connected)),

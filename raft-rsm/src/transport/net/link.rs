@@ -269,8 +269,8 @@ impl Link {
         lock(&self.state).connection = None;
         reader_ended.as_mut().await;
         let successor = reader_ended.take_output()?.ok()??;
-        // `read_echoes` has dialled the successor without the checks of `Link::dial` for the incarnation and
-        // for clones. So use the successor only if it leads to the same process as the old connection.
+        // `read_echoes` has dialled the new connection, `successor`, without checking for a wrong incarnation
+        // or a clone, as `Link::dial` would. So use it only if it leads to the same process as the old one.
         let is_same_process = successor.identity == identity && successor.run == run;
         is_same_process.then_some(successor)
     }

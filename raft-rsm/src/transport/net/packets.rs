@@ -16,9 +16,9 @@ use crate::codec::packet_codec::decode_packet;
 use crate::identity::GroupId;
 use crate::transport::Packet;
 
-/// The threshold for delivering the peer's last heartbeat again. If this many bytes arrive without completing
-/// a frame, the frame contains entries or a snapshot chunk. Only a leader sends such frames, so they show
-/// that the peer is still acting as the leader.
+/// If this many bytes arrive without completing a frame, the peer's last heartbeat may be delivered again. So
+/// long a frame contains entries or a snapshot chunk. Only a leader sends those, so the frame shows that the
+/// peer is still acting as the leader.
 const LONG_FRAME_BYTES: usize = 1024;
 
 /// The shortest time between two deliveries of the same heartbeat. It equals the default heartbeat interval.

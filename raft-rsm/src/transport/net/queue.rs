@@ -22,10 +22,10 @@ pub(crate) struct BatchQueue<T> {
 struct State<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
-    /// Used only on a host, so that one group's long items do not delay the other groups. Holds the long
-    /// items, and any later items from the same groups, and passes them on to `items` a few at a time. The
-    /// limits apply to `turns` and `items` separately, so that long items cannot crowd out other groups'
-    /// short ones.
+    /// A round-robin queue for long items, and for any later items from the same groups. It passes them on to
+    /// `items` a few at a time, so that one group's long items do not delay the other groups. Only a host
+    /// uses it. The limits apply to `turns` and `items` separately, so that long items cannot crowd out other
+    /// groups' short ones.
     turns: Turns<T>,
     /// The consumer's waker, while the consumer waits.
     consumer: Option<Waker>,

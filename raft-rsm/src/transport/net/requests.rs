@@ -46,8 +46,8 @@ struct Caller {
     requests: Arc<Requests>,
     id: u64,
     request_bytes: usize,
-    /// On a host, each group gets a share of the connection's request limit: see `groups/shares.rs`. This is
-    /// the group whose share the request counts towards.
+    /// The group to whose share this request is charged. On a host, each group gets a share of the
+    /// connection's request limit: see `groups/shares.rs`.
     group: Option<GroupId>,
 }
 

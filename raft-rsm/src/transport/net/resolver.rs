@@ -80,8 +80,8 @@ impl Resolver {
         }
     }
 
-    /// Starts a look-up, unless one is in progress or there are too many. Returns the state of the
-    /// name.
+    /// Starts a look-up of `address`, unless one is already in progress for it or there are too many
+    /// look-ups. Returns what the resolver knows about the name.
     fn start(&self, address: &str, runtime: &dyn Runtime) -> Name {
         let mut names = lock(&self.names);
         let look_ups = names.values().filter(|name| name.look_up.is_some()).count();

@@ -39,8 +39,8 @@ use crate::{Principal, Runtime};
 
 /// A connection. One task reads, and one writes. Dropping the stream closes it.
 pub(crate) trait ByteStream: Send + Sync {
-    /// Appends at most `wanted` bytes to `buffer`, and returns their number. 0 means that the other
-    /// side has closed the connection.
+    /// Appends at most `wanted` bytes to `buffer`, and returns how many it has appended. A result of 0 means
+    /// that the other side has closed the connection.
     fn poll_read(
         &self,
         cx: &mut Context<'_>,

@@ -12,8 +12,8 @@ use super::errors::TlsError;
 use super::files::{AUTHORITIES, CERTIFICATE, Files, REVOCATIONS};
 use super::trial::Owner;
 
-/// The three parts, as bit flags. The subsets are tried in descending numeric order. So if two changed parts
-/// each work alone but not together, the one with the higher bit takes effect.
+/// The folder's three parts, as bit flags. Their combinations are tried in descending numeric order. So if
+/// two changed parts each work alone but not together, the one with the higher bit takes effect.
 const OWN: u8 = 1;
 const TRUSTED: u8 = 2;
 const REVOKED: u8 = 4;

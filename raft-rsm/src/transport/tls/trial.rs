@@ -72,8 +72,8 @@ impl Credentials {
         self.trial(Side::Dialling).map_err(|failure| failure.denial)
     }
 
-    /// Checks that these credentials pass each check that the `old` ones pass. `owner` is `None` for a
-    /// client.
+    /// Fails if these credentials fail a check that the `old` ones pass. `owner` is the node that uses the
+    /// credentials, or `None` for a client.
     pub(super) fn check_successor_of(
         &self,
         old: &Credentials,
@@ -126,7 +126,7 @@ impl Credentials {
             return Ok(());
         }
         let mut chain = Fields::of_all(&self.chain);
-        // If the issuer is unknown here, look for unsupported parts only in the first certificate. The other
+        // If this side lacks the issuer, look for unsupported parts only in the first certificate. The other
         // side may trust that certificate's issuer directly, and would then ignore the rest of the chain.
         if matches!(error, Error::InvalidCertificate(CertificateError::UnknownIssuer)) {
             chain.truncate(1);

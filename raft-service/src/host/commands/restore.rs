@@ -63,8 +63,8 @@ pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
 }
 
 impl RestoreArgs {
-    /// Verifies the backup in `dir`. Returns two values: the new group's state machine name and hosts, and
-    /// the backup label.
+    /// Verifies the backup in `dir`. Returns the description of the new group (its hosts, and the name of its
+    /// state machine), and the backup's label, if it has one.
     async fn plan(
         &self,
         dir: &Path,
@@ -168,8 +168,9 @@ fn check_label(label: &GroupLabel, id: GroupId, survey: &Survey) -> Result<(), F
             label.id
         )));
     }
-    // The new hosts need another cluster id than the backups have. With the same id, a surviving host of
-    // the old cluster could join them, and its old groups would serve requests beside the restored groups.
+    // The cluster id of the new hosts must differ from the one in the backups. With the same id, a surviving
+    // host of the old cluster could join them, and its old groups would serve requests beside the restored
+    // groups.
     if survey.statuses().any(|status| status.cluster == label.cluster) {
         return Err(Failure::refused(format!(
             "the backups come from cluster {}, and these hosts have the same id; start empty hosts with a new \

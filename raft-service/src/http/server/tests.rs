@@ -28,8 +28,8 @@ async fn stream_with_unacknowledged_data_is_closed() {
     client.write_all(b"GET /v1/status HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     client.read_u8().await.unwrap();
     assert!(page.is_watched());
-    // The sample fits into the server's buffer, so no write waits. But the client has no room for
-    // it, and never acknowledges its end.
+    // The published data fits into the server's socket buffer, so no write waits. But it does not fit into
+    // the client's buffer, so the client never acknowledges the last bytes.
     page.publish(&"x".repeat(8 * 1024).into(), &().into(), false);
     let closed = async {
         while page.is_watched() || connections.count() > 0 {

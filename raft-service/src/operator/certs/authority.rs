@@ -123,8 +123,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Signs the new certificates, and writes all files. Returns the folder, the URI and the state
-    /// of each owner.
+    /// Signs the new certificates, and writes all files. Returns a row for each node or client: its folder,
+    /// its URI, and the state of its certificate (`new`, `kept` or `revoked`).
     pub(super) fn write(
         &mut self,
         out: &Path,

@@ -18,8 +18,8 @@ pub(super) struct Waiting {
     /// One entry for each waiting caller, the oldest first. The entry of a caller that has given up stays
     /// until it reaches the front.
     callers: Mutex<VecDeque<oneshot::Sender<()>>>,
-    /// False only if `callers` is empty. Every call checks for waiting callers when it ends, and reading this
-    /// flag is cheaper than locking `callers`.
+    /// False only if `callers` is empty. Whenever a call on the connection ends, it checks for waiting
+    /// callers, and reading this flag is cheaper than locking `callers`.
     may_have_callers: AtomicBool,
 }
 

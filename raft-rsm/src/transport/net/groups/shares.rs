@@ -23,8 +23,8 @@ pub(in crate::transport::net) struct Shares {
 }
 
 impl Shares {
-    /// Counts a request of `bytes`. Returns false, and does not count it, if it exceeds the share of its
-    /// group. A request is always accepted if its group has no other request in progress.
+    /// Charges a request of `bytes` bytes to the share of `group`. Returns false, and charges nothing, if the
+    /// request does not fit. A request always fits if its group has no other request in progress.
     pub(in crate::transport::net) fn take(
         &mut self,
         group: GroupId,

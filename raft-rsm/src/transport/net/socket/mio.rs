@@ -19,8 +19,8 @@ const TURN_BYTES: usize = 256 << 10;
 /// system call.
 const CALL_BYTES: usize = 8 << 10;
 
-/// With epoll, a short read shows that no data is left. On other systems, the next readiness event might not
-/// come until a read has returned `WouldBlock`.
+/// Whether a read that returns fewer bytes than requested shows that no data is left. This holds with epoll.
+/// On other systems, the next readiness event might not come until a read has returned `WouldBlock`.
 const SHORT_READ_DRAINS: bool = cfg!(any(target_os = "linux", target_os = "android"));
 
 pub(super) fn listen(

@@ -79,10 +79,10 @@ fn try_read(stream: &TcpStream, buffer: &mut BytesMut, wanted: usize) -> io::Res
     let mut read = would_block();
     let _ = stream.try_io(Interest::READABLE, || {
         read = stream.try_read_buf(&mut buffer.limit(wanted));
-        // Save a system call after a short read. With epoll, a short read shows that no data is left.
-        // Returning `WouldBlock` to `try_io` clears tokio's readiness flag. Otherwise one more read would be
-        // needed to clear the flag. The decoder has reserved room for `wanted` bytes, so a read is never
-        // short merely because the buffer is full.
+        // With epoll, a short read (fewer than `wanted` bytes) shows that no data is left. In that case,
+        // return `WouldBlock` to `try_io`, which clears tokio's readiness flag. Otherwise clearing the flag
+        // would cost one more system call. The decoder has reserved room for `wanted` bytes, so a read is
+        // never short merely because the buffer is full.
         let is_short = read.as_ref().is_ok_and(|got| (1..wanted).contains(got));
         if is_short && cfg!(target_os = "linux") { would_block() } else { Ok(0) }
     });

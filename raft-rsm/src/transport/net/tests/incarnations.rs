@@ -1,6 +1,6 @@
-//! Two machines have the same node id. The configuration names the incarnation of one of them, or
-//! of none. This happens if a node has lost its disk, was admitted again on another machine, and
-//! the old machine returns.
+//! Two machines have the same node id. This happens if a node has lost its disk, was admitted again on
+//! another machine, and the old machine returns. The configuration names the incarnation of one of the
+//! machines, or no incarnation at all.
 
 use raft_core::Member;
 
