@@ -70,9 +70,9 @@ impl Configurations {
         self.known
     }
 
-    /// Whether the latest configuration can stay in force. It cannot if it is joint, lacks the
-    /// incarnation of a member, or has a learner that is to replace a voter with the same id. A
-    /// leader must then append another configuration.
+    /// Whether the latest configuration needs no follow-up. A leader must append another configuration if the
+    /// latest one is joint, lacks the incarnation of a member, or has a learner that is to replace a voter
+    /// with the same id.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled
     }
@@ -122,7 +122,7 @@ impl Configurations {
         self.changed();
     }
 
-    /// Fills in what the configuration of a received snapshot may lack: all members, or the
+    /// Fills in what the configuration of a received snapshot may lack: the whole list of members, or the
     /// incarnation of this node.
     ///
     /// A configuration without voters comes from a node that did not know the members yet. The

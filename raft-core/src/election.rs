@@ -78,9 +78,9 @@ impl Votes {
         answer.map(|answer| answer.granted)
     }
 
-    /// Returns the state of the election. A candidate without a quorum also wins if at most half of
-    /// the voters abstain and all other voters have granted their votes. Each quorum contains one
-    /// of these other voters, so no other node can win.
+    /// Returns whether the election is won, lost or still open. Voters that have forgotten entries abstain
+    /// (`loss.rs`). If at most half of the voters abstain, the votes of all the others are enough to win,
+    /// even without a quorum. No other node can win then, because each quorum contains one of those others.
     fn tally(&self, configuration: &Configuration) -> Tally {
         let abstains = |voter: &Member| self.abstaining.contains(&voter.id);
         let is_unanimous = |voters: &[Member]| {
@@ -138,8 +138,8 @@ impl Node {
             && self.vote_limits.allow_log(self.log.last())
     }
 
-    /// Whether a log that ends with `last` is at least as up-to-date as this node's log (§5.4.1).
-    /// Entries that this node's disk has lost count too.
+    /// Whether a log that ends with `last` is at least as up-to-date as this node's log (§5.4.1). The
+    /// comparison treats entries that this node's disk has lost as if they were still in the log.
     fn is_up_to_date(&self, last: EntryId) -> bool {
         last >= self.log.last().max(self.last_before_damage) && self.vote_limits.allow_log(last)
     }
@@ -184,11 +184,11 @@ impl Node {
         !configuration.is_joint() && self.configurations.is_own(voter)
     }
 
-    /// Whether no other node can be the leader: this node is the only voter, and the configuration
-    /// that says so is committed. Until that commit, the leader that proposed the configuration may
-    /// still lead. The answer is `false` if this node has lost entries, because those entries may have added
-    /// voters. It is also `false` while this node knows a leader, because that leader may be a sign that this
-    /// node has forgotten such entries without noticing.
+    /// Whether no other node can be the leader: this node is the only voter, and the configuration that says
+    /// so is committed. Until that commit, the leader that proposed the configuration may still lead. The
+    /// answer is `false` if this node has lost entries, because those entries may have added voters. It is
+    /// also `false` while this node knows a leader, because the existence of a leader suggests that this node
+    /// has forgotten such entries without noticing.
     fn has_no_other_leader(&self) -> bool {
         self.is_sole_voter()
             && self.configuration_is_committed()
@@ -218,9 +218,9 @@ impl Node {
             self.leader = None;
             let campaigns = matches!(self.role, RoleState::Candidate(_));
             if campaigns && !self.disk.holds_vote(self.term, self.own_vote()) {
-                // This candidate's vote for itself is not durable yet, so the candidate stays in
-                // its term. A new term would need a new vote to be written. With a slow disk, each
-                // term would then end before its vote is durable.
+                // This candidate's vote for itself is not durable yet, so the candidate stays in its term. In
+                // a new term, it would have to write a new vote. With a slow disk, each term would then end
+                // before its vote is durable.
                 self.reset_election_timer();
                 return;
             }
@@ -390,9 +390,9 @@ impl Node {
         self.answers.push(answer);
     }
 
-    /// Counts the answer to this node's pre-vote request. The request names the term that follows
-    /// this node's current term (`campaign`), and the answer repeats it. The sender's own term does
-    /// not matter, since a pre-vote changes no term.
+    /// Counts the answer to this node's pre-vote request. The answer counts only if `campaign`, the term that
+    /// the request asked about, is the one after this node's current term. The sender's own term does not
+    /// matter, since a pre-vote changes no term.
     #[cold]
     pub(crate) fn receive_pre_vote_response(
         &mut self,

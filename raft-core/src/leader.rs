@@ -169,9 +169,9 @@ impl Node {
         heard_at.unwrap_or(self.now())
     }
 
-    /// Returns the greatest value that a quorum has reached. This node counts with the value `own`, and each
-    /// other voter with the value that `of` returns for its progress. The value `nothing` is used for a voter
-    /// that is excluded (`loss.rs`), or whose `Progress` belongs to another incarnation.
+    /// Given one value for each voter, returns the greatest value that a quorum has reached. This node's
+    /// value is `own`, and the function `of` computes a peer's value. `nothing` is the value of a voter that
+    /// is excluded (`loss.rs`), or whose `Progress` belongs to another incarnation.
     pub(crate) fn quorum_of<T: Ord + Copy>(
         &self,
         leader: &Leader,
@@ -270,9 +270,9 @@ impl Node {
         peer.heartbeat_answered(round, received, now);
     }
 
-    /// Commits the entries that are durable at a quorum (§5.3). The quorum does not have to include
-    /// this node. The leader commits an entry by counting nodes only if the entry is of its own
-    /// term. All earlier entries are then committed too (§5.4.2).
+    /// Commits the entries that are durable at a quorum (§5.3). The quorum does not have to include this
+    /// node. But being durable at a quorum commits an entry only if the entry is of the leader's own term.
+    /// All earlier entries are then committed too (§5.4.2).
     pub(crate) fn advance_commit(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         let durable = self.disk.durable();
@@ -434,10 +434,10 @@ impl Replicator<'_> {
         self.heartbeat(peer, Some(notice::round_for(self.round, incarnation)));
     }
 
-    /// Sends a heartbeat ahead of bulk data, unless the current connection has already carried one. On a slow
-    /// link, later heartbeats wait behind the data. Meanwhile the peer's transport replays the last heartbeat
-    /// to its node, so that the node starts no election. The transport must therefore have received a
-    /// heartbeat before the data.
+    /// Sends a heartbeat ahead of a snapshot or a large entry, unless the current connection has already
+    /// carried a heartbeat. On a slow link, later heartbeats wait behind such data. To keep the peer from
+    /// starting an election meanwhile, its transport replays the last heartbeat to it. That works only if a
+    /// heartbeat has arrived before the data.
     fn heartbeat_before_bulk_data(&mut self, peer: &mut Progress) {
         if !peer.has_heartbeat {
             self.heartbeat_of_round(peer);

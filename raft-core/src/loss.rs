@@ -5,10 +5,10 @@
 //! an old copy of its disk does not know. It is *forgetful*: it has forgotten entries, and perhaps
 //! votes in later terms. Only the leader that got the acknowledgements can notice this.
 //!
-//! The leader then treats the node like one with a new disk: it admits the node again only after
-//! the other voters have committed a new entry. Each majority contains one of these voters. Such a voter had
-//! not voted in a later term when it stored the entry, and it now refuses each candidate that lacks the entry
-//! (§5.4.1). So the forgotten votes have elected no later leader, and can no longer elect one.
+//! The leader then treats the node like one with a new disk: it admits the node again only after the other
+//! voters have committed a new entry. Each majority contains one of these voters. This voter had not voted in
+//! a later term when it stored the entry, so the forgotten votes have elected no later leader. Nor can they
+//! elect one now, because the voter refuses each candidate that lacks the entry (§5.4.1).
 //!
 //! 1. The node learns of its loss from a heartbeat or a loss notice ([`Notice`]). From then on it
 //!    *abstains*: it sends [`Notice::Abstains`] in place of each vote, acknowledgement and heartbeat
@@ -20,9 +20,9 @@
 //! 4. From then on, the node votes only for candidates that have the empty entry, like a node whose
 //!    damaged log is under repair.
 //!
-//! Sometimes the other voters are no majority, for example in a cluster of two. The agreement of
-//! *all* other voters then replaces a majority, both for the empty entry and for elections. This is
-//! safe because each majority contains one of these voters. The leader or candidate applies this rule. The
+//! Sometimes the other voters are too few for a majority, for example in a cluster of two. The agreement of
+//! *all* other voters then replaces a majority, both for the empty entry and for elections. This is safe
+//! because each majority contains one of these voters. The leader or candidate applies this rule. The
 //! forgetful node cannot apply it, because that node's configuration is out of date.
 
 use core::time::Duration;
@@ -109,8 +109,8 @@ impl Node {
         self.last_before_damage = last;
     }
 
-    /// Returns the entry that was passed to [`Node::set_lost`], until the log has caught up with
-    /// that entry. A [forgetful](Node::forgetful) node returns the entry that its log must reach.
+    /// Returns the entry that the log must reach to make up for a loss, or `None` if the log has reached it.
+    /// The entry comes from [`Node::set_lost`] or, if the node is [forgetful](Node::forgetful), the leader.
     #[must_use]
     pub fn lost(&self) -> Option<EntryId> {
         Some(self.last_before_damage).filter(|last| *last > self.log.last())
@@ -144,8 +144,8 @@ impl Node {
         matches!(self.memory, Memory::Abstains { .. })
     }
 
-    /// Whether this node sends no responses: it abstains, and has not found that its leader runs an earlier
-    /// release without loss notices.
+    /// Whether this node sends no responses because it abstains. An abstaining node does respond once it has
+    /// found that its leader runs an earlier release, which has no loss notices.
     pub(crate) fn withholds_answers(&self) -> bool {
         self.abstains() && !self.follower.has_old_leader
     }

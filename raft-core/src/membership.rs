@@ -499,8 +499,8 @@ enum Step {
 }
 
 impl Leader {
-    /// Updates the peers to the `members` of the configuration at `index`. A removed member stays a
-    /// peer until the time `until`.
+    /// Makes the list of peers match `members`, which come from the configuration entry at `index`. A removed
+    /// member stays a peer until the time `until`.
     fn follow_configuration(
         &mut self,
         own: NodeId,

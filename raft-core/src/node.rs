@@ -61,8 +61,8 @@ pub struct Node {
     pub(crate) configurations: Configurations,
     /// Draws the election timeouts.
     pub(crate) random: Random,
-    /// Draws the first read id and the first heartbeat round number. The time of each tick is mixed
-    /// in, so a restarted node draws other numbers even from the same seed. Late responses to
+    /// The random generator for the first read id and the first heartbeat round number. The time of each tick
+    /// is mixed in, so a restarted node draws other numbers even from the same seed. Late responses to
     /// messages from before the restart then match no number in use.
     pub(crate) first_numbers: Random,
     /// The time of the last tick. `None` before the first tick.
@@ -74,8 +74,8 @@ pub struct Node {
     pub(crate) term: Term,
     pub(crate) vote: Option<Vote>,
     pub(crate) log: Log,
-    /// The last entry that the log had before it was damaged, or [`EntryId::ZERO`]: see
-    /// [`Node::set_lost`].
+    /// The entry that the log must reach to make up for lost entries, or [`EntryId::ZERO`]. It comes from
+    /// [`Node::set_lost`] or, if this node is forgetful, from the leader (`loss.rs`).
     pub(crate) last_before_damage: EntryId,
     /// Whether this node runs on an old copy of its disk: see `loss.rs`.
     pub(crate) memory: Memory,

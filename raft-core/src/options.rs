@@ -37,8 +37,8 @@ pub struct Options {
     /// Lets a leader answer reads without a round of heartbeats, by a lease (diss. §6.4.1).
     /// Default: off, since leases are only as reliable as the clocks.
     ///
-    /// Leases save messages only if the driver's clock also runs while the machine is suspended:
-    /// see [`crate::Node::set_clock_counts_suspension`].
+    /// The driver's clock must also run while the machine is suspended. Otherwise each tick ends the lease,
+    /// and reads need their heartbeats after all: see [`crate::Node::set_clock_counts_suspension`].
     ///
     /// Leases need `check_quorum`. All nodes must use leases, with the same election timeout. Do
     /// not call [`crate::Node::read_by_lease`] on any node before all nodes run with these options.
@@ -105,8 +105,8 @@ pub struct Limits {
     /// The most bytes of a leader's entries that are not committed yet. Beyond this limit, the
     /// leader refuses proposals. Default: 16 MiB.
     pub uncommitted_bytes_max: usize,
-    /// The most entries of a leader that are not committed yet. Beyond this limit, the leader
-    /// refuses proposals. Default: 65,536.
+    /// The most uncommitted entries that a leader may have. Beyond this limit, the leader refuses proposals.
+    /// Default: 65,536.
     pub uncommitted_entries_max: usize,
     /// The most bytes of the log that are kept in memory. Default: 32 MiB.
     ///

@@ -77,8 +77,8 @@ struct AtHeartbeat {
     read_rounds: u8,
 }
 
-/// How many heartbeats for reads a peer gets while it has not answered an earlier heartbeat. A new round for
-/// reads can start as soon as the fastest followers have answered. So without this limit, the heartbeats
+/// The most heartbeats for reads that a peer gets while it has not answered an earlier heartbeat. A new round
+/// for reads can start as soon as the fastest followers have answered. So without this limit, the heartbeats
 /// could fill the link to a slow follower.
 const READ_ROUNDS_MAX: u8 = 4;
 
@@ -125,8 +125,8 @@ pub(crate) enum Answered {
     Round { number: u64, latest: u64 },
 }
 
-/// In [`ProgressState::Probe`], this index means that no message was sent
-/// ([`Progress::probe_later`]). No log reaches it.
+/// In [`ProgressState::Probe`], this index means that no message was sent ([`Progress::probe_later`]). It
+/// cannot be the index of a real entry.
 const UNSENT: LogIndex = LogIndex(u64::MAX);
 
 /// How a leader sends entries to a peer.
@@ -217,9 +217,9 @@ impl Progress {
         }
     }
 
-    /// Returns whether the leader accepts responses of this incarnation of the peer. The first
-    /// incarnation that arrives with `may_be_member` set is accepted, unless the leader already
-    /// knows one. All other incarnations are ignored from then on.
+    /// Returns whether the leader accepts responses of this incarnation of the peer. The leader accepts only
+    /// one incarnation. If it knows none yet, it adopts `incarnation`, provided that `may_be_member` is
+    /// `true`.
     pub(crate) fn hears(&mut self, incarnation: Incarnation, may_be_member: bool) -> bool {
         match self.incarnation {
             Some(known) => known == incarnation,

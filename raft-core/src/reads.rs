@@ -122,8 +122,8 @@ impl LeaderReads {
         }
     }
 
-    /// Removes and returns the reads that have waited longest, if `round` confirms them. A quorum
-    /// must have answered this round.
+    /// Removes and returns the reads that have waited longest, if `round` confirms them. Call this only after
+    /// a quorum has answered `round`.
     fn confirmed(&mut self, round: u64, now: Duration) -> Option<Confirming> {
         let oldest = self.confirming.front()?;
         if oldest.round > round {
@@ -275,9 +275,9 @@ impl Node {
         }
     }
 
-    /// Returns the index at which a read is linearizable now, if this leader held a lease at the
-    /// last tick ([`crate::Options::lease`], diss. §6.4.1). Otherwise returns `None`;
-    /// [`Node::read_index`] works without a lease.
+    /// Returns a read index at once, without a heartbeat round, if this leader held a lease at the last tick
+    /// ([`crate::Options::lease`], diss. §6.4.1). Otherwise returns `None`; [`Node::read_index`] works
+    /// without a lease.
     ///
     /// A driver that has not called [`Node::set_clock_counts_suspension`] hardly ever gets an
     /// index.

@@ -37,9 +37,9 @@ impl VoteLimits {
 }
 
 impl Node {
-    /// Lets the node vote only for candidates whose logs are at least as up-to-date as `last`, and reach
-    /// `index`. The node starts no election while its own log is below these limits. Each call replaces the
-    /// limits of the previous one.
+    /// Restricts the node's votes: a candidate's last entry must be at least as up-to-date as `last`, and its
+    /// index must be at least `index`. The node starts no election while its own log is below these limits.
+    /// Each call replaces the limits of the previous one.
     ///
     /// A committed entry is always a valid limit, because each future leader has it (§5.4.3). A
     /// limit at an uncommitted entry can prevent all elections until the driver lowers the limit.

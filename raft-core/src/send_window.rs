@@ -7,8 +7,8 @@ const KIB: usize = 1024;
 /// The window of a new connection, in bytes. TCP starts with about as much.
 const INITIAL_BYTES: usize = 16 * KIB;
 
-/// The lower bound on the size limit for one message, in bytes. Shorter messages would spend too much of a
-/// slow link on their headers.
+/// The size limit for one message never falls below this many bytes. Shorter messages would spend too much of
+/// a slow link on their headers.
 const MESSAGE_BYTES_MIN: usize = 4 * KIB;
 
 /// The smallest window, in bytes. It holds two messages, so that the second can be in transit while the first
@@ -117,8 +117,8 @@ impl SendWindow {
     }
 
     /// Records that an answer has been missing for `waited`, and halves the window if `waited` is more than
-    /// twice the target latency. Otherwise, when a link becomes slow, the sender would keep its large window
-    /// until the first late answer arrives, and would overfill the link.
+    /// twice the target latency. Without the halving, the sender on a link that has become slow would keep
+    /// its large window until the first late answer arrives, and would overfill the link.
     pub(crate) fn unanswered(&mut self, waited: Duration) {
         if waited / 2 > self.target {
             self.bytes = (self.bytes / 2).max(BYTES_MIN);

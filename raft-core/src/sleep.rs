@@ -232,8 +232,8 @@ impl Sleeper {
         self.peers.iter().find(|peer| peer.id == id)
     }
 
-    /// Counts the beats as messages of the peers that have promised, and ends the promises of host sessions
-    /// that have ended. `session_of` returns the latest host session with a host.
+    /// For each peer that has promised, treats a beat of its host as a message from that peer. Ends a promise
+    /// if its host session has ended. `session_of` returns the latest host session with a host.
     pub fn begin_round(
         &mut self,
         node: &mut Node,
@@ -368,7 +368,7 @@ impl Sleeper {
     /// Sends a reminder if this follower has waited too long for the commit of its last entry.
     ///
     /// [`Sleeper::end_round`] calls this. If a follower still has its leader's promise, and has got no signal
-    /// in this driver round, the driver may call this method alone.
+    /// in this driver round, the driver may call this method instead of `end_round`.
     pub fn await_commit(&mut self, node: &Node, mut emit: impl FnMut(Event)) {
         if self.omits_reminders {
             return;
@@ -403,7 +403,7 @@ impl Sleeper {
         node.options.election_timeout.saturating_mul(DELAY_TIMEOUTS)
     }
 
-    /// Delays a leader's next heartbeat until one of the followers in contact has not responded for the time
+    /// Delays a leader's next heartbeat as long as each follower in contact has responded within the last
     /// `wait`. The delay applies only if all these followers have promised, and are in
     /// `ProgressState::Replicate`. There is no delay during a read, a leadership transfer or a membership
     /// change. Call this after [`Sleeper::end_round`].
@@ -454,8 +454,8 @@ impl Sleeper {
         }
     }
 
-    /// Lets a leader send a heartbeat now, if it needs only the responses to that heartbeat to fall asleep.
-    /// Returns whether this is the case. Call this after [`Sleeper::await_responses`].
+    /// If one more answered heartbeat is all that a leader needs to fall asleep, makes that heartbeat due
+    /// now, and returns `true`. Call this after [`Sleeper::await_responses`].
     pub fn confirm_at_once(&self, node: &mut Node) -> bool {
         let now = node.now();
         let last = node.log.last().index;
@@ -550,9 +550,9 @@ impl Sleeper {
             && leader.peers.iter().filter(is_in_contact).all(has_all)
             && self.is_quorum(node, |peer| peer.has_promised);
         if !has_nothing_to_replicate {
-            // A lagging or forgetful follower, or a missing promise, clears `settled`. The leader's own work
-            // need not: a read changes nothing that the followers must learn, and after a write, the code
-            // below ignores `settled` because the last index has changed.
+            // A lagging or forgetful follower, or a missing promise, clears `settled`. If the leader has
+            // work, `settled` can stay: a read changes nothing that followers must learn, and a write changes
+            // the last index, so that the code below ignores `settled`.
             if !has_work {
                 self.settled = None;
             }

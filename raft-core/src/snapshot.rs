@@ -103,8 +103,8 @@ impl Node {
         }
     }
 
-    /// Returns the new start of the log after a snapshot that ends at `snapshot`. Of the entries that the
-    /// snapshot covers, the log keeps the newest, within `kept_entries_max` and `kept_bytes_max`.
+    /// Returns the new start of the log after a snapshot that ends at `snapshot`. The log keeps the newest
+    /// entries that the snapshot covers, up to `kept_entries_max` and `kept_bytes_max`.
     fn compaction_point(&self, snapshot: LogIndex) -> LogIndex {
         let limits = &self.options.limits;
         let mut start = snapshot;

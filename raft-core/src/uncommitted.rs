@@ -4,8 +4,8 @@ use alloc::collections::VecDeque;
 
 use crate::{Limits, LogIndex};
 
-/// The costs in bytes of this leader's uncommitted entries. When they reach a limit, the leader
-/// refuses proposals.
+/// The size (`Entry::cost_bytes`) of each uncommitted entry of this leader. When these entries reach a limit,
+/// the leader refuses proposals.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Uncommitted {

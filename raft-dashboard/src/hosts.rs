@@ -155,8 +155,8 @@ impl Survey {
         warnings
     }
 
-    /// Returns whether groups have no leader, probably because they lack a majority: a host does not answer,
-    /// or several hosts have lost replicas.
+    /// Returns whether some groups probably lack a majority. That is the case if a replica knows no leader
+    /// while a host does not answer, or while several hosts have lost replicas.
     #[must_use]
     pub fn has_outage(&self) -> bool {
         // A single host that has lost its replicas is not an outage. Its rebuilt replicas know no leader at
@@ -171,9 +171,9 @@ impl Survey {
         self.total(|it| it.voters.get(&host).copied().unwrap_or(0))
     }
 
-    /// Like [`Survey::led_voters_on`], but also counts groups without a leader. The result can be too low:
-    /// each host reports how many of its own groups have a voter on `host`. A sum of these reports would
-    /// count shared groups several times, so only the largest report is used.
+    /// Like [`Survey::led_voters_on`], but also counts groups without a leader. Each host reports how many of
+    /// its own groups have a voter on `host`. A sum of these reports would count shared groups several times,
+    /// so only the largest report is used. The result can therefore be too low.
     fn voters_on(&self, host: NodeId) -> usize {
         let named = self.statuses().filter_map(|it| it.named_voters.get(&host).copied());
         named.fold(self.led_voters_on(host), usize::max)

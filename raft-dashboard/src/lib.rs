@@ -41,7 +41,7 @@ pub use self::page::Page;
 /// `client` asks the other members for their status while a page is open.
 ///
 /// # Panics
-/// The caller is not on a tokio runtime.
+/// Panics if called outside a tokio runtime.
 pub fn router<M: StateMachine, S: Clone + Send + Sync + 'static>(
     raft: &Raft<M>,
     client: Client<M>,
@@ -55,7 +55,7 @@ pub fn router<M: StateMachine, S: Clone + Send + Sync + 'static>(
 /// one group as JSON. No route wakes a group.
 ///
 /// # Panics
-/// The caller is not on a tokio runtime.
+/// Panics if called outside a tokio runtime.
 pub fn host_router<S: Clone + Send + Sync + 'static>(host: &Host) -> Router<S> {
     let page = Page::of_host(host);
     let client = host.client();

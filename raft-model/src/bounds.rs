@@ -36,8 +36,8 @@ pub struct Bounds {
     pub snapshots: u8,
     /// How many snapshots the servers can take of their own state machines. Each compacts a log.
     pub compactions: u8,
-    /// How many linearizable reads the leaders can begin. If there are any, the check starts after
-    /// server 1 is elected.
+    /// How many linearizable reads the leaders can begin. If this is above 0, the check starts after server 1
+    /// is elected.
     pub reads: u8,
     /// How many heartbeat rounds the leaders' timers can start. Besides the periodic rounds, this limits the
     /// rounds that a leader starts for waiting reads while its previous round is still unanswered.

@@ -215,8 +215,8 @@ fn match_up(a: &[Term], b: &[Term]) -> bool {
 /// Returns whether a quorum has this entry on its disks. A joint configuration needs a majority of
 /// both sets of voters.
 fn quorum_holds(state: &State, configuration: &Configuration, entry: EntryId) -> bool {
-    // An entry that the rolled-back server has lost still counts for that server, because an acknowledgement
-    // that it sent before the rollback can still reach the leader.
+    // The rolled-back server is treated as if it still held the entries that it has lost, because an
+    // acknowledgement that it sent before the rollback can still reach the leader.
     let was_held = state.past.forgotten.as_ref().is_some_and(|terms| contains(terms, entry));
     let holds = |voter: &&Member| {
         state.server(voter.id).is_some_and(|server| server.disk.holds(entry))
@@ -240,9 +240,9 @@ fn leaders_are_complete(state: &State) -> bool {
     })
 }
 
-/// Returns whether the sender's disk holds what the message promises. After the disk has reached a
-/// later term, the promise no longer counts. A server that has restarted from an old copy of its
-/// disk may break its promises.
+/// Returns whether the sender's disk holds the vote or the entries that the message promises. This is no
+/// longer required once the disk has reached a later term than the message. A server that has restarted from
+/// an old copy of its disk may break its promises.
 fn is_backed(envelope: &Envelope, state: &State) -> bool {
     let Some(from) = state.server(envelope.from) else { return false };
     let term = envelope.term;

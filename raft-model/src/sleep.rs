@@ -49,9 +49,9 @@ const LINKS: [(NodeId, NodeId); 3] = [(IDS[0], IDS[1]), (IDS[0], IDS[2]), (IDS[1
 pub struct Hosts {
     /// The most disturbances in one run.
     pub disturbances: u8,
-    /// Limits when a disturbance can happen, in heartbeat intervals. The window opens at the start of the
-    /// run, and again after each disturbance or `Heal`. Outside the window, a disturbance can happen only at
-    /// the end of the run. The default, [`DEADLINE`], imposes no limit.
+    /// The length of the time window in which the next disturbance can happen, in heartbeat intervals. The
+    /// window opens at the start of the run, and again after each disturbance or `Heal`. Outside the window,
+    /// a disturbance can happen only at the end of the run. The default, [`DEADLINE`], imposes no limit.
     pub window: u8,
     /// Whether the runs start before the first election. By default they start with a sleeping group.
     pub is_new: bool,

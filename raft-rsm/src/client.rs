@@ -104,8 +104,8 @@ pub struct Client<M: StateMachine> {
 pub struct Answered<T> {
     /// The response of the state machine to the last transmission.
     pub response: T,
-    /// Whether an earlier transmission may have taken effect, too, or may still do so. In this
-    /// case, the command may take effect more than once.
+    /// Whether the client sent the command several times, and an earlier transmission may have taken effect
+    /// too, or may still do so. If so, the command may take effect more than once.
     pub resent: bool,
 }
 
@@ -405,8 +405,8 @@ impl<M: StateMachine> Client<M> {
         self.router.ask_node(node, protocol::encode_status_request(), timeout).await
     }
 
-    /// Changes the members of the cluster, as [`crate::Raft::change_membership`] does. The client
-    /// waits for at most `patience`. This includes the time in which new voters catch up.
+    /// Changes the members of the cluster, as [`crate::Raft::change_membership`] does. The client waits for
+    /// at most `patience`, which includes the time in which new voters catch up.
     ///
     /// If the change adds a member with an address but without an incarnation, the client asks the node at
     /// that address for its incarnation. So if a node has lost its disk and is added again, its new

@@ -28,9 +28,9 @@ use std::time::Duration;
 /// [`StateMachine::restore`]: crate::StateMachine::restore
 /// [`StateMachine::snapshot`]: crate::StateMachine::snapshot
 pub trait Database<Query, Answer> {
-    /// Closes the current database, and opens or creates the one in `folder`. Returns its bookmark:
-    /// the bytes of its last save, followed by those of each later commit. A new database has no
-    /// bytes, and holds the initial state.
+    /// Closes the current database, and opens or creates the one in `folder`. Returns its bookmark: the bytes
+    /// of its last save, followed by those of each later commit. A new database has an empty bookmark, and
+    /// holds the initial state.
     ///
     /// `folder` is the folder `state` in the locked data directory. Create only plain files and
     /// subfolders in it, whose names consist of ASCII letters, digits, `-`, `_` and `.`. The backup of a stopped

@@ -46,8 +46,8 @@ pub struct SessionRequest {
     /// The sequence number of the command, which is the same in each transmission. It must be less
     /// than `answered_below` + [`IN_FLIGHT_MAX`].
     pub sequence: u64,
-    /// The client waits for no command with a lower sequence number. The replicas forget the
-    /// responses to such commands, and refuse copies of them that arrive later.
+    /// The client no longer waits for any command whose sequence number is below this value. The replicas
+    /// forget the responses to such commands, and refuse copies of them that arrive later.
     pub answered_below: u64,
 }
 

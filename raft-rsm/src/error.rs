@@ -114,8 +114,8 @@ pub(crate) const SNAPSHOT_DISK_FULL: &str =
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Uncertain {
-    /// Within [`crate::Options::request_timeout`], the operation was neither committed nor replaced
-    /// by another log entry.
+    /// The operation's log entry was neither committed nor replaced by another entry within
+    /// [`crate::Options::request_timeout`].
     #[error("the outcome was not known in time")]
     TimedOut,
     /// A snapshot of the leader replaced the part of the log that held the entry of the operation.
@@ -487,8 +487,8 @@ impl From<StorageError> for StopReason {
 }
 
 /// Returns the text of an error, followed by the texts of its causes, for a log or a terminal. The errors of
-/// this crate leave their cause to [`std::error::Error::source`], so their own text does not contain the
-/// cause.
+/// this crate report their cause only through [`std::error::Error::source`], and do not repeat it in their
+/// own text.
 #[must_use]
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let errors = std::iter::successors(Some(error), |error| (*error).source());

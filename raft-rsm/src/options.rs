@@ -22,11 +22,11 @@ pub struct Options {
     /// The number of bytes by which the log on disk may grow before the node takes the next
     /// snapshot. Default: 16 MiB.
     ///
-    /// With a large state, the log may grow further: see [`Options::snapshot_log_ratio`]. A state
-    /// machine with a database saves its state at this interval instead.
+    /// With a large state, the log may grow further: see [`Options::snapshot_log_ratio`]. A state machine
+    /// with a database saves its state after this many bytes of log instead.
     pub snapshot_log_bytes: u64,
-    /// The log may also grow by this many times the size of the last snapshot before the node takes
-    /// the next one. Default: 2. Must be at least 1.
+    /// Between two snapshots, the log may grow by this many times the size of the last snapshot, if that is
+    /// more than `snapshot_log_bytes`. Default: 2. Must be at least 1.
     ///
     /// With a higher value, the node writes a large state less often. With a lower value, a restart,
     /// a backup and a new follower have less log to read.
@@ -101,8 +101,8 @@ pub struct Options {
     /// While short commands arrive, the leader appends large commands to the log in portions of about
     /// 512 KiB. Short commands then wait less, and large ones wait up to 200 ms more.
     pub large_command_bytes: Option<usize>,
-    /// The longest time that a caller of [`crate::Raft::snapshot`] waits until the snapshot is
-    /// durable. Default: 10 minutes.
+    /// The time limit for a call of [`crate::Raft::snapshot`], which waits until the snapshot is durable.
+    /// Default: 10 minutes.
     pub snapshot_timeout: Duration,
     /// The most proposals and administrative requests that wait at this node for their responses.
     /// Default: 65,536. Beyond this limit, the node answers `Busy`.
@@ -115,10 +115,10 @@ pub struct Options {
     /// The most queries that wait at this node for their responses. Default: 65,536. Beyond this
     /// limit, the node answers `Busy`.
     pub queries_pending_max: usize,
-    /// The most bytes of queries that wait at this node for their responses. Default: 64 MiB.
-    /// Beyond this limit, the node answers `Busy`. If no other query waits, the node accepts a
-    /// query of any size. For a query from a client, the serialized length counts. For a query from
-    /// this process, the size of its type counts.
+    /// The most bytes of queries that wait at this node for their responses. Default: 64 MiB. Beyond this
+    /// limit, the node answers `Busy`. If no other query waits, the node accepts a query of any size. A
+    /// client's query is measured by its serialized length, and a query from this process by the size of its
+    /// type.
     pub queries_pending_bytes_max: usize,
     /// The most packets from other nodes that wait for the node's event loop. Default: 16,384.
     /// Beyond this limit, packets are dropped and counted in [`crate::Refused::packets`].
@@ -138,8 +138,8 @@ pub struct Options {
     /// With 0, the node computes and compares no checksum. After the check is turned on, a replica
     /// takes part from the next log index that is a multiple of 65,536.
     ///
-    /// The check stays on during an upgrade. Responses are compared in the form of the version in
-    /// force ([`crate::StateMachine::version`]), which is the same in old and new programs.
+    /// The check stays on during an upgrade. Responses are compared as encoded in the version in force
+    /// ([`crate::StateMachine::version`]), which is the same in old and new programs.
     pub divergence_check_entries: u64,
     /// The greatest version of the state machine that this node offers to the cluster
     /// ([`crate::StateMachine::version`]). Default: `u32::MAX`, which means the version of the

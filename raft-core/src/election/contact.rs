@@ -18,8 +18,8 @@ impl Node {
         }
     }
 
-    /// Whether a lease promise from before a restart may still forbid this node to vote. True only before the
-    /// first tick, when the node has no clock to tell when such a promise ends.
+    /// Whether this node may have promised a leader with a lease, before a restart, not to vote. True only
+    /// before the first tick, when the node has no clock to tell when such a promise ends.
     fn may_have_promised(&self) -> bool {
         let never_ran = self.term == Term(0);
         self.clock.is_none() && self.options.lease.is_some() && !never_ran

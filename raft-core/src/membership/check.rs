@@ -11,8 +11,8 @@ use crate::node::RoleState;
 use crate::quorum::Tally;
 use crate::{ChangeError, Configuration, Incarnation, LogIndex, Member, Node, NodeId};
 
-/// The number of election timeouts in which a voter must answer. One timeout might be too short, because a
-/// voter that has just restarted needs two round trips.
+/// The time limit for a voter's answer, in election timeouts. One timeout might be too short, because a voter
+/// that has just restarted needs two round trips.
 const ANSWER_TIMEOUTS: u32 = 2;
 
 /// The state of the checks of one change.
@@ -138,9 +138,9 @@ impl Node {
         }
     }
 
-    /// Returns `None` if the change to `target` may go on, because majorities of the old and the new voters
-    /// have just answered, and do not lag. The voters in `presumed` count as if they had answered. Lagging
-    /// voters have until `deadline` to catch up.
+    /// Checks that majorities of the old voters and of those in `target` have just answered, and do not lag.
+    /// Returns `None` if the change may go on, and otherwise the step to take instead. The voters in
+    /// `presumed` count as if they had answered. Lagging voters have until `deadline` to catch up.
     pub(super) fn check_majority(
         &self,
         check: &mut Check,

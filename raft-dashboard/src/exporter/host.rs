@@ -10,7 +10,7 @@ impl Exporter {
     /// Returns the totals of a host. The number of metrics does not depend on the number of groups.
     ///
     /// # Panics
-    /// The caller is not on a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub async fn of_host(host: &Host) -> Exporter {
         let mut text = Exporter::default();
         let it = own_status(host).await;

@@ -156,8 +156,8 @@ pub(super) fn not_sent(node: NodeId, reason: &str) -> (Obstacle, String) {
     }
 }
 
-/// Returns [`ClientError::Maybe`] if `maybe` is set, and otherwise `error`. `maybe` is set if an earlier call
-/// may have taken effect, and says why that call's outcome is unknown.
+/// Returns `error`, unless an earlier call may have taken effect. In that case, `maybe` holds the reason why
+/// that call's outcome is unknown, and the result is [`ClientError::Maybe`].
 pub(super) fn maybe_or(maybe: Option<String>, error: ClientError) -> ClientError {
     maybe.map_or(error, |reason| ClientError::Maybe { reason })
 }

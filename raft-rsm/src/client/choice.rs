@@ -34,9 +34,9 @@ use crate::{ClusterId, Status};
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The client waits a while before it asks the first responding node for the members. That request is usually
-/// needless, because in a healthy cluster a majority of the addresses soon reports its cluster. The delay is
-/// the maximum wait for those reports, divided by this number.
+/// The client's time limit for the other addresses to report their cluster, divided by this number, is the
+/// delay before it asks the first responding node for the members. In a healthy cluster, a majority of the
+/// addresses usually reports during this delay, which makes the request needless.
 const ASK_MEMBERS_PART: u32 = 10;
 
 /// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses
@@ -263,8 +263,8 @@ impl Router {
             (place, identify(&*self.connector, &address, timeout.min(left)).await)
         };
         let mut answers: FuturesUnordered<_> = tally.addresses().enumerate().map(ask).collect();
-        // The first answer starts two futures, which stay pending until then. `waited` ends the wait for the
-        // other addresses, and `members` requests the list of members from the node that answered first.
+        // Both futures stay pending until the first answer starts them. `waited` ends the wait for the other
+        // addresses, and `members` requests the list of members from the node that answered first.
         let mut waited = pin!(future::pending().left_future());
         let mut first = None;
         let mut members = pin!(future::pending().left_future());

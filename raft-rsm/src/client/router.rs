@@ -34,9 +34,9 @@ use crate::{ClusterId, Runtime, Status};
 /// cluster, but most answers arrive much earlier.
 const SILENT_PART: u32 = 4;
 
-/// An operation ends before its deadline if most nodes deny a secure connection for this long, or
-/// if the nodes disagree about their cluster for this long. The time suffices for both sides to read
-/// new certificates, and for a node to restart.
+/// An operation fails without waiting for its deadline if most nodes deny a secure connection for this long,
+/// or if the nodes disagree about their cluster for this long. The time suffices for both sides to read new
+/// certificates, and for a node to restart.
 pub(super) const REFUSED_FOR_MAX: Duration = Duration::from_secs(3);
 
 /// The client's next step after a call that got no response, but may have taken effect.
@@ -145,8 +145,8 @@ impl Router {
         Box::pin(self.search(request, plan, ends_at, first_call)).await
     }
 
-    /// Returns the node at which an operation starts and its cluster, if the client can call this
-    /// node without further preparation.
+    /// Returns the node that an operation calls first, and that node's cluster. Returns `None` if the client
+    /// cannot call the node without further preparation.
     fn remembered_node(&self, plan: &Plan) -> Option<(NodeId, Option<ClusterId>)> {
         let cluster = self.settled()?;
         if plan.deadline.is_zero() || plan.session_of.is_some_and(|of| Some(of) != cluster) {
@@ -378,8 +378,8 @@ impl Router {
         }
     }
 
-    /// Waits until the client may send another request to `node`, for an operation whose remaining time is
-    /// `left`. Returns `false` if the operation should try another node.
+    /// Waits until the connector has room for another request to `node`. `left` is the time until the
+    /// operation's deadline. Returns `false` if the operation should try another node.
     async fn await_room(&self, node: NodeId, plan: &Plan, left: Duration) -> bool {
         let Some(room) = self.connector.await_room(node) else { return false };
         // The wait ends before the deadline, while there is still time for an answer. Otherwise, under a

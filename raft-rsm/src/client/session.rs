@@ -217,9 +217,9 @@ impl Commands {
         }
         let request = encode(Kind::OpenSession, &())?;
         let cluster = self.router.cluster(ends_at).await?;
-        // `Maybe` means that the answer was lost. The request may have opened a session, but that session
-        // only expires unused. So it is safe to open another session, and the error is reported as a definite
-        // failure.
+        // `Maybe` means that the answer was lost. If the request has opened a session, that session does no
+        // harm, and expires unused. So it is safe to open another session, and the error is reported as a
+        // definite failure.
         let answer = self.execute(None, request, ends_at).await.map_err(without_effect)?;
         let id = decode(&answer)?;
         *lock(&self.state) = State { id: Some(id), cluster, ..State::default() };

@@ -100,7 +100,7 @@ impl Router {
         Ok((seen, None))
     }
 
-    /// Returns whether the state machine was ready for a query whose answer `took` this long.
+    /// Infers from a query's response time, `took`, whether the state machine was ready for the query.
     ///
     /// A node of an older release does not report this: at the end of the wait, it answers even if the
     /// machine is not ready. So an answer before the end of the wait means that the machine was ready. A
@@ -127,10 +127,10 @@ impl Router {
         Ok((answer, self.runtime.now().saturating_sub(began_at)))
     }
 
-    /// Returns how long a node of an earlier release may hold a query until its state machine is ready. This
-    /// time is longer than a usual call takes, so that `was_ready` can tell a held query from one that was
-    /// answered at once. The time is shorter than the default request timeout, because the node ends every
-    /// wait at that timeout.
+    /// Returns the time limit for a node of an earlier release to wait for its state machine to be ready.
+    /// This time is longer than a usual call takes, so that `was_ready` can tell a held query from one that
+    /// was answered at once. The time is shorter than the default request timeout, because the node ends
+    /// every wait at that timeout.
     fn ready_wait(&self) -> Duration {
         self.options.call_timeout.min(Duration::from_secs(5))
     }

@@ -1,8 +1,8 @@
 //! Limits the nesting depth and the memory use of a value while it is decoded, for any type and any format.
 //!
-//! Limiting the length of a request bounds neither of the two. A recursive type needs only one byte per level,
-//! so a short request could overflow the stack, which aborts the process. And an item that takes one byte in
-//! the request may take hundreds of bytes in memory.
+//! A limit on a request's length is not enough. A recursive type needs only one byte per level, so a short
+//! request could overflow the stack, which aborts the process. And an item that takes one byte in the request
+//! may take hundreds of bytes in memory.
 //!
 //! [`Budget::limit`] wraps a deserializer. The wrapper in turn wraps every visitor and every accessor (such as
 //! a `SeqAccess`), so the limits apply at each level of the value.
@@ -71,15 +71,15 @@ pub enum Exceeded {
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
-    /// The estimated memory use of the value so far. A string counts only as [`ALLOCATION_BYTES`], because its
-    /// contents cannot be longer than the input.
+    /// The estimated memory use of the value so far. A string adds only [`ALLOCATION_BYTES`], and not its
+    /// length, because the input's length already limits that.
     bytes: Cell<usize>,
     /// Holds the lock on [`TURN`] once the value has exceeded [`LARGE_BYTES`].
     turn: OnceCell<MutexGuard<'static, ()>>,
     depth: Cell<usize>,
-    /// The size of the field or item that is being decoded, used to detect heap allocations. If the decoder
-    /// then produces a larger value for that field or item, the value must be behind a pointer such as a
-    /// `Box`. So its size is charged to the budget.
+    /// The `size_of` the type of the field or item that is being decoded. A larger value cannot be stored
+    /// inline there. So if the decoder produces one, it must be on the heap, for example in a `Box`, and its
+    /// size is charged to the budget.
     place_bytes: Cell<usize>,
     /// The stack address at which the budget was created. Stack use is measured from there.
     stack_start: usize,

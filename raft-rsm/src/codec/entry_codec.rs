@@ -24,8 +24,8 @@ pub enum DecodeEntryError {
     /// The bytes end before the entry is complete.
     #[error("the entry needs {wanted} bytes, but only {left} are available")]
     Truncated {
-        /// The length of the entry in bytes, or the length of its header if the header is
-        /// incomplete.
+        /// The number of bytes needed: the length of the whole entry or, if even the header is incomplete,
+        /// the length of a header.
         wanted: u64,
         /// The number of available bytes.
         left: usize,

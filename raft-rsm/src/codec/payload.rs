@@ -83,8 +83,8 @@ pub(crate) struct Draft {
     command_at: usize,
     /// The version of the state machine that must be in force before the entry is created.
     needs: u32,
-    /// The [fingerprint](super::fingerprint) of a named command. `None` again once it has been written into
-    /// `bytes`.
+    /// The [fingerprint](super::fingerprint) of a named command, until it is written into `bytes`. `None`
+    /// after that, or if the command has no fingerprint.
     fingerprint: Option<u32>,
 }
 

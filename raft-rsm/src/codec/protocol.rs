@@ -412,8 +412,8 @@ impl SessionCommand {
     }
 }
 
-/// Encodes `value` in the lowest possible state machine version. `before` gets this version, and returns the
-/// bytes that precede the value.
+/// Encodes `value` in the lowest possible state machine version. The closure `before` is called with this
+/// version, and returns the bytes that precede the value.
 fn encode_after<T: Serialize + ?Sized>(
     client: u32,
     value: &T,

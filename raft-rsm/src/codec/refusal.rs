@@ -40,7 +40,7 @@ pub(crate) const NO_TLS: &str =
 pub(crate) const REFUSED: &str = "refused the connection: ";
 /// Says that the received bytes belong to another protocol.
 pub(crate) const NO_FRAME: &str = "does not start with a frame header";
-/// The whole reason that the default implementation of
+/// The complete error text that the default implementation of
 /// [`Connector::identify`](crate::transport::Connector::identify) returns.
 pub(crate) const NOT_IMPLEMENTED: &str = "this connector dials no addresses";
 

@@ -44,8 +44,8 @@ pub enum StorageError {
         /// The directory.
         path: PathBuf,
     },
-    /// The write does not follow from the stored state, so its caller has a bug. Nothing of the
-    /// write is stored.
+    /// The write is inconsistent with the stored state, so the code that requested it has a bug. Nothing of
+    /// the write is stored.
     #[error("a write does not follow from the stored state: {problem}")]
     Inconsistent {
         /// The reason.

@@ -61,8 +61,8 @@ fn repair_and_read(log: Arc<SharedLog>) -> Vec<(Restored, Option<EntryId>)> {
     states
 }
 
-/// Corrects the first of each record's two headers. Stops at the first record that does not fit into the
-/// segment.
+/// Each record has two headers. Writes the correct sequence number, offset and checksums into the first one.
+/// Stops at the first record that does not fit into the segment.
 fn seal(segment: &mut [u8], salt: u64) -> Option<()> {
     let mut at = 0;
     for sequence in 1_u64.. {

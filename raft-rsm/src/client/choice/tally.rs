@@ -112,8 +112,8 @@ impl Tally {
     pub(super) fn concluded(&self) -> Option<ClusterId> {
         let current = self.current.map(|(current, _)| current);
         let current = current.filter(|current| self.clusters().contains(current));
-        // A busy node may belong to another cluster, so the client does not choose `only` while a node is
-        // busy. That node will probably answer in the next round.
+        // Even if all answers name one cluster (`only`), the client does not choose it while a node is busy.
+        // That node may belong to another cluster, and will probably answer in the next round.
         let is_complete = !self.has_busy_node();
         let only = self.only().filter(|only| is_complete && !self.foreign.contains(only));
         self.majority().or(current).or(only)
