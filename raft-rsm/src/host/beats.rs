@@ -85,8 +85,8 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         host.contacts.is_full.store(parts.log.usage().room_bytes == 0, Ordering::Relaxed);
         host.contacts.beat_all(timeout, is_stuck || disk_hangs);
         drop(parts);
-        // Send beats at least as often as the default heartbeat interval, even if the replicas here have a
-        // longer one. Another host that has no replicas yet uses the default timing, and would otherwise time
+        // Wait at most the default heartbeat interval between beats, even if the replicas here use a longer
+        // interval. Another host that has no replicas yet uses the default timing, and would otherwise time
         // out between two beats.
         runtime.sleep(interval.min(defaults.heartbeat_interval)).await;
     }

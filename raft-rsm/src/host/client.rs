@@ -131,7 +131,7 @@ impl HostClient {
     }
 
     /// Like [`HostClient::groups`], but passes each status to `visit`, and so need not keep them all in
-    /// memory. The list is fetched in pages. If `repeats` is set, the request for the first page is retried
+    /// memory. The list is fetched in pages. If `repeats` is true, the request for the first page is retried
     /// until the deadline. Requests for later pages are always retried.
     #[doc(hidden)]
     pub async fn visit_groups(
@@ -237,10 +237,10 @@ impl HostClient {
 
     /// Removes from `reserved` each founder that is no longer a voter of the group.
     ///
-    /// Suppose that a group has moved away from a host, and that this host then restarts from a disk copy
-    /// that is older than the group. The host has forgotten both its founder and the move, so a repeated
-    /// `create` would start the founder again. Together with a replica that has missed the move, the founder
-    /// could form a second majority.
+    /// Suppose that a group has moved away from a host, which then restarts from a disk copy that is older
+    /// than the group. The host has forgotten that it ran a founder and that the group has moved, so a
+    /// repeated `create` would start the founder again. Together with a replica that has missed the move, the
+    /// founder could form a second majority.
     async fn skip_removed_founders(
         &self,
         id: GroupId,
@@ -393,8 +393,8 @@ impl HostClient {
         Ok(())
     }
 
-    /// Returns the id of a committed entry, chosen so that `configuration` is the group's membership as of
-    /// that entry.
+    /// Returns the id of a committed entry at which the group's membership is `configuration`. Fails if the
+    /// leader has a different configuration.
     async fn committed_entry(
         &self,
         id: GroupId,
@@ -408,9 +408,9 @@ impl HostClient {
         self.await_commit(leader, before).await
     }
 
-    /// Waits until the leader has committed `before.last`, the last entry in its earlier status, and returns
-    /// that entry. Fails if the term has changed meanwhile, because another leader may have replaced the
-    /// entry.
+    /// Waits until the leader has committed the entry `before.last`, and returns that entry's id. `before` is
+    /// a status that the leader has reported earlier. Fails if the term has changed since then, because
+    /// another leader may have replaced the entry.
     pub(super) async fn await_commit(
         &self,
         leader: NodeId,

@@ -11,9 +11,9 @@ use crate::{Identity, Runtime, ServeError};
 /// Fails if a process with the identity `own` answers at one of `addresses`. These are this host's addresses
 /// according to its groups' configurations.
 ///
-/// An `identify` call that times out is retried until the duration `silence` has passed. The reason is that
-/// the original host may itself still be starting. Its port is then already open, but the host may need up to
-/// `silence` to answer.
+/// The original host may itself still be starting. Its port is then already open, but the host does not
+/// answer yet. `silence` is the longest time that this can last, so an `identify` call that times out is
+/// retried for that long.
 pub(super) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,

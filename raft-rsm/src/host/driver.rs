@@ -155,9 +155,9 @@ impl Hosting for OnHost {
         self.count_beats(state, duties, batch);
     }
 
-    /// Holds back a heartbeat that arrives while the replica is starting and still waiting for its peers to
-    /// answer (`Options::verify_start`). The replica handles the heartbeat after the wait, so the leader need
-    /// not retransmit it.
+    /// Keeps a heartbeat for later. A starting replica first waits for its peers to answer
+    /// (`Options::verify_start`). If a heartbeat arrives meanwhile, the replica handles it after the wait, so
+    /// the leader need not retransmit it.
     fn hold(&mut self, packet: Packet) {
         let Packet::Raft(Envelope { message, .. }) = &packet else { return };
         if matches!(message, Message::Heartbeat { round: Some(_), .. }) {
@@ -344,9 +344,9 @@ impl OnHost {
             let session_of = |host| link.host.contacts.session(host);
             let Published { is_asleep, is_throttled, peers, .. } = self.published;
             let was_idle = is_asleep || is_throttled || peers.is_empty();
-            // Begin a turn only if the replica's timers were stopped, or if a follower has to catch up.
-            // Otherwise drop the permit at once. The host wakes the next replica only when a permit is free,
-            // so holding this one for a whole turn would delay the other wake-ups.
+            // A wake-up begins a turn only if the replica's timers were stopped, or if a follower has to
+            // catch up. Otherwise drop the permit at once. The host wakes the next replica only when a permit
+            // is free, so holding this one for a whole turn would delay the other wake-ups.
             if was_idle || returns::has_returned_peer(&self.sleeper, session_of) {
                 self.turn.begin(permit, state);
             }
@@ -446,10 +446,10 @@ impl OnHost {
     /// Throttles the replica if it is awake, but has neither a request nor a turn.
     fn plan_turn(&mut self, state: &State, duties: &Duties) {
         let Published { is_asleep, is_throttled: was_throttled, .. } = self.published;
-        // Falling asleep ends a turn early, but not if the replica may still be behind. A follower sleeps as
-        // soon as it has its leader's promise, which may be before it has caught up. If its turn ended then,
-        // the permit would go to the next replica, which would begin a catch-up too. A restarted host would
-        // thus begin catch-ups faster than the leaders can send the entries.
+        // A replica that falls asleep ends its turn early, unless it may still lack entries. A follower
+        // sleeps as soon as it has its leader's promise, possibly before it has caught up. If its turn ended
+        // then, the permit would go to the next replica, which would begin a catch-up too. A restarted host
+        // would thus begin catch-ups faster than the leaders can send the entries.
         let is_behind = || duties.peers.as_ref().is_some_and(|it| it.may_be_behind(state));
         let is_settled = is_asleep && !is_behind();
         self.turn.end_if_due(is_settled, state.now);
@@ -488,8 +488,8 @@ impl OnHost {
         if has_callers {
             self.turn.exempt_briefly();
         }
-        // Plan the first election only if no earlier driver round has seen other members of the group.
-        // `published.peers`, which is updated below, stays empty until a round has seen some.
+        // Plan the first election only until the replica knows its peers. `published.peers` is updated below,
+        // so it is still empty in the first driver round that sees other members of the group.
         if self.published.peers.is_empty() {
             self.plan_first_election(state);
         }

@@ -276,8 +276,8 @@ impl Groups {
         Ok(replica)
     }
 
-    /// Deletes a replica that is not a member in the configuration of the committed entry `at`. Refuses if
-    /// the replica has an entry later than `at`. Also refuses if a client has recently sent `Join` for the
+    /// Deletes a replica that was not a member of its group as of the committed entry `at`. Refuses if the
+    /// replica has an entry later than `at`. Also refuses if a client has recently sent `Join` for the
     /// replica, because that client may be about to add the replica to the group again.
     pub(super) async fn delete_left_over(
         self: &Arc<Self>,
@@ -295,8 +295,8 @@ impl Groups {
         self.delete(group, replica.run, at).await
     }
 
-    /// Returns whether this host's voter in `voters` is a founder that a client has recently reserved, and so
-    /// is probably about to start.
+    /// Returns whether a client is probably about to start this host's voter in `voters`. This is the case if
+    /// that voter is a founder, and the client has recently reserved it.
     pub(super) fn awaits_creation(&self, group: GroupId, voters: &[Member]) -> bool {
         let founder = self.founder(group, &Vec::from_iter(voters.iter().map(|voter| voter.id)));
         let reserved_at = lock(&self.reservations).made_at(group);
@@ -434,7 +434,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Stores a new replica, and starts it in the background. `first` is set for a founder.
+    /// Stores a new replica, and starts it in the background. For a founder, `first` holds the group's first
+    /// configuration. It is `None` for a replica that joins an existing group.
     async fn add(
         &self,
         group: GroupId,
@@ -447,9 +448,8 @@ impl Groups {
         let storage = self.without_files(group).await?;
         self.parts.tell(group, ReplicaEvent::Creating).await?;
         let node = self.parts.identity.node;
-        // Each replica gets a cluster id of its own, derived from its group and its host. A replica refuses a
-        // database with another cluster id, so it cannot open the database of another group or host by
-        // mistake.
+        // A replica refuses a database with another cluster id. So give each replica its own cluster id,
+        // derived from its group and its host, so that it cannot open another replica's database by mistake.
         let cluster = ClusterId(hash([origin, group.0, node.0]));
         let identity = Identity { cluster, node, incarnation };
         let members = first.clone().unwrap_or_default();
@@ -461,8 +461,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Counts a replica that is being added against `groups_max`, until the returned guard is dropped. This
-    /// keeps concurrent additions to different groups from exceeding the limit together.
+    /// Reserves one of the host's `groups_max` places for a new replica, until the returned guard is dropped.
+    /// This keeps concurrent additions to different groups from exceeding the limit together.
     fn take_place(&self) -> Result<impl Sized, GroupError> {
         let before = self.count().fetch_add(1, Ordering::Relaxed);
         let place = OnDrop(|| _ = self.count().fetch_sub(1, Ordering::Relaxed));
@@ -535,7 +535,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Deletes a replica that is not a member in the configuration of the committed entry `at`.
+    /// Deletes a replica that was not a member of its group as of the committed entry `at`.
     ///
     /// Another operation may have added the replica again since `at`. But a leader makes a replica a voter
     /// only after the replica has stored an entry later than `at`. So this method refuses if the replica's
@@ -617,8 +617,8 @@ impl Groups {
         }
     }
 
-    /// Updates the table with a record that has just become durable. If the record describes a replica,
-    /// starts that replica in the background.
+    /// Updates the table to match `record`, a group label that has just become durable. If the label
+    /// describes a replica, starts that replica in the background.
     fn follow(&self, group: GroupId, record: Record) {
         // `Age::New` skips `verify_start`. Skipping is safe only for an incarnation that has never run, so a
         // founder does not get `Age::New`. A founder's incarnation is not random: if the host runs on an old

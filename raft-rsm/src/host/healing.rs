@@ -47,20 +47,20 @@ const HEALING_MAX: usize = 64;
 /// The time between two ticks of the healing task.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Each tick checks the health of at most this many replicas. It also queues at most this many groups with a
-/// missing replica for another examination.
+/// The maximum number of replicas whose health one tick checks. The same limit applies to the groups with a
+/// missing replica, which the ticks queue for another examination.
 const GROUPS_EACH_TICK: usize = 256;
 
 /// The maximum number of groups waiting for an examination. Further suspects are dropped. A dropped group
 /// becomes a suspect again at the next sign that it needs healing.
 const WAITING_MAX: usize = 1_000_000;
 
-/// How long the host waits for the leader to make a newly created replica a voter in place of the lost one.
-/// After that time, the host asks again. The leader continues the membership change meanwhile.
+/// The time limit for one request that asks the leader to replace a lost voter with a new replica. After a
+/// timeout, the host asks again. The leader continues the membership change meanwhile.
 const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 
-/// How long the host keeps healing one group whose replica is still catching up. After that, it frees one of
-/// the [`HEALING_MAX`] slots for another group.
+/// The time limit for healing one group whose replica is still catching up. After that, the group gives way
+/// to another, because the host heals at most [`HEALING_MAX`] groups at once.
 const RETURN_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// Why a voter that a group expects on this host is still missing.
@@ -186,7 +186,7 @@ impl Healer {
     }
 
     async fn run(&self, mut surveys: Surveys) {
-        // `State::examining` limits this queue.
+        // The channel needs no bound: each queued group is also in `State::examining`, whose size is limited.
         let (queue, queued) = mpsc::unbounded();
         let ticks = async {
             let mut next_replica = GroupId(0);
@@ -275,8 +275,8 @@ impl Healer {
             self.update(replica, &findings);
         }
         let reason = match (findings.lacks_voter(), &verdict) {
-            // No host that knows the group has answered, so a missing replica stays missing. Otherwise a
-            // brief network failure would make a host with an empty disk look ready.
+            // If no host that knows the group has answered, a replica that was missing still counts as
+            // missing. Otherwise a brief network failure would make a host with an empty disk look ready.
             (false, Verdict::Undecided) if findings.is_blind() => {
                 was_missing.then_some(MissingReason::NoMajority)
             }
@@ -304,7 +304,7 @@ impl Healer {
             // nodes. Delete it and create another, because it may wait for ever if the host has restarted
             // while the log was still empty.
             //
-            // This can happen in two ways. First, with `verify_start`, the replica waits for all members to
+            // It can get stuck in two ways. First, with `verify_start`, the replica waits for all members to
             // answer, but one of them may be lost too. Second, a snapshot that the replica had just received
             // may be damaged. The replica then cannot run until a voter that lists it as a member repairs it,
             // but the leader adds only running replicas. A newly created replica has neither problem.

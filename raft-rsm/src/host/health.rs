@@ -87,9 +87,9 @@ pub(super) fn is_voter(status: &Status) -> bool {
     status.configuration.is_voter_as(status.id, status.incarnation)
 }
 
-/// Returns whether the replica has yet to catch up to the goal, which is the index in `need`. The replica
-/// must have stored all entries up to the goal. Of these entries, it must have applied those that it knows to
-/// be committed. Its commit index need not reach the goal, because a leader on a busy host delays its commit
+/// Returns whether the replica has yet to catch up to its goal, the index in `Need::UpTo`. It has caught up
+/// once it has stored all entries up to the goal, and has applied those of them that it knows to be
+/// committed. Its commit index need not reach the goal, because a leader on a busy host delays its commit
 /// notices.
 fn is_behind(status: &Status, need: Need) -> bool {
     let Need::UpTo(goal) = need else { return false };

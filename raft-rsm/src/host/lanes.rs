@@ -277,7 +277,7 @@ fn default_host_has_one_thread_for_each_core() {
     let lanes = Lanes::start(&(Arc::new(event_loop) as _), Threads::Own);
     let thread_of = |runtime: &Arc<dyn Runtime>| {
         let (sender, receiver) = futures::channel::oneshot::channel();
-        // A state machine may use an executor of its own.
+        // Call `block_on` inside the lane, as a state machine with an executor of its own may do.
         let id = || crate::block_on(async { thread::current().id() });
         runtime.spawn("", async move { sender.send(id()).unwrap() }.boxed());
         crate::block_on(receiver).unwrap()

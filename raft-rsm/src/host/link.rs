@@ -161,7 +161,7 @@ pub(crate) struct HostLink {
 #[derive(Default)]
 struct State {
     inputs: HostInputs,
-    /// Whether the driver must run a round. A wake-up without a permit sets this flag, and adds no input.
+    /// Whether the driver must run a round. After a wake-up without a permit, `inputs` may still be empty.
     has_inputs: bool,
     is_closed: bool,
     waker: Option<Waker>,
@@ -248,8 +248,8 @@ impl HostLink {
     }
 
     pub(crate) fn publish(&self, mut published: Published) {
-        // Avoid locking the host's table for each request. `awaited_until` changes with every request, but
-        // the host needs it only for a sleeping replica. So an awake replica always publishes zero.
+        // `awaited_until` changes with every request, and publishing a change locks the host's table. The
+        // host needs the value only for a sleeping replica, so an awake replica always publishes zero.
         if !published.is_asleep {
             published.awaited_until = Duration::ZERO;
         }

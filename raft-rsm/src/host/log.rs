@@ -133,7 +133,7 @@ struct Queue {
 
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Usage {
-    /// The total length of all segments.
+    /// The total size of all segment files.
     pub(crate) bytes: u64,
     /// An estimate of how much of `bytes` the groups still need.
     pub(crate) live_bytes: u64,
@@ -230,9 +230,9 @@ impl SharedLog {
 
     /// Writes records until the log stops.
     ///
-    /// This loop is an async task, so the runtime first runs all replicas that have work to do. All their
-    /// changes then go into one record. A dedicated thread would instead wake at the first change, and write
-    /// that change alone.
+    /// This loop is an async task, so the runtime runs all replicas that have work to do before the loop
+    /// writes. All their changes then go into one record. A dedicated thread would instead wake at the first
+    /// change, and write that change alone.
     async fn write_all(self: &Arc<Self>) {
         let runtime = &*self.env.runtime;
         let mut check_at = runtime.now() + CHECK_EACH;
@@ -527,8 +527,8 @@ impl ReplicaStorage {
     }
 }
 
-/// Lists and reads the segments. For each segment, `mend` is called with the writes that would restore the
-/// segment's damaged headers and lists. A read-only caller passes a `mend` that does nothing.
+/// Finds and reads the segments. For each one, `mend` is called with the writes that would restore its
+/// damaged headers and its records' damaged lists. A read-only caller passes a `mend` that does nothing.
 fn read_log(
     env: &Env,
     identity: Identity,

@@ -28,8 +28,8 @@ const MOVING_MAX: usize = 128;
 /// cause.
 const ERRORS_MAX: usize = 1000;
 
-/// How long a drained host must stay silent to be considered down. If the client's deadline is shorter, the
-/// deadline applies instead.
+/// How long a drained host must stay silent to be considered down. If `ClientOptions::deadline` is shorter,
+/// that duration is used instead.
 const DOWN_AFTER: Duration = Duration::from_secs(10);
 
 /// The pause before a silent host is asked again.
@@ -43,7 +43,7 @@ const SEARCHES_MAX: usize = 8;
 /// the replicas that the drain plans to move to that host.
 type Targets = BTreeMap<NodeId, HostStatus>;
 
-/// The result of asking all hosts.
+/// The result of one search, in which the client asks all hosts for their replicas.
 #[derive(Default)]
 struct Search {
     /// The groups with a member or a replica on a drained host.
@@ -190,8 +190,8 @@ impl HostClient {
     ) -> Result<(), GroupError> {
         let targets = Mutex::new(targets);
         let errors = AtomicUsize::new(0);
-        // The order is random. Otherwise each repeated call would reach `ERRORS_MAX` with the same failing
-        // groups, and would never try the others.
+        // Move the groups in random order. Otherwise each repeated drain would reach `ERRORS_MAX` with the
+        // same failing groups, and would never try the others.
         let salt = self.runtime.random();
         groups.sort_by_cached_key(|id| hash([salt, id.0]));
         let begun = std::iter::from_fn(|| {

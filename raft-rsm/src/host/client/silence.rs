@@ -16,7 +16,7 @@ use crate::host::GroupError;
 use crate::host::protocol::Outcome;
 use crate::sync::lock;
 
-/// The hosts whose latest call has failed after a long wait.
+/// The hosts that seem to hang: the latest call to each of them has failed after a long wait.
 #[derive(Default)]
 pub(super) struct Silence(Mutex<BTreeMap<NodeId, Silent>>);
 

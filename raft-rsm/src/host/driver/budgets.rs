@@ -46,7 +46,7 @@ impl OnHost {
         }
     }
 
-    /// Keeps the entries in memory within the host's budget.
+    /// Reports the size of this replica's tail to the host, and evicts entries if the budget runs low.
     pub(super) fn limit_tail(&mut self, state: &mut State) {
         self.count_tail(state.node.tail_bytes());
         let budget = &self.link.host.tail;

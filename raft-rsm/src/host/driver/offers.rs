@@ -18,7 +18,7 @@ use crate::sync::Permit;
 /// Whether a follower may send its leader *offers* to take over the leadership (`duties/priorities.rs`). Each
 /// offer wakes the group, so a follower must first get one of the host's limited number of permits.
 pub(super) enum Offering {
-    /// The replica does not want to lead.
+    /// The replica has no reason to offer, or is not able to take over the leadership.
     No,
     /// The replica will ask for a permit at this time.
     At(Duration),
@@ -62,8 +62,8 @@ impl OnHost {
         if voters.len() > 1 && own == group.priority_on(state.node.id()) {
             let preferred = voters.iter().filter(|it| group.priority_on(it.id) > own).count();
             let rank = u32::try_from(preferred).unwrap_or(u32::MAX);
-            // The first voter waits for half an election timeout, and each subsequent voter waits four
-            // election timeouts longer than the previous one.
+            // The voter with the highest priority campaigns after half an election timeout. Each further
+            // voter waits four election timeouts longer than the previous one.
             let at = state.after((state.election_timeout() / 2).saturating_mul(1 + 8 * rank));
             Sleeper::begin_first_election(&mut state.node, at);
         }

@@ -1,9 +1,9 @@
 //! Lets a leader delay the catch-up of a follower whose host has *returned*, which means that a new host
 //! session with this host has begun.
 //!
-//! Invariant: a leader ignores a returned host only while it is certain that the leader's own host will still
-//! wake the leader and give it a permit (`host/beats.rs`). That wake-up ends the delay. Without the wake-up,
-//! the leader could sleep for ever although a follower lacks entries.
+//! Invariant: a leader ignores a returned host only while a wake-up with a permit is certain to come from the
+//! leader's own host (`host/beats.rs`). That wake-up ends the delay. Without the wake-up, the leader could
+//! sleep for ever although a follower lacks entries.
 //!
 //! The delay is needed because a catch-up costs as much as several writes. Suppose that a host returns while
 //! the writes are spread evenly over 50,000 groups. If each write began the catch-up of its group, the hosts

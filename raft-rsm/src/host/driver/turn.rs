@@ -28,8 +28,8 @@ use crate::sync::{Permit, Permits};
 /// The maximum length of a turn, in election timeouts.
 const TURN_TIMEOUTS: u32 = 4;
 
-/// After a request, a replica runs its timers without a turn until they have expired this many times. A
-/// leader is usually asleep again by then, so ordinary requests use no permits.
+/// How many times a replica's timer may expire after a request before the replica needs a turn. A leader is
+/// usually asleep again by then, so ordinary requests use no permits.
 const FREE_TIMERS: u8 = 2;
 
 /// Waits until the host lets a starting replica take part in Raft, or until a packet or a request arrives for
@@ -77,7 +77,7 @@ impl Turn {
         self.current.get_or_insert((permit, state.after(length)));
     }
 
-    /// Ends the turn if its time is over, or if the replica no longer needs it.
+    /// Ends the turn if its time is over, or if the replica is asleep and has caught up (`is_settled`).
     pub(super) fn end_if_due(&mut self, is_settled: bool, now: Duration) {
         self.current.take_if(|(_, until)| is_settled || *until <= now);
     }

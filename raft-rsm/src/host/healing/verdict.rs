@@ -151,8 +151,8 @@ impl Findings {
         self.silent().next().is_some() && !self.answers.values().flatten().any(is_informed)
     }
 
-    /// If the local replica is a sole voter, looks for another host whose replica leads the same group, and
-    /// whose configuration excludes this host. If there is one, then one of the two hosts is running on an
+    /// If the local replica is a sole voter, returns another host whose replica also leads the group, with a
+    /// configuration that excludes this host. If such a host exists, either it or this host is running on an
     /// old copy of its directory, and only an operator knows which.
     ///
     /// `known` is the host that the previous examination found. `Warning::OtherLeader` must not disappear
@@ -181,8 +181,8 @@ impl Findings {
 
     /// Returns whether a member's host has answered that the group was destroyed. The same answer from a host
     /// outside the group's configuration is ignored, because that host may have destroyed a different group
-    /// with the same id. The exception is that all known configurations are empty. The local replica then has
-    /// no data to lose, so the answer is accepted from any host.
+    /// with the same id. But if all known configurations are empty, the local replica has no data to lose, so
+    /// the answer is accepted from any host.
     fn is_destroyed(&self) -> bool {
         let own = self.own.as_ref().map(|own| &own.status.configuration);
         let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
@@ -242,8 +242,8 @@ impl Findings {
     /// in that configuration at all.
     ///
     /// A majority is out of reach once at least half of the voters in that configuration have *given the
-    /// replica up*. A voter has done so if it follows `leader`, if its host has deleted it after a removal,
-    /// or if its host does not know the group.
+    /// replica up*. A voter has done so if it follows `leader`, if that voter was removed and then deleted by
+    /// its host, or if its host does not know the group.
     fn is_given_up(&self, own: &Own, leader: Leader<'_>) -> bool {
         let voters = own.status.configuration.voters();
         if !voters.iter().any(|voter| self.is_own(voter)) {

@@ -25,8 +25,8 @@ use crate::identity::GroupId;
 use crate::sync::{Watch, lock};
 use crate::transport::{Packet, Transport};
 
-/// Once a host has this many contacts, it ignores beats from hosts that it does not know yet. Groups with a
-/// replica on such a host then cannot sleep.
+/// The limit on known hosts: once this host tracks that many, it ignores beats from any further host. Groups
+/// with a replica on an ignored host cannot sleep.
 const UNKNOWN_HOSTS_MAX: usize = 4096;
 
 pub(crate) struct Contacts {
@@ -37,7 +37,7 @@ pub(crate) struct Contacts {
     pub(crate) reminds: bool,
     transport: Arc<dyn Transport>,
     runtime: Arc<dyn Runtime>,
-    /// Messages are stamped and sent under this lock, so that they leave in the order of their stamps.
+    /// The contact with each host. Messages are stamped and sent under this lock, so they leave in order.
     by_host: Mutex<BTreeMap<NodeId, Contact>>,
     /// When the latest host session with each host began.
     opened_at: Mutex<BTreeMap<NodeId, Duration>>,

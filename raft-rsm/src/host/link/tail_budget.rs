@@ -62,7 +62,7 @@ impl TailBudget {
         }
     }
 
-    /// Wakes the replica as soon as the budget is no longer nearly full.
+    /// Registers the replica to be woken as soon as the budget is no longer nearly full.
     pub(crate) fn await_room(&self, link: &Arc<HostLink>) {
         lock(&self.waiting).insert(link.group, Arc::downgrade(link));
         // Another thread may have freed memory just before the insertion above. That thread did not see this

@@ -74,14 +74,14 @@ impl ReplicaStorage {
         export(self, database, &self.log.env, &self.log.groups_dir())
     }
 
-    /// Turns a restored backup into the group's replica. The backup must be in the group's folder. The
-    /// backup's entries are copied into the shared log, while its snapshot and its database stay in their
-    /// files. The base is written last, so a crash leaves either a complete replica or no replica.
+    /// Turns a restored backup, which must be in the group's folder, into the group's replica. The entries
+    /// are copied into the shared log, while the snapshot and the database stay in their files. The base
+    /// section (see `log.rs`) is written last, so a crash leaves either a complete replica or no replica.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
-        // On a full disk, the writer stores queued changes with `Purpose::Deletion` before all others. A
-        // later deletion of this group could thus be written before this `Change::Clear`, which would then
-        // erase the group label that the deletion has stored. Giving `Clear` the same purpose keeps the two
-        // in order.
+        // Give `Change::Clear` the purpose of a deletion, so that a later deletion of this group cannot
+        // overtake it. On a full disk, the writer stores queued changes with `Purpose::Deletion` before all
+        // others. If `Clear` were written after the deletion, it would erase the group label that the
+        // deletion has stored.
         let clear = || {
             Sections::default()
                 .with(self.claim.group, Change::Clear)

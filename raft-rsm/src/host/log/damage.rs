@@ -72,9 +72,9 @@ impl ReplicaStorage {
         let members = of_snapshot.chain([log.state.configuration()]).flat_map(|it| it.members());
         let members = members.map(|member| (member.id, member.address.clone())).collect();
         // The repair may remove the configuration, but the replica must still be able to vote afterwards.
-        // Without a configuration, it votes only if `lost` records that it has lost entries. So treat even an
-        // empty log as if it had reached entry 1. `last` then lies after the end of the repaired log, which
-        // is the condition for setting `lost` below.
+        // Without a configuration, it votes only if `lost` records that it has lost entries. The code below
+        // sets `lost` only if `last`, the log's former last entry, lies after the end of the repaired log. So
+        // make `last` at least entry 1, even if the log was empty.
         let LogState { hard_state, terms, .. } = &log.state;
         let last = terms.last().max(log.lost.unwrap_or_default());
         let last = last.max(EntryId::new(Term(1), LogIndex(1)));
