@@ -171,7 +171,8 @@ impl Arguments {
 
 /// Runs the program `catch_up` with the arguments of this process.
 ///
-/// # Errors `kv-example`, `ip` or root privileges are missing, or a signal has stopped the program.
+/// # Errors
+/// `kv-example`, `ip` or root privileges are missing, or a signal has stopped the program.
 pub fn run() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     let program = arguments.program()?;

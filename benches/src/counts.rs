@@ -35,8 +35,8 @@ const CREATIONS_MAX: usize = 256;
 /// the groups fall asleep.
 const SETTLING: Duration = Duration::from_secs(10);
 
-/// How often the sockets are polled before the clock may advance. Work that is not done by then is assumed to
-/// wait for a timer.
+/// How many times the sockets are polled before the clock may advance. Work that is not done by then is
+/// assumed to wait for a timer.
 const POLLS_MAX: usize = 24;
 
 struct Case {

@@ -29,8 +29,8 @@ struct Server {
     has_input: bool,
 }
 
-/// A state machine that takes almost no time. Its values show whether all nodes applied the same
-/// commands.
+/// A state machine that takes almost no time. Comparing the nodes' counters shows whether all nodes applied
+/// the same commands.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counter {
     /// The number of applied commands.
@@ -51,7 +51,7 @@ impl CoreCluster {
         CoreCluster::of(3)
     }
 
-    /// Creates this many nodes, at least one, and elects the first one.
+    /// Creates a cluster of `nodes` nodes (at least one), and elects the first one.
     ///
     /// # Errors
     /// The options are invalid. This does not happen in practice.

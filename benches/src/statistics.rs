@@ -38,8 +38,8 @@ pub(crate) struct Ratio {
 }
 
 impl Ratio {
-    /// Computes the ratio pair by pair, so that a temporary slowdown of the machine affects both values of a
-    /// pair and cancels out.
+    /// Divides each numerator by its denominator, and returns the geometric mean of these ratios. A temporary
+    /// slowdown of the machine then affects both values of a pair and cancels out.
     pub(crate) fn paired(numerators: &[f64], denominators: &[f64]) -> Ratio {
         let logs: Vec<_> = numerators.iter().zip(denominators).map(|(a, b)| (a / b).ln()).collect();
         let pairs = logs.len() as f64;

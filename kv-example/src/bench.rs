@@ -168,8 +168,8 @@ async fn delete_all(options: &Options, prefix: &str) -> Result<(), Failure> {
 struct Shared<'r> {
     options: &'r Options,
     prefix: &'r str,
-    /// For each key, the highest version that any client has seen. Each write expects this version,
-    /// so most writes succeed.
+    /// For each key, the highest version that any client has seen. Each write is conditional on the key
+    /// having this version, so most writes succeed.
     versions: Vec<AtomicU64>,
     history: Option<History>,
     begin: Instant,

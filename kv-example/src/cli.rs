@@ -307,8 +307,8 @@ fn memory_size(text: &str) -> Result<usize, String> {
     usize::try_from(size(text)?).map_err(|_| format!("expected at most {}", usize::MAX))
 }
 
-/// Parses the number of lines that are written concurrently. The number has a limit, because each
-/// of these lines is held in memory.
+/// Parses the number of lines that an import writes concurrently. The number has a limit, because each of
+/// these lines is held in memory.
 fn window(text: &str) -> Result<NonZeroUsize, String> {
     const WINDOW_MAX: usize = 4096;
     match text.parse::<NonZeroUsize>() {

@@ -109,9 +109,9 @@ pub fn entry_json(key: &str, versioned: &Versioned) -> Value {
     Value::Object(entry)
 }
 
-/// Returns a value as text if it has no control characters except tabs and line ends. Other values are left
-/// out because JSON needs six bytes for a control character: a value that consists of NUL bytes would
-/// become six times as long.
+/// Returns a value as text if it has no control characters except tabs and line ends. Returns `None` for
+/// other values, because JSON needs six bytes for a control character: a value that consists of NUL bytes
+/// would become six times as long.
 fn printable(value: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(value).ok()?;
     let is_printable = |c: char| !c.is_control() || matches!(c, '\t' | '\n' | '\r');

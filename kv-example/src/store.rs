@@ -91,9 +91,9 @@ struct State {
 /// without following a pointer. A longer key is on the heap, where the map and the history share it.
 type Key = smol_str::SmolStr;
 
-/// The values are behind an `Arc` for two reasons. The map and the history share each value. And
-/// the tree nodes of the map always have unused slots, which waste less memory if a slot is only a
-/// pointer.
+/// The store's keys with their values. The values are behind an `Arc` for two reasons. The map and the
+/// history share each value. And the tree nodes of the map always have unused slots, which waste less memory
+/// if a slot is only a pointer.
 type Map = OrdMap<Key, Arc<Versioned>>;
 
 impl Store {
@@ -176,8 +176,8 @@ impl Store {
         Response::Written { version: self.write(at, key, value, lease) }
     }
 
-    /// Returns why these keys cannot be tied to a lease, or `None` if they can. Keys that are
-    /// already tied to this lease do not count again towards its limit.
+    /// Returns why these keys cannot be tied to a lease, or `None` if they can. Keys that are already tied to
+    /// this lease do not count again towards its maximum number of keys.
     fn cannot_tie(&self, lease: LeaseId, keys: &BTreeSet<&str>) -> Option<Response> {
         let Some(lease) = self.state.leases.get(lease) else { return Some(Response::NoLease) };
         let more = keys.iter().filter(|key| !lease.keys.contains(**key)).count();

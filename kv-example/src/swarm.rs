@@ -58,9 +58,9 @@ const SESSIONS: u64 = 3;
 /// The deadline of a request in an operation that may consist of several requests.
 const SHORT_DEADLINE: Duration = Duration::from_secs(4);
 
-/// The nodes must remember an idempotency key for as long as a client resends the command, or they would
-/// miss a duplicate. No client resends for this long, so clients use idempotency keys only if the nodes
-/// remember them for at least this time.
+/// Clients use idempotency keys only if the nodes remember the keys for at least this time, which is longer
+/// than any client resends a command. If the nodes forgot a key while its command was still being resent,
+/// they would miss a duplicate.
 const NAMES_REMEMBERED_MIN: Duration = Duration::from_secs(30);
 
 /// Returns the store that the simulated nodes run.
@@ -379,8 +379,8 @@ impl<M> Clerks<M> {
         self.write(session, member, way, command).await;
     }
 
-    /// Puts a value at the expected version. If the key has another version, reads the key and
-    /// tries again, until the value is written or may have been written.
+    /// Puts a value on the condition that the key has the version `believed`. If the key has another version,
+    /// reads the key and tries again, until the value is written or may have been written.
     async fn put_until_written<W: StoreWorkload>(
         &self,
         session: &mut Session<W>,

@@ -45,8 +45,8 @@ pub struct StaleToken {
     pub latest: Token,
 }
 
-/// Checks fencing tokens against the greatest token that it has admitted. A resource has to store this
-/// greatest token with its data, and to update the token and the data atomically.
+/// A fence remembers the greatest fencing token that it has admitted, and refuses smaller ones. A resource
+/// has to store this greatest token with its data, and to update the token and the data atomically.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
     latest: Option<Token>,

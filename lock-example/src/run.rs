@@ -123,8 +123,8 @@ const LEAVE: Duration = Duration::from_millis(200);
 /// release fails, the lease expires by itself.
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 
-/// How long to wait until killed processes are gone. The wait needs a limit, because a killed process
-/// remains as a zombie until its parent reaps it, which may never happen.
+/// The time limit for killed processes to disappear. The wait needs a limit, because a killed process remains
+/// as a zombie until its parent reaps it, which may never happen.
 const KILLED_MAX: Duration = Duration::from_secs(1);
 
 /// Waits for `release` for at most [`RELEASE_MAX`], and for at most [`LEAVE`] after a `signal`.
@@ -134,9 +134,9 @@ async fn released(
 ) -> Result<(), String> {
     let told = async {
         let _ = signal.await;
-        // A key such as Ctrl-C signals the command and this process at almost the same time, so the
-        // signal can arrive here just after the command has ended. Give the release a little more
-        // time. Otherwise the next client would have to wait until the lease expires.
+        // A keystroke such as Ctrl-C signals the command and this process at almost the same time, so the
+        // signal can arrive here just after the command has ended. Give the release a little more time.
+        // Otherwise the next client would have to wait until the lease expires.
         tokio::time::sleep(LEAVE).await;
     };
     let mut release = pin!(release);

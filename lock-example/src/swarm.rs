@@ -38,8 +38,8 @@ const MS: Duration = Duration::from_millis(1);
 /// How long a client waits for a lock. This is less than the simulator's limit for an operation.
 const TIME_LIMIT: Duration = MS.saturating_mul(9_000);
 
-/// How many clients share a lock. All of them can get the lock within [`TIME_LIMIT`], even if
-/// answers are late.
+/// How many clients share a lock. The number is small enough that all of them can get the lock within
+/// [`TIME_LIMIT`], even if answers are late.
 const SHARERS: u64 = 4;
 
 /// Holders die or pause only before this simulated time. Later in the run, each client has to get the lock
@@ -60,8 +60,8 @@ const HOLDS: std::ops::Range<Duration> = Duration::ZERO..MS.saturating_mul(100);
 /// The largest drift of a client's clock, in parts per million.
 const CLOCK_DRIFT_PPM: u64 = 1000;
 
-/// The time limit of one request for the versioned lock. It is short enough for several requests
-/// within the time limit of an operation.
+/// The time limit of one request for the versioned lock. It is so short that several requests fit into the
+/// time limit of an operation.
 const REQUEST_WITHIN: Duration = MS.saturating_mul(2_500);
 
 /// The workload: clients that take both kinds of locks.

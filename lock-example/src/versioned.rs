@@ -24,8 +24,8 @@ use crate::time::within;
 /// is twice as long.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Decides which error a timed-out acquire returns. If the client last saw the lock taken at most this
-/// long ago, the error is [`AcquireError::Taken`]. Otherwise the store may have become unreachable, and
+/// How long a read that found the lock taken counts as recent. If `acquire` times out within this time after
+/// such a read, the error is [`AcquireError::Taken`]. Otherwise the store may have become unreachable, and
 /// the error is [`AcquireError::NoAnswer`].
 const FRESH: Duration = Duration::from_secs(1);
 

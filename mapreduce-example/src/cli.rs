@@ -48,16 +48,16 @@ Exit codes:
   1  the job failed or was cancelled, the coordinator refused the request, or a task hangs in this worker
   2  the command line is invalid, or a file, a port or a majority of the coordinator nodes is unavailable";
 
-/// How long a command waits at most for one node. A user sets a long `--timeout` so that a command survives
-/// an outage of the whole coordinator. Even then, the command must soon move on from a single node that
-/// does not answer.
+/// The upper bound on the time limit for one call to one node. A user sets a long `--timeout` so that a
+/// command survives an outage of the whole coordinator. Even then, the command must soon move on from a
+/// single node that does not answer.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// The parsed command line.
 struct Cli(Action);
 
-/// `status JOB` shows a job. Without JOB, `status` is the operator command that shows the state of each
-/// node.
+/// Tells the two meanings of `status` apart. `status JOB` shows a job. Without JOB, `status` is the operator
+/// command that shows the state of each node.
 impl FromArgMatches for Cli {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
         match matches.subcommand_matches("status").filter(|status| status.contains_id("job")) {

@@ -19,8 +19,8 @@ const WORDS: usize = 100_000;
 /// A number that is added to the rank of each word. It lowers the frequency of the most frequent
 /// words a little, as in real texts (Zipf–Mandelbrot law).
 const RANK_SHIFT: f64 = 2.7;
-/// The upper limit of a line's target length, in bytes. A line ends after the word that reaches its
-/// target length.
+/// Each line has a target length, and ends after the word that reaches this length. This constant is the
+/// upper limit of the target, in bytes.
 const LINE_BYTES_MAX: u64 = 120;
 /// The size of a slot, which holds the letters of one word, in bytes. The longest word has 25
 /// letters: five syllables of five letters.

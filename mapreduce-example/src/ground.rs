@@ -15,8 +15,8 @@ use crate::task::JobSpec;
 /// The time limit for the removal of the intermediate files of a job.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates a client that submits jobs and asks for their state. It runs on the caller's tokio
-/// runtime. Each request fails after `deadline`.
+/// Creates a client that submits jobs and asks for their state. It runs on the caller's tokio runtime.
+/// `deadline` is the time limit of each request.
 ///
 /// # Errors
 /// Returns an error if the caller is not on a tokio runtime.

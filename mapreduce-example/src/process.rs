@@ -259,15 +259,15 @@ impl Used {
         Used { cpu_seconds, peak_bytes: kibibytes.unwrap_or(0).saturating_mul(1024) }
     }
 
-    /// Formats the usage as a line. A child process prints this line for its parent before it
-    /// exits.
+    /// Formats the CPU time and the peak memory as a line. A child process prints this line for its parent
+    /// before it exits.
     fn line(self) -> String {
         let Used { cpu_seconds, peak_bytes } = self;
         format!("{}{cpu_seconds} {peak_bytes}", Used::BEGINS)
     }
 
-    /// Finds the usage line at the end of a child's output. Returns the output before this line,
-    /// and the usage.
+    /// Finds the line that `Used::line` has formatted at the end of a child's output. Returns the output
+    /// before this line, and the resource usage that the line reports.
     pub(crate) fn split_off(printed: &[u8]) -> (&[u8], Option<Used>) {
         let begins = Used::BEGINS.as_bytes();
         let at = printed.windows(begins.len()).rposition(|window| window == begins);
@@ -375,7 +375,7 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failur
 }
 
 /// Whether the process might have been started with SIGHUP ignored, as `nohup` does. Only Linux provides this
-/// information. On other systems, the function assumes so and returns `true`.
+/// information. On other systems, the function always returns `true`.
 #[cfg(unix)]
 fn may_ignore_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

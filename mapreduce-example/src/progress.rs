@@ -16,8 +16,7 @@ use crate::task::JobId;
 /// The interval between two updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Without a terminal, progress is printed in steps of this size, in percent of the tasks of a
-/// phase.
+/// Without a terminal, a line is printed each time that a phase advances by this percentage of its tasks.
 const LINE_EACH_PERCENT: u32 = 25;
 
 /// Shows the progress of a job until the job has ended. Returns the final state.

@@ -72,8 +72,8 @@ const HANGS: std::ops::Range<Duration> = MS.saturating_mul(500)..MS.saturating_m
 /// A worker reports an attempt as hung after this time without progress.
 const HANG_MAX: Duration = MS.saturating_mul(8_000);
 
-/// How often a task may fail before its job fails. High enough that random faults alone cannot fail
-/// a job.
+/// How many times a task may fail before its job fails. High enough that random faults alone cannot fail a
+/// job.
 const FAILURES_MAX: u32 = 1_000;
 
 /// A simulation workload: clients that submit jobs, and workers that run them.

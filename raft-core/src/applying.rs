@@ -125,9 +125,9 @@ impl Node {
     fn may_apply_early(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let durable = self.disk.durable();
-        // `durable >= leader.first` keeps entries from overtaking a snapshot that this node received as a
-        // follower. The state machine gets that snapshot only after the write that replaces the log is done.
-        // That write is certainly done once the first entry of this term is durable.
+        // Entries must not be applied before a snapshot that this node received as a follower. The state
+        // machine gets that snapshot only after the write that replaces the log is done. That write is
+        // certainly done once `leader.first`, the first entry of this term, is durable.
         self.early_apply
             && durable >= leader.first
             && self.log.bytes_from(durable.next())
@@ -212,8 +212,8 @@ impl Node {
             false => self.asked_for_peer(id),
         };
         let Some(first) = first else {
-            // The node does not need this answer any more. But it must stop if its log cannot be
-            // read.
+            // The node does not need this answer any more. But a failed fetch still stops the node, because
+            // it shows that the log cannot be read.
             if result == Fetched::Failed {
                 self.stop();
             }

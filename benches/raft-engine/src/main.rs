@@ -5,10 +5,10 @@
 //! idle group sends no heartbeats. Each group is always led by host `group % 3`. There is no failover, and
 //! there are no snapshots, client sessions or time limits.
 //!
-//! A frame has the length of its body (4 bytes), the group (4), an id (8) and the body. A Raft message has
-//! the id 0. Any other frame is a client's request. The answer consists of the request's id (8) and a number
-//! (8). For a command, the number is its log index. For a request for a counter (see `LEADERS`), it is the
-//! counter's value.
+//! A frame has four fields: the body's length (4 bytes), the group (4), an id (8) and the body. A Raft
+//! message has the id 0. Any other frame is a client's request. The answer consists of the request's id (8)
+//! and a number (8). For a command, the number is its log index. For a request for a counter (see `LEADERS`),
+//! it is the counter's value.
 
 #[path = "../../src/service/peers/raft_rs/log.rs"]
 mod log;
@@ -30,8 +30,8 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize};
 
 use self::log::Log;
 
-/// A request with one of these three numbers in place of a group id reads one of the host's counters: the
-/// groups that it leads, the commands that it has applied, or its syncs.
+/// This constant and the next two are special group ids. A request for such an id reads one of the host's
+/// counters: how many groups it leads, how many commands it has applied, or how many syncs it has made.
 const LEADERS: usize = u32::MAX as usize;
 const COMMANDS: usize = LEADERS - 1;
 const SYNCS: usize = LEADERS - 2;

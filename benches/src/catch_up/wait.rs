@@ -25,8 +25,8 @@ pub(super) fn check_signals() -> Result<()> {
 
 /// Calls `poll` until it returns a value. Returns `None` after `timeout`.
 ///
-/// The pause between two calls is 0.5 % of the time so far, within 5 to 100 ms. So a long wait is
-/// still measured precisely, and takes little processor time.
+/// The pause between two calls is 0.5 % of the time waited so far, but at least 5 ms and at most 100 ms. So a
+/// long wait is still measured precisely, and takes little processor time.
 pub(super) fn until<T>(
     timeout: Duration,
     mut poll: impl FnMut() -> Result<Option<T>>,

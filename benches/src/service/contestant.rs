@@ -76,7 +76,7 @@ impl Cores for CoreCluster {
 pub(crate) trait Cluster: Sized + Send + Sync + 'static {
     async fn start(settings: Settings) -> Result<Self>;
     /// Prepares a log of committed commands, and starts one node on it. Returns the time that the node takes
-    /// to start and apply all the commands. Also returns the node's counter.
+    /// to start and apply all the commands. Also returns the node's state machine, a `Counter`.
     async fn restart(entries: u64) -> Result<(Duration, Counter)>;
     fn leads(&self, node: usize) -> bool;
     /// Returns when `node` has applied the command. Fails if `node` is not the leader.

@@ -194,8 +194,8 @@ impl Hosts {
     }
 }
 
-/// Returns the group of a write. Consecutive writes are scattered, so that they do not go to groups that are
-/// adjacent in memory.
+/// Returns the group to which write `number` goes. Consecutive writes are scattered, so that they do not go
+/// to groups that are adjacent in memory.
 pub(super) fn group_of(number: u64, groups: usize) -> usize {
     const PRIME: u64 = 1_000_003;
     usize::try_from(number * PRIME % groups as u64).unwrap_or_default()

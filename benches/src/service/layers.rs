@@ -10,8 +10,8 @@ use super::load::{self, Load, PAYLOAD_BYTES};
 use super::process::runtime;
 use super::replicas::{Replicas, options, storages};
 
-/// Starts one to three nodes with in-memory storage. The returned function takes a number of clients, and the
-/// total number of commands that these clients commit.
+/// Starts one to three nodes with in-memory storage. The returned function runs a write load on them. Its
+/// arguments are the number of clients, and the total number of commands to commit.
 ///
 /// # Errors
 /// A node cannot start, or no node becomes the leader.
@@ -26,8 +26,8 @@ pub fn in_one_process(nodes: u64) -> Result<impl Fn(usize, u64) -> Result<()>> {
     })
 }
 
-/// Starts three processes of `kv-example`. The returned function takes a number of clients, and
-/// the total number of puts that these clients send. Dropping the function ends the processes.
+/// Starts three processes of `kv-example`. The returned function runs a write load on them. Its arguments are
+/// the number of clients, and the total number of puts to send. Dropping the function ends the processes.
 ///
 /// # Errors
 /// `kv-example` has not been built, or its nodes do not form a cluster.

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// With these variables, glibc never returns memory to the kernel. Without them, the page faults
+/// With these environment variables, glibc never returns memory to the kernel. Without them, the page faults
 /// after each compaction dominate the cost of large entries.
 pub(super) const MALLOC_VARIABLES: [(&str, &str); 3] = [
     ("MALLOC_TRIM_THRESHOLD_", "2147483647"),

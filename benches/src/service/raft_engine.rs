@@ -17,8 +17,8 @@ use super::hosts::{group_of, measure};
 use super::load::{Load, payload};
 use super::process::{Servers, connect, free_addresses};
 
-/// A request with one of these three numbers in place of a group id reads one of the host's counters: the
-/// groups that it leads, the commands that it has applied, or its syncs.
+/// This constant and the next two are special group ids. A request for such an id reads one of the host's
+/// counters: how many groups it leads, how many commands it has applied, or how many syncs it has made.
 const LEADERS: u32 = u32::MAX;
 const COMMANDS: u32 = u32::MAX - 1;
 const SYNCS: u32 = u32::MAX - 2;

@@ -8,8 +8,8 @@ use raft_rsm::{Cluster, NodeId};
 
 use crate::connect::free_ports;
 
-/// The nodes run the current program, so that no other executable has to be found. Dropping this
-/// value kills them, and deletes their data.
+/// A cluster whose nodes are child processes. They run the current executable, so that no other executable
+/// has to be found. Dropping this value kills them, and deletes their data.
 #[derive(Debug)]
 pub struct Processes {
     pub cluster: Cluster,

@@ -34,6 +34,8 @@ pub(super) enum Condition {
     WrittenAt(Revision),
 }
 
+/// Parses the `If-Match` or `If-None-Match` header of a write. Returns `None` if the write has neither.
+///
 /// # Errors
 /// The header has a form that the store does not support: a list, a weak tag, or another value that
 /// is not a single tag.

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 /// Returns the value, which is given either as text or as base64.
 ///
 /// # Errors
-/// A description of the problem.
+/// Returns a message if both forms or neither are given, or if the base64 is invalid.
 pub(super) fn value_of(
     text: Option<String>,
     base64: Option<String>,

@@ -59,8 +59,8 @@ impl Node {
         Ok(if let Ok(Answer::Value(now)) = now { now } else { None })
     }
 
-    /// Calls `are_unique` with the store's record of reused versions. Returns true without calling it if the
-    /// server has no access to that record.
+    /// Returns the result of the check `are_unique` on the store's record of reused versions. Returns true
+    /// without checking if the server has no access to that record.
     fn versions(&self, are_unique: impl FnOnce(&Repeats) -> bool) -> bool {
         let repeats = self.repeats.as_ref();
         let repeats = repeats.map(|repeats| repeats.read().unwrap_or_else(PoisonError::into_inner));

@@ -21,8 +21,8 @@ impl Version {
     /// so high.
     const REVISION: u64 = 1 << 63;
 
-    /// If this bit is set, the condition also requires that no earlier value of the key had this
-    /// version.
+    /// A flag for a version that serves as the condition of a write. If this bit is set, the key must have
+    /// the version in the other bits, and no earlier value of the key may have had that version.
     const UNIQUE: u64 = 1 << 62;
 
     /// Returns the version after the next write.

@@ -179,11 +179,11 @@ impl History {
     /// checked the events up to `since`.
     ///
     /// A watch gets an answer when one of its keys has changed. A watch of unchanged keys must also move
-    /// forward from time to time. Otherwise the history would discard its position, and the watch would
-    /// fail although it missed nothing. So a watch also gets an answer, with a later position, when the
-    /// events since its position exceed half of the size limit. After a restore, the history is rebuilt
-    /// from a list of at most `RECENT_BYTES_MAX`, so the limit used here is the smaller of that size and
-    /// `bytes_max`.
+    /// forward from time to time. Otherwise the history would discard its position, and the watch would fail
+    /// although it missed nothing. So a watch also gets an answer, with a later position, when the events
+    /// since its position exceed half of the size limit. That limit is the smaller of `bytes_max` and
+    /// `RECENT_BYTES_MAX`, because a restore rebuilds the history from a list of at most `RECENT_BYTES_MAX`
+    /// bytes.
     pub(super) fn is_ready(
         &self,
         prefix: &str,

@@ -10,9 +10,9 @@ use super::command::Revision;
 use super::history::EVENT_OVERHEAD_BYTES;
 use super::{Key, Map};
 
-/// The maximum size of the list of recently changed keys, in bytes. The list must reach back at least as
-/// far as a history with the same limit, so that watches can continue after a restore. A key therefore
-/// counts with the same overhead as an event in the history, but without a value.
+/// The maximum size of the list of recently changed keys, in bytes. The list must reach back at least as far
+/// as a history with the same limit, so that watches can continue after a restore. So the size of a listed
+/// key is computed like that of an event in the history: with the same overhead, but without a value.
 pub(super) const RECENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The recent changes that cannot be derived from the store's map, which holds only the last write of each

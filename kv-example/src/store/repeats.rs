@@ -48,8 +48,8 @@ impl Repeats {
         self.deletions.get(&hash(key)).copied().or(overflowed)
     }
 
-    /// Checks whether a recovery lies between two consecutive changes, at the revisions `before`
-    /// and `at`. Returns true if this call has recorded the first recovery.
+    /// Records the cluster's first recovery if it lies between `before` and `at`, the revisions of two
+    /// consecutive changes. Returns whether this call has recorded it.
     pub(super) fn changed(&mut self, before: Revision, at: Revision) -> bool {
         let is_first = self.recovered == Revision(0) && at.0 - before.0.min(at.0) >= RECOVERY_SKIPS;
         if is_first {

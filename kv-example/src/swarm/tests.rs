@@ -18,7 +18,7 @@ fn bounds() -> Bounds {
     Bounds { duration: Duration::from_secs(20), operations: Some(250), ..Bounds::default() }
 }
 
-/// Returns the first violation that any checker finds. With `watched_by`, only this checker is
+/// Returns the first violation that any checker finds. If `watched_by` names a checker, only that checker is
 /// active.
 fn found<M: StateMachine, W: Workload<Machine = M>>(
     machine: impl Fn() -> M + Send + Sync + Copy + 'static,

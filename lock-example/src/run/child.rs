@@ -34,8 +34,7 @@ const CANNOT_START: u8 = 126;
 /// The exit code if the command does not exist, as in shells.
 const NOT_FOUND: u8 = 127;
 
-/// As in shells, a process that a signal has ended gets this number plus the signal's number as its exit
-/// code.
+/// If a signal ends a process, the exit code is this constant plus the signal's number, as in shells.
 const SIGNALLED: u8 = 128;
 
 /// A signal that this process can receive.

@@ -47,9 +47,8 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
             "the output folder {name} is not empty; --force deletes its contents"
         )));
     }
-    // Avoid reading a huge file to compute stamps (checksums of the inputs) for a job that is refused
-    // anyway. A job with more than `maps_max` map tasks is refused below, so pass this limit to
-    // `stamped_splits`.
+    // A job with more than `maps_max` map tasks is refused below. Pass this limit to `stamped_splits`, so
+    // that it does not read a huge file to compute stamps (checksums of the inputs) for such a job.
     let maps_max = (limits::JOB_TASKS_MAX as u64).saturating_sub(reducers.into());
     let inputs = data::stamped_splits(&stores, &input, split_bytes, maps_max)
         .map_err(Failure::environment)?;
@@ -73,9 +72,9 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
     if is_too_large_with_stamps {
         spec.inputs.iter_mut().for_each(Split::remove_stamps);
     }
-    // `limits::check` also refuses an oversized specification, but its advice does not help a job with many
-    // small files. That text cannot be improved: it is part of a response, which must be identical on all
-    // replicas, even across releases. So give the better advice here.
+    // `limits::check` also refuses an oversized specification, but the advice in its error text does not help
+    // a job with many small files. That text cannot be improved: it is part of a response, which must be
+    // identical on all replicas, even across releases. So give the better advice here.
     let bytes = limits::bytes(&spec);
     if bytes > limits::SPEC_BYTES_MAX && spec.inputs.len() as u64 <= maps_max {
         return Err(Failure::refused(format!(

@@ -204,8 +204,8 @@ pub struct JobSummary {
     pub id: JobId,
     /// The name under which the workers know the kind of job, such as `word-count`.
     pub job: String,
-    /// The state of the job. The text of [`JobState::Failed`] is empty here, and complete in
-    /// [`JobView::state`].
+    /// The state of the job. The error text in [`JobState::Failed`] is left empty here. [`JobView::state`]
+    /// has the full text.
     pub state: JobState,
     /// The current phase. If the job has ended: the phase in which it ended.
     pub phase: Phase,

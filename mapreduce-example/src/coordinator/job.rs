@@ -52,8 +52,8 @@ pub(super) struct End {
     pub(super) at: Duration,
 }
 
-/// The position of a job in a queue. The job with the fewest running attempts comes first. A tie
-/// goes to the job whose last task was handed out longest ago.
+/// The sort key of a job in a queue. The job with the fewest running attempts comes first. A tie goes to the
+/// job whose last task was handed out longest ago.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Turn {
     running: u32,

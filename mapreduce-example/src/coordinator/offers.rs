@@ -5,9 +5,9 @@ use imbl::{OrdMap, OrdSet};
 
 use super::command::WorkerId;
 
-/// The workers that may get an item, which is a task or a job. In the variants below, a worker is
-/// *available* if it runs an attempt, which shows that it is alive, and is not a suspect. A suspect is a
-/// worker that has failed, and has finished no task since.
+/// The workers that may get an item, which is a task or a job. In the variants below, a worker is *available*
+/// if it is not a suspect and is running an attempt, which shows that it is alive. A suspect is a worker that
+/// has failed, and has finished no task since.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Eligible {
     /// Any worker.

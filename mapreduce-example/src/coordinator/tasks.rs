@@ -18,7 +18,7 @@ pub(super) struct Task {
     /// The number of the latest attempt, or 0 before the first one. It never decreases, so attempt
     /// numbers are unique.
     pub(super) handed_out: u32,
-    /// The number of the latest attempt that finished the task but whose output was later lost, or 0. If
+    /// The latest attempt that finished the task but whose output was later lost, or 0 if there is none. If
     /// this attempt or an earlier one reports a success later, the report is ignored.
     pub(super) void: u32,
     /// The number of failures that count against the job.
@@ -94,8 +94,8 @@ impl Task {
         }
     }
 
-    /// Returns when the task's current backoff ends. `Eligible::Not` stands for the short backoff
-    /// (`FAILED_REST`), and `Eligible::RatherNot` for the long one (`FAILED_REST_MAX`).
+    /// Returns the time at which the task's current backoff ends. `Eligible::Not` stands for the short
+    /// backoff (`FAILED_REST`), and `Eligible::RatherNot` for the long one (`FAILED_REST_MAX`).
     fn backoff_until(&self, eligible: Eligible) -> Option<Duration> {
         let at = self.failed?.at;
         match eligible {

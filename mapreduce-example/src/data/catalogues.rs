@@ -58,7 +58,7 @@ impl Catalogues {
     /// Returns the non-empty segments of a partition, if the cache has the partition. A segment is the part
     /// of one run that belongs to one partition.
     ///
-    /// A second execution of the map attempt may have replaced the file with the catalogue, which
+    /// A second execution of the map attempt may have replaced the file that contains the catalogue, which
     /// makes the cached offsets invalid. Reads of the returned sources then fail.
     pub(crate) fn find(&self, output: &MapOutput<'_>, partition: usize) -> Option<Vec<Source>> {
         let cache = self.lock();
@@ -123,9 +123,9 @@ impl Cache {
 }
 
 impl Excerpt {
-    /// Returns the sources for a partition, or `None` if the excerpt lacks the partition. Only the
-    /// source in the last run gets an ETag, because earlier runs have random names and are never
-    /// replaced.
+    /// Returns a `Source` for each non-empty segment of a partition, or `None` if the excerpt lacks the
+    /// partition. Only the source in the last run gets an ETag, because earlier runs have random names and
+    /// are never replaced.
     fn sources(
         &self,
         output: &MapOutput<'_>,

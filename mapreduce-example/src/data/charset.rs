@@ -137,8 +137,8 @@ fn is_utf8(bytes: &[u8]) -> bool {
     from_utf8(bytes).map_or_else(|error| error.error_len().is_none(), |_| true)
 }
 
-/// Converts whole lines into parts of valid UTF-8, each with its offset. `offset` is the offset of
-/// `lines`.
+/// Converts `lines`, which holds whole lines and begins at `offset` in the input, to valid UTF-8. Returns the
+/// text in parts, each with its own offset.
 ///
 /// A line that is not UTF-8 is converted and becomes a separate part. Such a line has damaged characters, or
 /// was written in another encoding. A byte order mark at the start of a line is dropped. Such marks remain

@@ -134,9 +134,8 @@ impl Member {
             return Ok(Some(Member::new(next, source)));
         }
         // Tapes and some archivers pad a file with zero bytes to a whole number of blocks, so skip such
-        // padding after the last member. The exception is zstd, because the `zstd` program refuses padding
-        // too. If more data follows the zero bytes, fail: the zero bytes may then be a member that was
-        // overwritten.
+        // padding after the last member. In a zstd file, refuse padding, as the `zstd` program does. If more
+        // data follows the zero bytes, fail: the zero bytes may then be a member that was overwritten.
         if compression != Compression::Zstd {
             skip_zeroes(&mut source)?;
         }

@@ -122,7 +122,7 @@ pub(crate) fn stamped_splits(
     Ok(splits)
 }
 
-/// Small files are combined into shared splits, but only as long as the job keeps at least about this many
+/// The approximate number of splits that a job should keep when its small files are combined into shared
 /// splits. With fewer splits, some workers would get no task.
 const SPLITS_WANTED: u64 = 64;
 
@@ -173,8 +173,8 @@ impl Plan {
         })
     }
 
-    /// Divides and stamps a file. Reads its size again, because the file may have been replaced
-    /// since it was listed.
+    /// Decides how a file is divided into splits, and computes their stamps (see `stamped_splits`). Reads the
+    /// file's size again, because the file may have been replaced since it was listed.
     fn examine(&self, file: &Location) -> Result<Division, InputError> {
         let reader = Reader::open(file.clone())?;
         let text = Whole::open(reader.clone(), SAMPLE_BYTES)?;

@@ -134,7 +134,7 @@ impl Layout {
         }
     }
 
-    /// Returns an error if the folder has results. Otherwise the results of two jobs would be
+    /// Returns an error if the folder has results. Without this check, the results of two jobs would be
     /// mixed, and some stores would overwrite the old results.
     fn refuse_results(&self, is_result: impl Fn(&str) -> bool) -> Result<(), TaskError> {
         let list = self.output.list()?;

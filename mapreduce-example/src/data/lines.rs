@@ -83,8 +83,8 @@ impl Pieces {
         Ok(chunk)
     }
 
-    /// Divides a chunk that lies within the split. The chunk begins with the rest of the line in
-    /// `begun`. Whole lines follow, and then the start of the next line.
+    /// Divides a chunk of the split at line ends. The chunk first continues the incomplete line that `begun`
+    /// holds. Whole lines follow, and then the start of the next line.
     fn cut(&mut self, mut chunk: Bytes) -> Result<Option<(u64, Bytes)>, DataError> {
         if self.is_skipping {
             let Some(end) = memchr(&chunk) else { return Ok(None) };

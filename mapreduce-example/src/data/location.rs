@@ -301,8 +301,8 @@ impl Location {
         self.read_range_if_match(range, None)
     }
 
-    /// Reads a range of an object. If `e_tag` is given, an object with another ETag counts as
-    /// damaged.
+    /// Reads a range of an object. Reports the object as damaged if `e_tag` is given and differs from the
+    /// object's ETag.
     pub(super) fn read_range_if_match(
         &self,
         range: Range<u64>,

@@ -29,9 +29,8 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Converts the error for a run (a file of sorted pairs) that cannot be read. If a map task
-    /// wrote the run, and the file is missing or damaged, the output of this map task counts as
-    /// lost.
+    /// Converts an error from reading a run (a file of sorted pairs) into a task error. `map` is the map task
+    /// that wrote the run, if any. If the file is missing or damaged, that task's output is reported as lost.
     pub(crate) fn failed(map: Option<u32>, error: DataError) -> TaskError {
         match (map, error) {
             (Some(map), error @ (DataError::Missing { .. } | DataError::Damaged { .. })) => {

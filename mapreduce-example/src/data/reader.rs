@@ -151,8 +151,8 @@ impl Reader {
         Ok(Stamp { end, checksum: low_half(hasher.finish()) })
     }
 
-    /// Hashes the bytes from `offset` to the end of the line, and returns this end. Gives up after
-    /// `LINE_BYTES_MAX` bytes, because a task refuses a longer line anyway.
+    /// Hashes the bytes from `offset` to the end of the line, and returns the offset after the last hashed
+    /// byte. Gives up after `LINE_BYTES_MAX` bytes, because a task refuses a longer line anyway.
     fn hash_rest_of_line(&self, offset: u64, hasher: &mut XxHash64) -> Result<u64, DataError> {
         let end_max = self.end.min(offset.saturating_add(LINE_BYTES_MAX as u64));
         for range in ranges(offset..end_max, TAIL_BYTES) {

@@ -28,8 +28,8 @@ use crate::task::TaskError;
 
 /// The last byte is the version of the format.
 const MAGIC: [u8; 8] = *b"MRDRUN\0\x01";
-/// The size of a header, which consists of a length and a checksum. A header precedes each block,
-/// and one follows the catalogue.
+/// The size of a header, which holds the length and the checksum of a block or of the catalogue. A block's
+/// header precedes the block, but the catalogue's header follows the catalogue.
 const HEADER_BYTES: usize = 8;
 const TRAILER_BYTES: u64 = (HEADER_BYTES + MAGIC.len()) as u64;
 /// The size at which a block is complete, in bytes. It is large enough for a fast checksum, and

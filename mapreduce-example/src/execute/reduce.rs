@@ -151,9 +151,10 @@ fn merge_into<J: Job>(
                 let more_bytes = encoded_bytes(&more)?;
                 if bytes + more_bytes > COMBINED_BYTES_MAX {
                     bytes = encoded_bytes(&value)?;
-                    // To avoid measuring `value` again and again, also write it out if it exceeds half of the
-                    // limit. If it were kept, a few more values would push the estimate `bytes` over the
-                    // limit again, and each measurement is slow because it encodes the whole value.
+                    // Write `value` out if `more` does not fit, and also if `value` exceeds half of the
+                    // limit. If such a large value were kept, a few more values would push the estimate
+                    // `bytes` over the limit again, and each measurement is slow because it encodes the whole
+                    // value.
                     if bytes > COMBINED_BYTES_MAX / 2 || bytes + more_bytes > COMBINED_BYTES_MAX {
                         writer.push(&key, &value)?;
                         value = more;
@@ -179,8 +180,7 @@ fn merge_into<J: Job>(
 /// A key and its reduced result.
 type Group<J> = (<J as Job>::Key, <J as Job>::Output);
 
-/// Reduces one key at a time, when the job asks for the next result. The iterator ends early after
-/// an error.
+/// An iterator that reduces the next key whenever the job asks for a result. It ends early after an error.
 struct Groups<'a, J: Job> {
     job: &'a J,
     task: &'a Task<'a>,

@@ -124,8 +124,8 @@ pub enum PrepareError {
 pub const REDUCERS_MAX: u32 = 10_000;
 
 impl Kind {
-    /// Describes a job, which `build` creates from its arguments. If the arguments are invalid,
-    /// `build` returns a message that says why.
+    /// Describes a kind of job. `build` creates the job from the job's arguments. If the arguments are
+    /// invalid, `build` returns a message that says why.
     pub fn new<J: Job>(
         name: &'static str,
         about: &'static str,

@@ -15,8 +15,8 @@ pub struct Sort {
     boundaries: Arc<[Bytes]>,
 }
 
-/// The maximum length of a boundary that is computed from a sample, in bytes. Longer lines are
-/// truncated, because a prefix is enough to divide the lines.
+/// The maximum length of a partition boundary that is taken from a sample line, in bytes. A longer line is
+/// truncated, because a prefix is enough to separate two partitions.
 const BOUNDARY_BYTES_MAX: usize = 32;
 const BOUNDARIES: &str = "boundaries";
 

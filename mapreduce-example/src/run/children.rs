@@ -36,9 +36,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// worker may live for a whole lease before the task crashes it, and that life must still count as short.
 const STABLE_AGE: Duration = Duration::from_secs(10);
 
-/// The run fails if a child has more than this many short lives in a row. A worker gets a higher limit, so
-/// that a task that crashes its workers makes the coordinator fail the job first, with an error that names
-/// the task. A worker's limit is this number plus `Children::losses_max`.
+/// The run fails if a child has more than this many short lives in a row. For a worker, the limit is higher
+/// by `Children::losses_max`. So if a task keeps crashing its workers, the coordinator fails the job before
+/// this limit is reached, with an error that names the task.
 const SHORT_LIVES_MAX: u32 = 20;
 
 /// The output of a child is forwarded line by line. Lines that are longer than this number of bytes
@@ -239,8 +239,8 @@ impl Children {
         Ok(())
     }
 
-    /// Schedules the next start of a child that died after `lived`. Returns an error if the child
-    /// has died too often.
+    /// Schedules the next start of a child that has died. `lived` is how long the child ran. Returns an error
+    /// if the child has died too often.
     fn schedule_restart(&mut self, role: Role, lived: Duration, how: &str) -> Result<(), Failure> {
         let short_lives = self.short_lives.entry(role).or_default();
         *short_lives = if lived >= STABLE_AGE { 0 } else { *short_lives + 1 };
@@ -301,7 +301,7 @@ impl Children {
         }
     }
 
-    /// Adds the CPU time and memory that an ended child has reported to `used`. A killed child reports
+    /// Updates `used` with the CPU time and memory that an ended child has reported. A killed child reports
     /// nothing.
     async fn count(&mut self, role: Role, ended: &mut Running, until: Instant) {
         // If the child never reports its resources, the channel closes or the time runs out.

@@ -28,8 +28,7 @@ const LOOKS_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// If a worker is told to stop, this happens at a random time in this range after its start.
 const STOPPED_WITHIN: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(20);
 
-/// A pool of simulated workers, which it starts and restarts. All clones share the same cluster and
-/// store.
+/// A pool that starts and restarts simulated workers. All clones share the same cluster and store.
 #[derive(Clone)]
 #[doc(alias = "WorkerPool")]
 pub struct Crew {
@@ -136,9 +135,9 @@ impl Crew {
         (Hand { id, process, handle }, ended)
     }
 
-    /// Starts this many workers, and restarts each one until it ends without an error. If
-    /// [`Crew::for_ever`] was called, a worker restarts even then. Returns a receiver for each
-    /// worker, which gets the reason for the worker's final end.
+    /// Starts the given number of workers, and restarts each one until it ends without an error. If
+    /// [`Crew::for_ever`] was called, a worker restarts even then. Returns a receiver for each worker, which
+    /// gets the reason for the worker's final end.
     pub fn keep(&self, workers: u64) -> Vec<oneshot::Receiver<Ended>> {
         (0..workers).map(|number| self.keep_one(number)).collect()
     }

@@ -147,8 +147,8 @@ impl Scenario {
         matches!(self, Self::SlowDisk | Self::LongLink | Self::OpenLoop)
     }
 
-    /// Limits the rounds of the scenarios that count instructions or bytes, because such counts vary less
-    /// than timings.
+    /// Returns the maximum number of rounds, if this scenario has one. Scenarios that count instructions or
+    /// bytes need few rounds, because their results vary less than timings.
     pub(super) fn rounds_max(self) -> Option<u16> {
         let of_counts = [(Self::Instructions, 1), (Self::DiskBytes, 3)];
         of_counts.into_iter().find(|(scenario, _)| *scenario == self).map(|(_, rounds)| rounds)

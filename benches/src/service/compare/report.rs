@@ -39,8 +39,8 @@ pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
     text
 }
 
-/// Returns the figures of the version of openraft with the better median over all rounds. Choosing the better
-/// version in each round would count noise as speed.
+/// Returns the figures of openraft 0.9 or 0.10, whichever has the better median over all rounds. Choosing the
+/// better version in each round would count noise as speed.
 fn better_openraft(unit: Unit, all: &[Figures]) -> Option<Figures> {
     let find = |contestant| all.iter().find(|figures| figures.contestant == contestant);
     let old = find(Contestant::Openraft09)?;

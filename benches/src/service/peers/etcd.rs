@@ -24,8 +24,8 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Returns when the cluster has a leader. `round_trip` is an artificial delay that is added to each round
-    /// trip between two nodes.
+    /// Starts the cluster, and waits until it has a leader. `round_trip` is an artificial delay that is added
+    /// to each round trip between two nodes.
     pub(crate) async fn start(program: &Path, round_trip: Option<Duration>) -> Result<Etcd> {
         let urls = |all: &[String]| Vec::from_iter(all.iter().map(|at| format!("http://{at}")));
         let addresses = free_addresses(6)?;

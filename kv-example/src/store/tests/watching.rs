@@ -188,16 +188,16 @@ fn position_can_count_only_watched_events() {
         assert_eq!((told.len(), next), (rest, from(4)), "{seen}");
         assert_eq!(is_ready(&store, "a", cursor, 0), rest > 0, "{seen}");
     }
-    // This node has not reached revision 50 yet, so it must return the position unchanged. A
-    // position that skips no event equals a plain revision, which is the id that the client of an
-    // idle watch gets.
+    // This node has not reached revision 50 yet, so it must return the position unchanged. Also, a position
+    // that skips no event must equal the plain revision, which the client of an idle watch gets as its event
+    // id.
     let future = Cursor::after_watched(Revision(50), 1);
     assert_eq!(events(&store, "a", future), (vec![], future));
     assert_eq!(Cursor::after_watched(Revision(50), 0), from(50));
 }
 
-/// When a node is killed, the position of its watch may be some seconds old. If no watched key has
-/// changed since, the watch has missed nothing.
+/// When a node is killed, a watch that the node served may have a position that is some seconds old. If no
+/// watched key has changed since, the watch has missed nothing.
 #[test]
 fn idle_watch_continues_after_restore() {
     let mut store = Store::default();

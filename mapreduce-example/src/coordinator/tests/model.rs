@@ -119,8 +119,8 @@ impl Known {
     }
 }
 
-/// Checks that no handed out task is finished, and that a task has at most two attempts, at
-/// different workers.
+/// Checks each task that `response` hands out: it must be unfinished, and have at most two running attempts,
+/// on different workers.
 fn check_orders(oracle: &Oracle, worker: WorkerId, response: &Response) {
     let running = oracle.running();
     let Response::Work(orders) = response else { return };

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Three of four map tasks are finished after a second each. The worker Ann still runs the last
-/// one.
+/// Sets up a job in which three of four map tasks have finished after a second each. The worker Ann still
+/// runs the last one.
 pub(super) fn straggling() -> (Table, Vec<AttemptId>) {
     let mut table = Table::default();
     table.submit(spec(4, 1, 2));
