@@ -58,34 +58,6 @@ fn removed_node_stays_out_after_a_wipe() {
     assert_has_key(&nodes);
 }
 
-/// The operator must not conclude that the cluster tolerates another failure.
-#[test]
-fn refused_replacement_is_not_shown_as_a_voter() {
-    let mut nodes = Nodes::founded(3);
-    eventually("a later version is in force", || {
-        let version = nodes.get(1, "/v1/version")?.json();
-        (version["machine"]["active"].as_u64()? > 1).then_some(())
-    });
-    nodes.wipe(3);
-    nodes.options = vec!["--version-max".to_owned(), "1".to_owned()];
-    nodes.start(3);
-    eventually("the leader refuses the node", || {
-        nodes.node(3).logged().contains("refuses to admit this node").then_some(())
-    });
-
-    let shown = eventually("the new incarnation is a member", || {
-        let shown = nodes.run(&["members", "--json"]).ok().json();
-        let member = &shown["members"][2];
-        let is_new = member["reachable"] == true && member["other_incarnation"] == false;
-        is_new.then_some(shown)
-    });
-    assert_eq!(shown["members"][2]["role"], "learner", "{shown}");
-    assert!(shown["warnings"].to_string().contains("node 3 has a new data directory"), "{shown}");
-    eventually("HTTP shows no voter either", || {
-        (nodes.get(1, "/v1/members")?.json()["members"][2]["voter"] == false).then_some(())
-    });
-}
-
 #[test]
 fn wiped_majority_founds_no_second_cluster() {
     let mut nodes = Nodes::founded(3);

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raft_rsm::{Member, NodeId, Status};
+use raft_rsm::raft_core::Member;
+use raft_rsm::{NodeId, Status};
 
 use super::peers::Report;
 
@@ -106,7 +107,8 @@ mod tests {
     #[test]
     fn joint_configuration_needs_majority_of_each_set() {
         let mut own = status_of_leader();
-        own.configuration = Configuration::joint([1, 2, 3].map(NodeId), [1, 4, 5].map(NodeId), []);
+        own.configuration =
+            Configuration::joint([1, 2, 3].map(NodeId), [1, 4, 5].map(NodeId), []).unnamed();
         assert!(has_majority(&own, &reports(&own, &[3, 5])));
         assert!(!has_majority(&own, &reports(&own, &[4, 5])));
     }
@@ -114,7 +116,7 @@ mod tests {
     #[test]
     fn busy_voters_are_no_outage() {
         let mut own = status_of_leader();
-        own.configuration = Configuration::new([1, 2].map(NodeId), []);
+        own.configuration = Configuration::new([1, 2].map(NodeId), []).unnamed();
         let mut reports = reports(&own, &[]);
         let report = reports.get_mut(&NodeId(2)).unwrap();
         report.problem = Some("why".to_owned());
@@ -125,7 +127,7 @@ mod tests {
     #[test]
     fn outage_is_reported_only_if_no_command_can_commit() {
         let mut own = status_of_leader();
-        own.configuration = Configuration::new([1, 2, 3].map(NodeId), []);
+        own.configuration = Configuration::new([1, 2, 3].map(NodeId), []).unnamed();
         let of = |down: &[u64], full: &[u64]| {
             let mut reports = reports(&own, down);
             for id in full {

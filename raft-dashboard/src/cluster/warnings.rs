@@ -93,7 +93,8 @@ fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&st
 
 #[cfg(test)]
 mod tests {
-    use raft_rsm::{Configuration, Incarnation, Member};
+    use raft_rsm::raft_core::Member;
+    use raft_rsm::{Configuration, Incarnation};
 
     use super::*;
     use crate::testing::{stalled_follower, status_of_leader};
@@ -115,6 +116,7 @@ mod tests {
     #[test]
     fn warnings_count_majority_in_each_set_of_voters() {
         let mut own = status_of_leader();
+        own.incarnation = Incarnation(0);
         own.configuration = Configuration::new([1, 2, 3, 4, 5].map(NodeId), [NodeId(6)]);
         assert_eq!(warnings(&own, None, &[]), "");
         assert!(warnings(&own, None, &[5, 6]).starts_with("Node 5 does not answer"));

@@ -8,7 +8,7 @@ use clap::Args;
 use futures::StreamExt;
 use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
-use raft_rsm::raft_core::{NodeId, Role};
+use raft_rsm::raft_core::{Configuration, Incarnation, NodeId, Role};
 use raft_rsm::{Addresses, ClientError, ClusterId, ConnectOptions, Identity, Status};
 
 use super::{Statuses, ask_all, foundings, freshest, has_no_data, is_tls_refusal};
@@ -213,22 +213,7 @@ impl Survey {
 
     fn of_incarnations(&self) -> Vec<Warning> {
         let Some(freshest) = freshest(&self.statuses) else { return Vec::new() };
-        let members = &freshest.configuration;
-        let warning = |Status { id, incarnation, .. }: &Status| {
-            let named = members.member(*id)?.incarnation?;
-            let text = if named != *incarnation {
-                format!(
-                    "node {id} has incarnation {incarnation}, but the member is incarnation {named}: the node has another data directory, and does not count until it is added again"
-                )
-            } else if members.is_voter(*id) && !members.is_voter_as(*id, named) {
-                format!(
-                    "node {id} has a new data directory, and is not a voter again yet; stop no other voter; if the node does not catch up, its log says why"
-                )
-            } else {
-                return None;
-            };
-            Some(Warning { nodes: vec![*id], text })
-        };
+        let warning = |it: &Status| of_incarnation(&freshest.configuration, it.id, it.incarnation);
         self.statuses.values().flatten().filter_map(warning).collect()
     }
 
@@ -246,7 +231,56 @@ impl Survey {
     }
 }
 
+/// Returns a warning if node `id` has lost its disk, and `incarnation` has not yet replaced the lost one.
+fn of_incarnation(
+    members: &Configuration,
+    id: NodeId,
+    incarnation: Incarnation,
+) -> Option<Warning> {
+    let named = members.member(id)?.incarnation?;
+    let text = if named != incarnation {
+        format!(
+            "node {id} has incarnation {incarnation}, but the member is incarnation {named}: the node has another data directory, and does not count until it is added again"
+        )
+    } else if members.is_voter(id) && !members.is_voter_as(id, incarnation) {
+        format!(
+            "node {id} has a new data directory, and is not a voter again yet; stop no other voter; if the node does not catch up, its log says why"
+        )
+    } else {
+        return None;
+    };
+    Some(Warning { nodes: vec![id], text })
+}
+
 fn in_words(nodes: &[&Status]) -> String {
     let ids: Vec<_> = nodes.iter().map(|status| status.id.to_string()).collect();
     format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rsm::raft_core::Member;
+
+    use super::super::role;
+    use super::*;
+
+    /// Until the last step, the operator must not conclude that the cluster tolerates another failure.
+    #[test]
+    fn new_disk_has_a_warning_until_it_is_a_voter() {
+        let id = NodeId(3);
+        let lost = Member::of_incarnation(id, Incarnation(30), "");
+        let new = Member::of_incarnation(id, Incarnation(31), "");
+        let warning = |members| of_incarnation(members, id, Incarnation(31)).map(|it| it.text);
+
+        let unknown = Configuration::of_members([lost.clone()], [], []);
+        assert!(warning(&unknown).unwrap().contains("but the member is incarnation"));
+
+        let learning = Configuration::of_members([lost], [], [new.clone()]);
+        assert!(warning(&learning).unwrap().contains("is not a voter again yet"));
+        assert_eq!(role(&learning, &new), "learner");
+
+        let promoted = learning.with_voter(new.clone());
+        assert_eq!(warning(&promoted), None);
+        assert_eq!(role(&promoted, &new), "voter");
+    }
 }
