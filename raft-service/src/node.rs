@@ -34,7 +34,7 @@ type Change = Box<dyn FnOnce(&mut Options) + Send>;
 
 /// The parts of a node: a state machine, its HTTP routes, and the tasks that run while the node leads.
 ///
-/// [`crate::Service`] makes a program of it. In a program of your own, call [`Node::run`]. If the
+/// [`crate::Service`] turns a `Node` into a program. In a program of your own, call [`Node::run`]. If the
 /// state machine or the routes need the address of the node, use [`NodeProcess`] instead.
 #[must_use]
 pub struct Node<M: StateMachine> {

@@ -66,8 +66,8 @@ pub trait Model: Send + Sync + 'static {
 
     /// Hint for an operation with an unknown outcome. Returns the [`Model::mark`] that a state must have for
     /// this operation to change it. An example is a conditional write, which takes effect only if its key has
-    /// a given version. The checker then tries the operation only in these states, which saves much time if
-    /// thousands of outcomes are unknown. `None`: the operation can change any state.
+    /// a given version. The checker then tries the operation only in states with this mark. That saves much
+    /// time if thousands of outcomes are unknown. `None`: the operation can change any state.
     fn changes_only_at(&self, _input: &Self::Input) -> Option<u64> {
         None
     }

@@ -45,8 +45,8 @@ struct Search<'s, W: Workload> {
 
 /// Looks for a run with fewer faults, nodes, clients and operations in which the same checker as in
 /// `violated` finds a violation. The original run, given by `seed` and `bounds`, must have ended with
-/// `violated`. `progress` is called before each run that is tried, with its number and the smallest bounds so
-/// far.
+/// `violated`. `progress` is called before each run that is tried, with that run's number and the smallest
+/// bounds so far.
 ///
 /// # Errors
 /// The bounds are invalid.

@@ -213,8 +213,8 @@ impl<W: Workload> Session<W> {
     ) -> Ended<<W::Model as Model>::Output> {
         let consistency = *self.random.choose(&CONSISTENCIES);
         let node = *self.random.choose(&self.cluster.ids());
-        // A stale read must go to one known node, because the checker of stale reads compares it
-        // with earlier answers of the same node.
+        // A stale read must go to one known node, because the checker of stale reads compares the answer with
+        // earlier answers of the same node.
         let asks_one = self.random.chance(0.5) || consistency == Consistency::Stale;
         let cluster = self.cluster.clone();
         let client = self.client.clone();

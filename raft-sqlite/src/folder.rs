@@ -143,9 +143,9 @@ impl Folder {
         Ok((writer, Found { commit, page_bytes, pages, frames }))
     }
 
-    /// Returns the error for a database that does not open. The checksums decide whether it is damaged,
-    /// because SQLite's error code is unreliable. SQLite reports an intact file as damaged if it cannot
-    /// accept the file's schema. Conversely, some real damage causes other error codes.
+    /// Returns the error for a database that does not open. The checksums decide whether the database is
+    /// damaged, because SQLite's error code is unreliable. SQLite reports an intact file as damaged if it
+    /// cannot accept the file's schema. Conversely, some real damage causes other error codes.
     fn diagnose(&self, error: SqlError) -> io::Error {
         let may_hide_damage = !error.is_local()
             || error.is_damage()

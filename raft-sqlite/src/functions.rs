@@ -251,9 +251,9 @@ impl<'a> Call<'a> {
         let present = Vec::from_iter(times.filter(is_now));
         for &at in &present {
             let given = std::mem::replace(&mut self.arguments[at], Argument::Date(date));
-            // Removes a modifier `'utc'` that followed `'now'`, where SQLite ignores it. `'now'` has just
-            // been replaced by an explicit date, which the modifier would convert from the node's time zone.
-            // That zone can differ between nodes.
+            // Removes a modifier `'utc'` that followed `'now'`. SQLite ignores the modifier after `'now'`.
+            // But `'now'` has just been replaced by an explicit date, which the modifier would convert from
+            // the node's time zone. That zone can differ between nodes.
             if takes_modifiers && self.arguments.get(at + 1).is_some_and(|it| it.is_among(&["utc"]))
             {
                 self.arguments.remove(at + 1);

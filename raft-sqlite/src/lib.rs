@@ -158,8 +158,9 @@ pub trait SqlMachine: 'static {
     /// The client gets the error. The node stops only if a page of its database is damaged.
     fn query(view: &Connection, query: Self::Query) -> Result<Self::Answer, SqlError>;
 
-    /// Adds your functions and collations to a new connection. The node calls this for each connection that it opens,
-    /// so indexes and generated columns can use them. They must give the same results on all nodes, and for ever.
+    /// Adds your functions and collations to a new connection. The node calls this for each connection that
+    /// it opens, so indexes and generated columns can use the functions and collations. Each function and
+    /// collation must give the same results on all nodes, and for ever.
     ///
     /// # Errors
     /// The node does not start.

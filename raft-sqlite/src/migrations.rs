@@ -138,9 +138,9 @@ fn examine(
     let has_text =
         |text| steps.iter().any(|(code, it)| code == "String8" && it.eq_ignore_ascii_case(text));
     let words = Vec::from_iter(tokens(statement));
-    // Looks for a conversion between time zones. The program shows the string constants, but not which call
-    // gets them. For `localtime`, any such constant counts. But `UTC` is also a common value in rows, so
-    // `converts_to_utc` examines the statement's text instead.
+    // Looks for a conversion between time zones. The output of `EXPLAIN` shows the statement's string
+    // constants, but not which call gets them. For `localtime`, any such constant counts. But `UTC` is also a
+    // common value in rows, so `converts_to_utc` examines the statement's text instead.
     let is_with_zone = has_text("localtime") || functions::converts_to_utc(&words);
     let calls = steps.iter().filter(|(code, _)| ["Function", "PureFunc"].contains(&code.as_str()));
     let mut names = Vec::from_iter(calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)));

@@ -303,8 +303,9 @@ impl Pages {
         first: usize,
         block: &mut Vec<u8>,
     ) -> io::Result<Option<usize>> {
-        // Commits need the lock too, so it should not be held while waiting for the disk. The block is
-        // therefore first read without the lock, which gets it into the operating system's cache.
+        // Commits need the lock too, so this method should not hold it while waiting for the disk. The block
+        // is therefore first read without the lock. That read brings the block into the operating system's
+        // cache.
         block.resize(BLOCK_BYTES, 0);
         self.read_database(first, block)?;
         let layout = &lock(&self.latest).layout;

@@ -378,7 +378,7 @@ impl Store {
         };
         let State::Open(open) = &*state else { return false };
         let mut file = lock(&self.file);
-        // `self.file`, `open` and its checkpoints have one reference each. Any further one belongs to a
+        // `self.file`, `open` and its checkpoints have one reference each. Any further reference belongs to a
         // reader.
         let is_being_read = Arc::strong_count(&open.file) > 3;
         let must_keep_changes = open.writer.has_changes() && !drops_changes;

@@ -47,7 +47,7 @@ const CACHED_STATEMENTS: usize = 256;
 /// database commits. If another rollback follows, only a few commands then have to be repeated.
 const WARY_COMMANDS: u32 = 1000;
 /// While `Writer::wary_commands` is above 0, the writer asks for a database commit after this many commands.
-/// Repeating them costs about as much as one commit.
+/// Repeating that many commands after a rollback costs about as much as one commit.
 const SHORT_COMMANDS: usize = 6;
 
 /// Makes the changes of a command or a migration.
@@ -410,8 +410,8 @@ impl Writer {
             self.reload_schema()?;
         }
         let changes = std::mem::take(&mut self.uncommitted);
-        // The cached schema is dropped if a repeated change may alter it. That includes each command without
-        // a date, because such a command has the kind `Rows` even if it changes the schema.
+        // The cached schema is dropped if a repeated change may alter it. Each command without a date counts
+        // as such a change, because it has the kind `Rows` even if it changes the schema.
         if changes.iter().any(|change| change.kind != Kind::Rows || change.clock.date.is_none()) {
             self.forget_schema();
         }

@@ -117,7 +117,7 @@ impl NodeProcess {
     }
 
     /// Starts a node, and waits until it has printed `ready: ...` as its first line. If the node does not
-    /// become ready, returns its output on stderr.
+    /// become ready, returns the text that the node has written to stderr.
     pub fn start(command: &mut Command, log: &Path) -> Result<NodeProcess, String> {
         let node = NodeProcess::spawn(command, log);
         if !node.becomes_ready() {

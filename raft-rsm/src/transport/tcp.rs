@@ -159,16 +159,16 @@ macro_rules! transport_and_connector {
         }
 
         #[doc = concat!("A client's TCP connector ", $sockets)]
-        /// It opens one connection to each node when a call needs it, and uses it for any number of
-        /// calls at once.
+        /// It opens one connection to each node when a call needs it, and uses that connection for any number
+        /// of calls at once.
         ///
         /// Any executor can poll its calls. Dropping the connector closes its connections.
         pub struct $connector(Arc<Caller>);
 
         impl $connector {
-            /// Creates a connector for the nodes at these addresses. With a cluster id, the
-            /// connector calls no nodes of other clusters. Without a cluster id, it accepts nodes of
-            /// any cluster at these addresses, until its [`Client`](crate::Client) has selected one.
+            /// Creates a connector for the nodes at these addresses. With a cluster id, the connector calls
+            /// no nodes of other clusters. Without a cluster id, it accepts nodes of any cluster at these
+            /// addresses, until its [`Client`](crate::Client) has selected a cluster.
             #[must_use]
             pub fn new(
                 nodes: Cluster,

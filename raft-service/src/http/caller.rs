@@ -18,7 +18,7 @@ use super::context::Context;
 use super::error::HttpError;
 use super::memory_budget::Reservation;
 
-/// The client of a request, and its access to the replica. A handler takes it as an argument.
+/// The client of a request, and its access to the replica. A handler takes a `Caller` as an argument.
 ///
 /// Once the request has proposed a command that has taken effect or still may, every later error from these
 /// methods has `may_take_effect` set.

@@ -8,10 +8,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-/// The maximum size of one slice of a body. [`holding`] attaches a resource to a response, and releases it
-/// when hyper has taken the whole body. If hyper took the body in one piece, the resource would be released
-/// while the body is still in memory. With slices, it is kept until the body is almost sent, because hyper
-/// asks for the next slice only when the socket has accepted most of the earlier ones.
+/// The maximum size of one slice of a body. [`holding`] attaches a resource to a response, and releases the
+/// resource when hyper has taken the whole body. If hyper took the body in one piece, the resource would be
+/// released while the body is still in memory. With slices, the resource is kept until the body is almost
+/// sent, because hyper asks for the next slice only when the socket has accepted most of the earlier ones.
 const SLICE_BYTES_MAX: usize = 32 * 1024;
 
 /// Attaches `what` to the response. The response drops `what` when hyper has taken the last slice

@@ -33,8 +33,8 @@ const PREFLIGHT_AGE_MAX: Duration = Duration::from_secs(600);
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The origin of web pages, in the form in which browsers send it: `https://app.example`. Parse it
-/// from this text.
+/// The origin of web pages, in the form in which browsers send it: `https://app.example`. To create an
+/// `Origin`, parse a string of this form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin(HeaderValue);
 
@@ -168,9 +168,9 @@ fn is_from_page(headers: &HeaderMap) -> bool {
 /// Returns whether a browser may have sent the request.
 ///
 /// Even the header `Accept-Language` counts as a sign of a browser, because over plain HTTP a page can hide
-/// all other signs. Node.js also sends it, but must not count as a browser. Node.js is recognized because it
-/// sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`. A browser never sends this combination, and a page cannot
-/// fake it, because a page cannot set either header.
+/// all other signs. Node.js also sends that header, but must not count as a browser. Node.js is recognized
+/// because it sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`. A browser never sends this combination, and a
+/// page cannot fake it, because a page cannot set either header.
 pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     is_from_page(headers)

@@ -57,9 +57,9 @@ impl<M: StateMachine> Routes<M> {
 
     /// Adds routes of the user. Their handlers reach the replica through a [`Caller`](super::Caller).
     ///
-    /// The limits and checks of the server apply to them. If the node has TLS, `GET` and `HEAD` need
-    /// the role `read`, and other methods need `write`. The server replaces a fallback of `router`
-    /// with its own error. Later releases may add paths below `/v1/`, so put yours elsewhere.
+    /// The limits and checks of the server apply to these routes. If the node has TLS, `GET` and `HEAD` need
+    /// the role `read`, and other methods need `write`. The server replaces a fallback of `router` with its
+    /// own error. Later releases may add paths below `/v1/`, so put yours elsewhere.
     ///
     /// # Panics
     /// Two routes have the same path and method.

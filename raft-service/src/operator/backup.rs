@@ -342,9 +342,9 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
     // Compare the terms too. Even a long log is outdated if its last term is old, because a later
     // leader may have replaced its last entries.
     let is_ahead = |other: &&Status| other.commit > last.index || other.last.term > last.term;
-    // The warning advises backing up a node that is ahead. Prefer a node other than the one just copied. That
-    // node can be ahead of its own directory if it leads and has a slow disk, and a second backup of it could
-    // then be outdated too.
+    // The warning advises backing up a node that is ahead. Prefer a node other than the one just copied. The
+    // copied node can be ahead of its own directory if it leads and has a slow disk, and a second backup of
+    // it could then be outdated too.
     let rank = |other: &&Status| (other.id != node, other.commit, other.role == Role::Leader);
     if let Some(ahead) = statuses.iter().filter(is_ahead).max_by_key(rank) {
         warnings.push(format!(

@@ -52,8 +52,9 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     let own = |cluster: &Cluster| {
         let listed = |own: &String| cluster.addresses().find(|(_, address)| address == own);
         // Fall back to the host name only without `--advertise`. If the advertised address is not in
-        // `cluster`, neither is this node. A `--listen` address that is not in `cluster` proves nothing,
-        // because a node may listen on a different address from its listed one.
+        // `cluster`, neither is this node. A `--listen` address that is not in `cluster` does not prove that
+        // this node is missing from the list, because a node may listen on a different address from its
+        // listed one.
         let by_host = || local_member(&hosts, cluster).filter(|_| advertise.is_none());
         advertise.iter().chain(&listen).find_map(listed).map(|(id, _)| id).or_else(by_host)
     };

@@ -30,7 +30,7 @@ struct Comparing<M: StateMachine> {
     number: u64,
     calls: Arc<dyn Connector>,
     /// The client that asks a node for its status, to learn the node's identity. The simulated network has no
-    /// handshake that would tell it.
+    /// handshake that would reveal the identity.
     asker: Client<M>,
     choice: Mutex<Choice>,
 }

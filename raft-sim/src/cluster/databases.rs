@@ -146,8 +146,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Creates the machine of a starting node, and connects it to the database on `disk`, if its program
-    /// has one. `has_log` tells whether the node starts with entries.
+    /// Creates the machine of a starting node, and connects it to the database on `disk`, if the node's
+    /// program has a database. `has_log` tells whether the node starts with entries.
     pub(super) fn machine_to_start(
         &self,
         observer: Observer,

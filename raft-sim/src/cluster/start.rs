@@ -175,8 +175,8 @@ enum Opened {
     Own(Arc<OwnStorage>),
 }
 
-/// A runtime that returns `incarnation` as every random number. A new storage draws its incarnation
-/// from the runtime, so it gets this one.
+/// A runtime that returns `incarnation` as every random number. A new storage draws its incarnation from the
+/// runtime, so the storage gets `incarnation`.
 struct Draws {
     runtime: Arc<dyn Runtime>,
     incarnation: Incarnation,

@@ -166,9 +166,9 @@ impl World {
 
     /// Prepares a host for damage: restarts it, and kills it once it has opened its log.
     ///
-    /// The restart has two purposes. It syncs all files, and the simulated disk damages only files without
-    /// unsynced changes. It also renews the sync marker, without which damage to the last record would look
-    /// like a torn write.
+    /// The restart has two purposes. First, it syncs all files. This is necessary because the simulated disk
+    /// damages only files without unsynced changes. Second, the restart renews the sync marker, without which
+    /// damage to the last record would look like a torn write.
     async fn stop_for_damage(&self, id: NodeId) {
         self.await_disks().await;
         self.restart(id, Crash::Killed);

@@ -254,8 +254,8 @@ impl Watch {
         }
     }
 
-    /// Tells the checkers that a host restarts from an old copy, so that they no longer expect its writes and
-    /// votes.
+    /// Tells the checkers that a host restarts from an old copy, so that they no longer expect the host to
+    /// remember its writes and votes.
     pub(super) fn rolled_back(&self, node: NodeId) {
         for (id, group) in lock(&self.groups).iter_mut() {
             group.incarnations.remove(&node);

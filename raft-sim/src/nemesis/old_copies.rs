@@ -21,7 +21,7 @@ use crate::random::Random;
 enum Start {
     /// The node runs with the option `verify_start`.
     Verified,
-    /// The other members answer the node in time. If they do not, the operator restarts it with
+    /// The other members answer the node in time. If they do not, the operator restarts the node with
     /// `verify_start`.
     Witnessed,
     /// A majority of the voters, not counting this node, has all of this node's entries. So it does not

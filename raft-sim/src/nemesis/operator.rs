@@ -177,9 +177,9 @@ impl<M: StateMachine> Nemesis<M> {
         self.cluster.executor().spawn(WORLD, "operator", task.boxed());
     }
 
-    /// Wipes a node's disk as soon as the cluster can tolerate it. If that does not happen within
-    /// `lasts`, the disk is not wiped. After a wipe, the operator gives the node its earlier role
-    /// back, even if that takes longer than `lasts`.
+    /// Wipes a node's disk as soon as the cluster can tolerate the loss. If no such moment comes within
+    /// `lasts`, the disk is not wiped. After a wipe, the operator gives the node its earlier role back, even
+    /// if that takes longer than `lasts`.
     pub(super) async fn wipe(&self, id: NodeId, lasts: Duration) {
         let cluster = &self.cluster;
         let end = cluster.now().saturating_add(lasts);

@@ -148,8 +148,8 @@ fn faults_without_effect_are_not_reported() {
         faults,
         MS * 3000,
         vec![
-            // The node is down until 1500 ms. The other faults have ended by now, which must not
-            // start the node early.
+            // The node is down until 1500 ms. The other faults have ended by now, but the end of those faults
+            // must not start the node early.
             (1400, |cluster| assert!(!cluster.running().contains(&ONE))),
             (1600, |cluster| assert!(cluster.running().contains(&ONE))),
         ],

@@ -127,8 +127,8 @@ impl State {
         Ok(Departure { at, again, sent_at, transmission, connection })
     }
 
-    /// Ends the flight of a packet, request or answer. Returns an error if it is lost, because the
-    /// link is cut or because `connection`, over which it was sent, was closed in the meantime.
+    /// Ends the flight of a parcel (a packet, request or answer). Returns an error if the parcel is lost,
+    /// because the link is cut or because `connection`, over which it was sent, was closed in the meantime.
     pub(super) fn land(
         &mut self,
         (from, to): (Site, Site),

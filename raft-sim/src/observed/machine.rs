@@ -62,8 +62,8 @@ impl<M> ObservedMachine<M> {
     }
 
     /// Decides at random whether this wrapper's `never_blocks` returns the inner machine's value, or always
-    /// false. It is always false unless `is_quick` is true, which means that commands take little virtual
-    /// time.
+    /// false. `is_quick` says whether commands take little virtual time. If they do not, `never_blocks`
+    /// always returns false.
     pub(crate) fn draw_inline(self, is_quick: bool, mut random: Random) -> ObservedMachine<M> {
         let may_run_inline = is_quick && random.chance(0.5);
         ObservedMachine { may_run_inline, stalls: Some(random), ..self }

@@ -71,8 +71,8 @@ impl Fencing {
         Random::new(seed).fork("work of the leader").chance(SHARE).then(Fencing::default)
     }
 
-    /// Runs the leader's work in `cluster`. Its fencing numbers must exceed those of every cluster that was
-    /// passed to this method before.
+    /// Runs the leader's work in `cluster`. The fencing numbers in this cluster must exceed those of every
+    /// cluster that was passed to this method before.
     pub(super) fn begin<M: StateMachine>(&self, cluster: &Cluster<M>) {
         let mut numbers = self.numbers();
         numbers.inherited = numbers.greatest();

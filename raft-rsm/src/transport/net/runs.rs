@@ -31,9 +31,9 @@ const END_WAIT: Duration = Duration::from_millis(500);
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
 /// A process counts as a known clone only after this many refusals, and only if more than `overlap_max` has
-/// passed since the first one. The elapsed time alone would prove nothing, because this node may have been
-/// paused. It might then not have noticed yet that the connected process is dead, and would mistake the
-/// restarted peer for a clone.
+/// passed since the first refusal. Time alone would not prove that both processes are alive, because this
+/// node may have been paused. It might then not have noticed yet that the connected process is dead, and
+/// would mistake the restarted peer for a clone.
 const REFUSALS_MIN: u32 = 6;
 
 /// The maximum number of run ids in `State::clones`, and in each `Holder::refused`.

@@ -109,8 +109,8 @@ impl Credentials {
         })
     }
 
-    /// Verifies a certificate in the same way as a full handshake would at this moment. For a server's
-    /// certificate, `dialled` is the host name that it must match. For a client's, it is `None`.
+    /// Verifies a certificate in the same way as a full handshake would at this moment. `dialled` is the host
+    /// name that a server's certificate must match, or `None` for a client's certificate.
     pub(super) fn verify(
         &self,
         chain: &[CertificateDer<'_>],

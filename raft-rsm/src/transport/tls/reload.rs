@@ -76,8 +76,8 @@ impl Reload<'_> {
             let mut checked = now.check_successor_of(before);
             // Both `ca.crl` and `ca.crt` have changed, but this attempt combines the new `ca.crl` with the
             // old `ca.crt`. Suppose that an authority was removed from both files. The old `ca.crt` would
-            // still trust it, but its revocation list would be missing, so its revoked certificates would be
-            // valid again. Therefore refuse this combination if it drops any list.
+            // still trust that authority, but its revocation list would be missing, so the revoked
+            // certificates would be valid again. Therefore refuse this combination if it drops any list.
             if files.authorities != self.read.authorities {
                 checked = checked.and_then(|()| now.check_keeps_all_of(before));
             }

@@ -169,8 +169,8 @@ fn check_label(label: &GroupLabel, id: GroupId, survey: &Survey) -> Result<(), F
         )));
     }
     // The cluster id of the new hosts must differ from the one in the backups. With the same id, a surviving
-    // host of the old cluster could join them, and its old groups would serve requests beside the restored
-    // groups.
+    // host of the old cluster could join the new hosts, and its old groups would serve requests beside the
+    // restored groups.
     if survey.statuses().any(|status| status.cluster == label.cluster) {
         return Err(Failure::refused(format!(
             "the backups come from cluster {}, and these hosts have the same id; start empty hosts with a new \

@@ -101,8 +101,9 @@ enum Stage {
 }
 
 /// A prefix, and the `Stage` that says with which operations to extend it. The search takes the task with the
-/// most explained answers first, so that task compares as the greatest. Among several such tasks, it prefers
-/// the fewest unknown operations, and then the fewest operations since the last explained answer.
+/// most explained answers first, and such a task therefore compares as the greatest. Among several such
+/// tasks, the search prefers the fewest unknown operations, and then the fewest operations since the last
+/// explained answer.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Task {
     position: u32,

@@ -106,8 +106,8 @@ impl Backup {
         cluster.snapshot_is_requested(node);
         match ended {
             Either::Left((Ok(copy), _)) => {
-                // If the node has restarted meanwhile, its earlier status proves nothing, because it may run
-                // on an old copy of its disk now.
+                // If the node has restarted meanwhile, its earlier status does not show which entries the
+                // backup must contain, because the node may run on an old copy of its disk now.
                 let status = status.filter(|_| cluster.life(node) == life);
                 Backup::checked(cluster, node, status, copy, &target).map(Ok)
             }
@@ -127,8 +127,8 @@ impl Backup {
     ) -> Result<Backup, Found> {
         let last = copy.last();
         let status = status.filter(|own| own.incarnation == copy.identity.incarnation);
-        // If its files were replaced, the node writes to the unlinked originals until it notices.
-        // Its status then does not describe the files in the backup.
+        // If the node's files were replaced, it writes to the unlinked originals until it notices the
+        // replacement. Its status then does not describe the files in the backup.
         let status = status.filter(|_| !cluster.disk(node).files_are_replaced());
         let commit = status.map_or(LogIndex::ZERO, |status| status.commit.min(status.durable));
         if last.index < commit {

@@ -91,8 +91,8 @@ impl Lineage {
         let kept = backup.commit.max(backup.snapshot);
         skips.0.retain(|(at, _)| *at <= last.max(kept));
         // A recovery may have cut off an entry at which `Context::index` jumped (see `Skips`). The backup's
-        // database has already applied that entry, so the jump still holds. It is therefore recorded at the
-        // last entry that remains in the log.
+        // database has already applied that entry, so the jump still holds. The jump is therefore recorded at
+        // the last entry that remains in the log.
         for (at, to) in skips.0.iter_mut().filter(|(at, _)| *at > last) {
             (*at, *to) = (last, LogIndex(to.0 - (at.0 - last.0)));
         }

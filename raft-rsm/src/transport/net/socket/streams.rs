@@ -153,7 +153,7 @@ trait Duplex: AsyncRead + AsyncWrite + Send {}
 impl<S: AsyncRead + AsyncWrite + Send> Duplex for S {}
 
 /// Wraps one of the application's streams, and turns its panics into errors. The reading task and the writing
-/// task share it through the mutex.
+/// task share the stream through the mutex.
 struct Guarded {
     stream: Mutex<Pin<Box<dyn Duplex>>>,
     principal: Option<Principal>,

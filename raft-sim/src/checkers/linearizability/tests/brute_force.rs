@@ -195,8 +195,8 @@ fn check_many<M: Model>(
         let is_right = match &verdict {
             Verdict::Linearizable => is_linearizable(model, &history, u64::MAX),
             Verdict::Violation(violation) => {
-                // The report must name the first answer that no order explains: an order exists for
-                // the answers before it, but not if it is included.
+                // The report must name the first answer that no order explains: an order exists for the
+                // earlier answers, but none exists once the named answer is included.
                 let at = violation.answered().sequence;
                 !is_linearizable(model, &history, at + 1) && is_linearizable(model, &history, at)
             }
