@@ -3,7 +3,8 @@
 use std::fmt;
 
 /// The 97.5th percentile of Student's t distribution, for 1 to 20 degrees of freedom. A series with more
-/// degrees of freedom uses the last value, which widens its confidence interval by at most 7 %.
+/// degrees of freedom uses the last value. The confidence interval of such a series is then at most 7 % too
+/// wide.
 const STUDENT_T: [f64; 20] = [
     12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160,
     2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086,

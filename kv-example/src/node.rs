@@ -108,8 +108,8 @@ pub(crate) async fn serve(settings: NodeSettings, limits: Limits) -> Result<(), 
     process.run(store, client, routes, |_| async {}).await
 }
 
-/// Opens the disk and the port of a node, and starts it on the tokio runtime of the caller. The
-/// node serves clients when this function returns.
+/// Opens the disk and the port of a node, and starts the node on the tokio runtime of the caller. The node
+/// serves clients when this function returns.
 ///
 /// # Errors
 /// Returns an error if an address of the node is unknown, if the data directory does not match the

@@ -1,7 +1,7 @@
 //! Stores a text with one key per line, and restores it byte for byte.
 //!
-//! Line 1 has the key `0000000001`, and so on. Its value is the line without the line feed, but with the
-//! carriage return if there is one. The key `import` holds the [`Manifest`]: the number of lines, and
+//! Line 1 has the key `0000000001`, and so on. Each key's value is the line without the line feed, but with
+//! the carriage return if there is one. The key `import` holds the [`Manifest`]: the number of lines, and
 //! whether the last one ends with a line feed. An import marks the manifest as incomplete before it writes
 //! the first line, and marks it as complete at the very end. So an export never returns a partly imported
 //! text, or leftover lines of an earlier, longer text.

@@ -1,11 +1,10 @@
 //! A resource that refuses old fencing tokens. Without this check, a distributed lock is not safe.
 //!
-//! A lock over a network cannot guarantee that its holder still holds it when a write arrives. A
-//! process can be paused after it has checked its lease and before it writes. Its lease expires,
-//! another process takes the lock, and then the first process wakes up and writes. Only the
-//! resource can detect this. Each holder's token is greater than the tokens of all earlier holders,
-//! so the resource stores the greatest token that it has seen and refuses smaller ones.
-//! [`Fence::admit`] is this check.
+//! A distributed lock cannot guarantee that a client still holds the lock when the client's write arrives. A
+//! process can be paused after it has checked its lease and before it writes. Its lease expires, another
+//! process takes the lock, and then the first process wakes up and writes. Only the resource can detect this.
+//! Each holder's token is greater than the tokens of all earlier holders, so the resource stores the greatest
+//! token that it has seen and refuses smaller ones. [`Fence::admit`] is this check.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};

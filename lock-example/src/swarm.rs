@@ -43,7 +43,7 @@ const TIME_LIMIT: Duration = MS.saturating_mul(9_000);
 const SHARERS: u64 = 4;
 
 /// Holders die or pause only before this simulated time. Later in the run, each client has to get the lock
-/// within its time limit, which a dead or paused holder could prevent.
+/// within its time limit, and a dead or paused holder could make the client miss that limit.
 const HOLDER_FAULTS_UNTIL: Duration = MS.saturating_mul(40_000);
 
 /// The range of lease times. On the slow simulated network, some answers take as long as a whole

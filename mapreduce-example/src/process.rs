@@ -38,8 +38,8 @@ pub struct CoordinatorOptions {
     pub data: PathBuf,
     /// Whether this is the first start of the node or a restart.
     pub begin: Begin,
-    /// Whether the node stops when its standard input is closed. A parent process sets this, so
-    /// that the node does not outlive it.
+    /// Whether the node stops when its standard input is closed. A parent process sets this, so that the node
+    /// does not outlive the parent.
     pub with_parent: bool,
 }
 
@@ -152,8 +152,8 @@ pub struct WorkOptions {
     pub hang_max: Duration,
     /// The jobs that this worker can run.
     pub registry: Registry,
-    /// Whether the worker stops when its standard input is closed. A parent process sets this, so
-    /// that the worker does not outlive it.
+    /// Whether the worker stops when its standard input is closed. A parent process sets this, so that the
+    /// worker does not outlive the parent.
     pub with_parent: bool,
 }
 
@@ -259,8 +259,8 @@ impl Used {
         Used { cpu_seconds, peak_bytes: kibibytes.unwrap_or(0).saturating_mul(1024) }
     }
 
-    /// Formats the CPU time and the peak memory as a line. A child process prints this line for its parent
-    /// before it exits.
+    /// Formats the CPU time and the peak memory as a line. Before a child process exits, it prints this line
+    /// for its parent.
     fn line(self) -> String {
         let Used { cpu_seconds, peak_bytes } = self;
         format!("{}{cpu_seconds} {peak_bytes}", Used::BEGINS)

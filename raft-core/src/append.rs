@@ -5,7 +5,7 @@
 //!
 //! The leader counts each acknowledgement towards a quorum. Suppose that a follower acknowledged an entry
 //! that was only in its memory, and then lost power. A committed entry would be on less than a majority of
-//! the disks, and a node without it could become leader.
+//! the disks, and a node without that entry could become leader.
 
 use crate::log;
 use crate::node::RoleState;

@@ -1,5 +1,5 @@
-//! All configurations in the log. The node needs the earlier ones too: when the entry that contains
-//! the latest one is removed from the log, the configuration before it is in force again (§6).
+//! All configurations in the log. The node needs the earlier ones too: when the entry that contains the
+//! latest configuration is removed from the log, the previous configuration is in force again (§6).
 
 use alloc::vec::Vec;
 

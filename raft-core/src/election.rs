@@ -410,9 +410,8 @@ impl Node {
         }
     }
 
-    /// Whether the sender's vote counts. If the configuration names another incarnation of the
-    /// sender, the vote does not count: the sender may have lost its disk, and with it its earlier
-    /// votes.
+    /// Whether the sender's vote counts. If the configuration names another incarnation of the sender, the
+    /// vote does not count: the sender may have lost its disk, and so may have forgotten its earlier votes.
     fn vote_counts(&mut self, from: Sender) -> bool {
         let counts = self.configuration().matches_sender(from);
         let is_forgotten = !counts && self.configuration().is_voter(from.id);

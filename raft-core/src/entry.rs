@@ -51,13 +51,13 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Payload {
-    /// No content. A new leader starts its term with such an entry, so that the entries before it
-    /// can be committed (§8, diss. §6.4). State machines skip it.
+    /// No content. A new leader starts its term with such an entry, so that the entries before it can be
+    /// committed (§8, diss. §6.4). State machines skip the empty entry.
     Empty,
     /// A command for the state machine. The protocol does not interpret it.
     Command(Bytes),
-    /// The members of the cluster. A node uses the configuration as soon as this entry is in its
-    /// log (§6). State machines skip it.
+    /// The members of the cluster. A node uses the configuration as soon as this entry is in its log (§6).
+    /// State machines skip this entry.
     Configuration(Configuration),
 }
 

@@ -100,8 +100,8 @@ impl Node {
     pub(crate) fn lead(&mut self) {
         let now = self.now();
         let id = self.options.id;
-        // A leader can commit entries of earlier terms only together with one of its own term
-        // (§5.4.2, §8). So it starts its term with an empty entry.
+        // A leader can commit entries of earlier terms only together with an entry of its own term (§5.4.2,
+        // §8). So it starts its term with an empty entry.
         let first = self.log.push(self.term, Payload::Empty).index;
         let members = self.configurations.latest().members();
         let peers = members.into_iter().filter(|member| member.id != id);
@@ -436,8 +436,8 @@ impl Replicator<'_> {
 
     /// Sends a heartbeat ahead of a snapshot or a large entry, unless the current connection has already
     /// carried a heartbeat. On a slow link, later heartbeats wait behind such data. To keep the peer from
-    /// starting an election meanwhile, its transport replays the last heartbeat to it. That works only if a
-    /// heartbeat has arrived before the data.
+    /// starting an election meanwhile, the peer's transport replays the last heartbeat that it has received.
+    /// The replay works only if a heartbeat has arrived before the data.
     fn heartbeat_before_bulk_data(&mut self, peer: &mut Progress) {
         if !peer.has_heartbeat {
             self.heartbeat_of_round(peer);

@@ -271,9 +271,9 @@ impl Node {
         }
     }
 
-    /// Readmits each excluded peer whose empty entry is committed. If the remaining voters are too few for a
-    /// commit, it is enough that all of them have the entry. Repeats `Notice::Excluded` to the peers that
-    /// stay excluded, because a restart would make them forget their exclusion.
+    /// Readmits a peer once the empty entry appended at its exclusion is committed. If the remaining voters
+    /// are too few for a commit, it is enough that all of them have the entry. Repeats `Notice::Excluded` to
+    /// the peers that stay excluded, because a restart would make them forget their exclusion.
     pub(crate) fn readmit(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if !leader.peers.iter().any(Progress::is_excluded) {

@@ -253,8 +253,8 @@ impl Node {
         }
     }
 
-    /// Ends the change because node `id` has not caught up. A new voter stays a learner. If it was to
-    /// replace a voter with the same id, it is removed instead.
+    /// Ends the change because node `id` has not caught up. A node that was to become a voter stays a
+    /// learner. But a learner that was to replace a voter with the same id is removed.
     fn give_up_catching_up(&mut self, id: NodeId) {
         if let Some(leader) = self.leader_state() {
             leader.change = None;
@@ -408,13 +408,13 @@ impl Node {
         self.configuration().voters().iter().find(|voter| !is_clear(voter)).map(|voter| voter.id)
     }
 
-    /// Whether node `id`, which is to become a voter, has the latest configuration entry on its
-    /// disk. This entry names the node as a member, with its incarnation. Without the entry, the
-    /// node would grant no vote, or other nodes would treat it like a node that has lost its disk.
+    /// Whether node `id`, which is to become a voter, has the latest configuration entry on its disk. This
+    /// entry names the node as a member, with its incarnation. Without the entry, the node has no record that
+    /// it was admitted, just like a node that has lost its disk. So it would grant no vote (see
+    /// `has_joined`), or other nodes would treat it as if it had lost its disk.
     fn holds_configuration(&self, id: NodeId) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
-        // If the configuration entry is compacted, the node must have all compacted entries
-        // instead.
+        // If the configuration entry is compacted, the node must have all compacted entries instead.
         let index = self.configurations.latest_index().max(self.log.start().index);
         leader.progress(id).is_some_and(|peer| peer.matched >= index)
     }

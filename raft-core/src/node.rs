@@ -330,7 +330,7 @@ impl Node {
     /// Returns the size in bytes of the log entries in memory, as [`crate::Entry::cost_bytes`]
     /// counts them.
     ///
-    /// It is at most [`crate::Limits::tail_bytes_max`], with two exceptions: a single entry that is
+    /// The size is at most [`crate::Limits::tail_bytes_max`], with two exceptions: a single entry that is
     /// larger than this limit, and the entries that a leader creates itself (configurations, and empty
     /// entries such as the one at the start of its term).
     #[must_use]
@@ -385,8 +385,8 @@ impl Node {
     /// [`Counters`].
     ///
     /// # Panics
-    /// Panics if an invariant of this crate is broken. No input can cause that: it is a defect of
-    /// this crate.
+    /// Panics if an invariant of this crate is broken. No input can cause such a panic: it always indicates a
+    /// defect of this crate.
     #[inline(always)]
     pub fn step(&mut self, input: Input) {
         if self.stopped {

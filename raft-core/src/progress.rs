@@ -82,8 +82,8 @@ struct AtHeartbeat {
 /// could fill the link to a slow follower.
 const READ_ROUNDS_MAX: u8 = 4;
 
-/// The purpose of a heartbeat round. It decides whether a peer that has not answered an earlier heartbeat
-/// gets this one. A peer that is skipped gets the latest round once it has answered.
+/// The purpose of a heartbeat round. The purpose decides whether the round includes a peer that has not
+/// answered an earlier heartbeat. A peer that is skipped gets the latest round once it has answered.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum RoundKind {
     /// A periodic round, or one for a change of membership. Each peer gets it.
@@ -347,9 +347,9 @@ impl Progress {
             ProgressState::Probe { sent: Some((_, last, bytes)) }
                 if matched.next() >= self.next && last >= self.next && last < UNSENT =>
             {
-                // One message to the peer is not answered yet. The peer has the entry before the
-                // first one in this message, so it will accept the message. The leader does not
-                // have to send these entries again.
+                // One message to the peer is not answered yet. The peer has the entry that precedes this
+                // message's entries, so it will accept the message. The leader does not have to send these
+                // entries again.
                 self.replicate();
                 self.sent(0, last, bytes);
             }

@@ -83,10 +83,9 @@ impl Node {
         }
     }
 
-    /// Whether this leader must ignore the message: it is of a kind that only members send to a
-    /// leader, but the sender is not a member. The sender may have been removed (diss. §4.2.3), or
-    /// replaced and started again. If the leader did not ignore the message, the sender's higher
-    /// term would depose it.
+    /// Whether this leader must ignore the message: it is of a kind that only members send to a leader, but
+    /// the sender is not a member. The sender may have been removed (diss. §4.2.3), or replaced and started
+    /// again. If the leader did not ignore the message, the sender's higher term would depose the leader.
     #[cold]
     fn comes_from_outside(&self, from: Sender, message: &Message) -> bool {
         match message {

@@ -96,8 +96,8 @@ pub struct Counters {
     /// node, messages from this node itself, and responses to this leader from nodes that are not
     /// members.
     pub misaddressed: u64,
-    /// Votes and acknowledgements from a member's incarnation that the configuration does not name.
-    /// Such a member has probably lost its disk, and with it its earlier votes and entries.
+    /// Votes and acknowledgements from a member's incarnation that the configuration does not name. Such a
+    /// member has probably lost its disk, and so has forgotten its earlier votes and entries.
     pub forgotten_incarnations: u64,
     /// Messages with impossible content, for example with a gap between their entries.
     pub malformed: u64,

@@ -113,9 +113,9 @@ impl Node {
         }
     }
 
-    /// Tells the target to campaign once its log contains all entries of this leader's log. Among
-    /// these is the configuration that made the target a voter. Without that configuration, the
-    /// target would ignore the message.
+    /// Tells the target to campaign once the target has all entries of this leader's log. These entries
+    /// include the configuration that made the target a voter. Without that configuration, the target would
+    /// ignore the message.
     ///
     /// Ends the transfer if the target no longer counts as a voter: a change of membership has removed,
     /// demoted or replaced it, or it has forgotten entries.

@@ -196,7 +196,7 @@ impl Survey {
     fn warnings_of(&self, status: &HostStatus) -> Vec<String> {
         let mut texts = Vec::from_iter(unready(status).map(|(_, text)| text));
         // A host of release 0.1.2 does not know that it lacks replicas, so `missing` is always 0 there. Such
-        // a host lacks replicas if the leaders count more voters on it than it has replicas.
+        // a host lacks replicas if the leaders count more voters on the host than the host has replicas.
         let voters = self.led_voters_on(status.id);
         if voters > status.replicas && status.missing == 0 {
             texts.push(format!(

@@ -28,9 +28,9 @@ pub struct Bounds {
     pub crashes: u8,
     /// The servers that can crash, and that can take snapshots.
     pub crashing: &'static [u64],
-    /// Whether server 2 can restart once from an old copy of its disk, while server 1 leads term 1.
-    /// The check then starts in a prepared state: server 1 is elected, and has committed a command or the
-    /// membership change. The copy was taken before that, so it lacks those entries.
+    /// Whether server 2 can restart once from an old copy of its disk, while server 1 leads term 1. The check
+    /// then starts in a prepared state: server 1 is elected, and has committed a command or the membership
+    /// change. The copy was taken earlier, so it lacks the entries of that commit.
     pub old_copy: bool,
     /// How many snapshots can reach server 2 after it has restarted from the old copy.
     pub snapshots: u8,

@@ -163,8 +163,8 @@ fn is_decided(envelope: &Envelope, to: &Server, from: &Server, bounds: &Bounds) 
 }
 
 /// Returns whether `server` can still be affected if one of its old messages is refused. The refusal can
-/// raise the term of the server. A candidate or leader can also count it as an answer, for example as a
-/// denied vote.
+/// raise the term of the server. A candidate or leader can also count the refusal as an answer, for example
+/// as a denied vote.
 fn can_learn(server: &Server, bounds: &Bounds) -> bool {
     let campaigns = matches!(server.node.role(), Role::Candidate | Role::Leader);
     bounds.refusals && (server.disk.term() < Term(bounds.term_max) || campaigns)

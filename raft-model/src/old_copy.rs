@@ -1,8 +1,8 @@
 //! A follower restarts from an old copy of its disk, and its leader notices this.
 //!
-//! Only that leader can tell a rolled-back node from a node that was merely down. So the restart
-//! and the arrival of the leader's next heartbeat are one event. All other events can come before
-//! and after it, and the messages that the follower sent before its restart stay in flight.
+//! Only that leader can tell a rolled-back node from a node that was merely down. So the restart and the
+//! arrival of the leader's next heartbeat are one event. All other events can come before and after this
+//! combined event, and the messages that the follower sent before its restart stay in flight.
 
 use std::sync::Arc;
 

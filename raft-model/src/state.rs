@@ -21,15 +21,15 @@ pub struct State {
     pub(crate) past: Past,
     pub(crate) left: Left,
     pub(crate) broken: Broken,
-    /// The old copy of a disk. `None` once its server has restarted from it. Until then, its content is the
-    /// same in all states.
+    /// The old copy of a disk. `None` once the server has restarted from the copy. Until then, the copy is
+    /// the same in all states.
     pub(crate) copy: Option<Arc<Disk>>,
 }
 
 /// The part of the history that the checks need.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Past {
-    /// Each term with its leader. A term is removed when no other node can become its leader any
+    /// Each term with its leader. A term is removed when no other node can become that term's leader any
     /// more.
     pub(crate) leaders: Vec<(Term, NodeId)>,
     /// All committed entries, in log order. The second value is the term of the node that was the

@@ -329,7 +329,7 @@ impl<M: StateMachine> Client<M> {
     /// call.
     ///
     /// # Errors
-    /// There was no answer before the deadline, or the client cannot read it. A query changes
+    /// There was no answer before the deadline, or the client cannot read the answer. A query changes
     /// nothing, so it can always be repeated.
     pub fn query<'c>(
         &'c self,
@@ -344,7 +344,7 @@ impl<M: StateMachine> Client<M> {
     /// client has already read or written.
     ///
     /// # Errors
-    /// There was no answer before the deadline, or the client cannot read it. A query changes
+    /// There was no answer before the deadline, or the client cannot read the answer. A query changes
     /// nothing, so it can always be repeated.
     pub fn query_with<'c>(
         &'c self,
@@ -367,8 +367,8 @@ impl<M: StateMachine> Client<M> {
     /// shorter. After this time, the node answers from its current state.
     ///
     /// # Errors
-    /// There was no answer within `wait` plus [`ClientOptions::deadline`], or the client cannot
-    /// read it. A query changes nothing, so it can always be repeated.
+    /// There was no answer within `wait` plus [`ClientOptions::deadline`], or the client cannot read the
+    /// answer. A query changes nothing, so it can always be repeated.
     pub fn query_when_ready<'c>(
         &'c self,
         query: &M::Query,
@@ -381,8 +381,8 @@ impl<M: StateMachine> Client<M> {
         self.run(request, plan).map_err(without_effect)
     }
 
-    /// Queries the state of one node, which may be outdated. The client calls the node once and
-    /// waits for at most [`ClientOptions::call_timeout`].
+    /// Queries the state of one node. That state may be outdated. The client calls the node once and waits
+    /// for at most [`ClientOptions::call_timeout`].
     ///
     /// # Errors
     /// The node did not answer the query, or the client cannot read the answer.

@@ -154,7 +154,8 @@ impl Cell {
         }
         let status = nodes.status(leader)?;
         // `restore` later restarts this node alone. Without a majority, the node applies entries only up to
-        // its stored commit index. One more write makes it store a commit index that covers the backlog.
+        // its stored commit index. One more write makes the node store a commit index that covers the
+        // backlog.
         put(0)?;
         let size = match self.way {
             Way::Snapshot => "/snapshot/bytes",

@@ -1,5 +1,5 @@
-//! A link between two hosts. Each host has a TUN device, and a thread for each direction carries
-//! the IP packets. So TCP sees the delay and the losses, which a proxy would hide from it.
+//! A link between two hosts. Each host has a TUN device, and a thread for each direction carries the IP
+//! packets. So TCP itself experiences the link's delay and packet losses. A proxy would hide both from TCP.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};

@@ -27,8 +27,8 @@ pub(super) fn runtime() -> Result<Runtime> {
     Ok(Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
 }
 
-/// Runs `work` on a new runtime. On a signal, drops `work`, which kills its processes and removes
-/// its files.
+/// Runs `work` on a new runtime. On a signal, drops `work`, so that the processes that it has started are
+/// killed and its files are removed.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = runtime()?;
     let result = runtime.block_on(async {

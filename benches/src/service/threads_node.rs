@@ -55,7 +55,7 @@ impl ThreadsNode {
     }
 
     /// Assembles the node without `serve`, so that its storage can be wrapped in `SlowDisk`. As a side
-    /// effect, the driver gets a thread of its own, which it does not have with `serve`.
+    /// effect, the driver gets a thread of its own. With `serve`, the driver has no such thread.
     async fn start_with_slow_disk(&self, delay: Duration) -> Result<Raft<Store>> {
         let id = NodeId(self.id);
         let cluster = &self.cluster;

@@ -12,8 +12,8 @@ use raft_service::http::HttpError;
 
 pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// The interval at which the node sends a comment line while there are no events. Clients ignore
-/// its content. The comment shows that the node is running and can reach the other nodes.
+/// The interval at which the node sends a comment line while there are no events. Clients ignore the
+/// comment's content. The comment shows that the node is running and can reach the other nodes.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long an `EventSource` waits before it reconnects after a temporary error.

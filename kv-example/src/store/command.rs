@@ -72,8 +72,8 @@ impl std::fmt::Display for Version {
     }
 }
 
-/// A revision of the whole store: the index of the log entry that changed it. Unlike the version of
-/// a key, it never starts again at 0, so a higher revision is always a later one.
+/// A revision of the whole store: the index of the log entry that changed the store. Unlike the version of a
+/// key, the revision never starts again at 0, so a higher revision is always a later one.
 #[derive(
     Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

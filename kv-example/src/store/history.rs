@@ -23,8 +23,8 @@ use super::recent::RECENT_BYTES_MAX;
 /// into a message. An answer has at least one event, even if that event exceeds the limit.
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
 
-/// The fixed part of the size of an event, in bytes. The lengths of its key and its value are added
-/// to it.
+/// The fixed part of the size of an event, in bytes. An event's size is this number plus the lengths of its
+/// key and its value.
 pub(super) const EVENT_OVERHEAD_BYTES: usize = 128;
 
 /// The latest events of all keys, in order.

@@ -301,8 +301,8 @@ mod tests {
                 assert!(bytes <= limits.command_bytes_max(), "{bytes} with {limits:?}");
             }
         }
-        // The maximum size of a message without its command. Its largest part is the list of
-        // members.
+        // The maximum size of a message without its command. The list of members takes the largest part of
+        // this size.
         const OTHER_BYTES: usize = 512 * 1024;
         assert!(COMMAND_BYTES_POSSIBLE + OTHER_BYTES <= TcpLimits::default().frame_bytes_max);
     }

@@ -49,7 +49,7 @@ impl Repeats {
     }
 
     /// Records the cluster's first recovery if it lies between `before` and `at`, the revisions of two
-    /// consecutive changes. Returns whether this call has recorded it.
+    /// consecutive changes. Returns whether this call has recorded the recovery.
     pub(super) fn changed(&mut self, before: Revision, at: Revision) -> bool {
         let is_first = self.recovered == Revision(0) && at.0 - before.0.min(at.0) >= RECOVERY_SKIPS;
         if is_first {

@@ -24,7 +24,7 @@ const TTLS: [Duration; 4] = [
     MS.saturating_mul(10_000),
 ];
 
-/// The fraction by which log time, which the leaders measure, may run faster than real time. It is
+/// The fraction by which log time, which the leaders measure, may run faster than real time. This fraction is
 /// a little more than the drift of any simulated clock.
 const DRIFT: f64 = 0.1;
 

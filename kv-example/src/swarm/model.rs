@@ -1,5 +1,5 @@
-//! The model of the store for the linearizability checker. It checks most keys one by one. The keys
-//! that transactions use are checked as a group.
+//! The model of the store for the linearizability checker. Most keys are checked one by one. The keys that
+//! transactions use are checked as a group.
 
 use std::collections::BTreeMap;
 

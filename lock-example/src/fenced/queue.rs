@@ -35,7 +35,7 @@ pub(super) struct Queue {
     /// The client needs only its own entry and the entries ahead of it. But the store returns entries in key
     /// order, not in queue order, so a read must go on to the greatest key among those entries. That key
     /// stays a valid bound for this lease, because a lease joins the queue only once, and no new entry can
-    /// get ahead of it in the queue.
+    /// get ahead of this lease's entry in the queue.
     bound: Mutex<Option<(LeaseId, String)>>,
 }
 
@@ -80,10 +80,10 @@ impl Queue {
         let conditions = vec![Condition { key: key.clone(), version: Version::ABSENT }];
         let writes = vec![Write::Put { key, value: bytes::Bytes::new(), lease: Some(lease) }];
         match self.clerk.transact(Transaction { conditions, writes }).await {
-            // After these errors, the client may be in the queue, and `position` finds out whether
-            // it is. Only this client puts this key. So if the key exists, an earlier copy of this
-            // request has put it. If the key does not exist, the lease has expired, and a delayed
-            // copy can no longer succeed.
+            // After these errors, the client may be in the queue, and `position` finds out whether it is.
+            // Only this client puts this key. Both errors mean that the key existed already, so an earlier
+            // copy of this request has put it. If `position` does not find the key, the lease has expired,
+            // and a delayed copy can no longer succeed.
             Ok(_) | Err(TransactError::Maybe | TransactError::ConditionFailed { .. }) => {
                 Ok(Entered::InLine)
             }

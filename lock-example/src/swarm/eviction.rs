@@ -1,5 +1,5 @@
-//! Removes clients from the queue of a fenced lock, as an operator can, and checks that an evicted
-//! holder notices its loss within its lease time.
+//! Removes clients from the queue of a fenced lock, as an operator can, and checks that an evicted holder
+//! notices the loss of the lock within its lease time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -2,8 +2,8 @@
 
 use raft_sim::model::Model;
 
-/// One acquisition of the versioned lock: the client's number, and how many operations the client
-/// had begun before it.
+/// One acquisition of the versioned lock: the client's number, and how many operations the client had begun
+/// before this acquisition.
 pub type Holder = (u64, u64);
 
 /// A request of a client.

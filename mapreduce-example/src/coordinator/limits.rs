@@ -92,8 +92,8 @@ pub(super) const TEXT_BYTES_MAX: usize = 1_000;
 /// The greatest number of running attempts that [`Query::Job`](super::Query::Job) lists.
 pub(super) const RUNNING_SHOWN_MAX: usize = 1_000;
 
-/// An attempt becomes a straggler when it has run this many times as long as the median finished task of
-/// its phase. Its task then gets a second attempt.
+/// An attempt becomes a straggler when it has run this many times as long as the median finished task of its
+/// phase. The straggler's task then gets a second attempt.
 pub(crate) const STRAGGLER_FACTOR: u32 = 2;
 
 /// An attempt that has run for less than this time is not a straggler, because a second attempt at

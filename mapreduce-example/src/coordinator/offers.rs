@@ -1,13 +1,13 @@
-//! An ordered set of tasks or jobs that can be handed out, which also records the workers that may
-//! get each one. A worker that failed at a task does not get this task again for a while.
+//! An ordered set of tasks or jobs that can be handed out. The set also records which workers may get each
+//! item. A worker that failed at a task does not get this task again for a while.
 
 use imbl::{OrdMap, OrdSet};
 
 use super::command::WorkerId;
 
 /// The workers that may get an item, which is a task or a job. In the variants below, a worker is *available*
-/// if it is not a suspect and is running an attempt, which shows that it is alive. A suspect is a worker that
-/// has failed, and has finished no task since.
+/// if it is not a suspect and is running an attempt. The running attempt shows that the worker is alive. A
+/// suspect is a worker that has failed, and has finished no task since.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Eligible {
     /// Any worker.

@@ -44,8 +44,8 @@ pub(super) struct State {
     /// The jobs with a failed task in its backoff, ordered by the time at which the next backoff
     /// ends. During its backoff, a task is withheld from the worker that failed at it.
     pub(super) backoffs: OrdSet<(Duration, JobId)>,
-    /// The jobs with an attempt that may become a straggler, ordered by the time at which it does. A
-    /// straggler is an attempt that has run for too long. Its task gets a second attempt on another
+    /// The jobs with an attempt that may become a straggler, ordered by the time at which the attempt becomes
+    /// one. A straggler is an attempt that has run for too long. Its task gets a second attempt on another
     /// worker.
     pub(super) stragglers: OrdSet<(Duration, JobId)>,
     /// The ended jobs, by the index of the log entry that ended them.

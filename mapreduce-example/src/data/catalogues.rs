@@ -1,4 +1,4 @@
-//! A cache of the catalogues of map outputs, which all reduce tasks of a worker share.
+//! A cache of the catalogues of map outputs. All reduce tasks of a worker share this cache.
 //!
 //! A map output consists of sorted files, called runs. The last file ends with the catalogue, which
 //! lists where each partition is. Without the cache, a job with M map tasks and R reduce tasks
@@ -16,9 +16,9 @@ use super::run::{Run, Segment, catalogue};
 /// how the catalogues of ended jobs leave the cache.
 const BYTES_MAX: usize = 32 << 20;
 /// The maximum size of one job's cached catalogues, in bytes. If the job's complete catalogues would be
-/// larger, the cache keeps only the entries for a range of consecutive partitions, which includes the
-/// requested one. The next reduce tasks probably need the same range, because the coordinator hands out
-/// reduce tasks in partition order.
+/// larger, the cache keeps only the entries for a range of consecutive partitions that includes the requested
+/// partition. The next reduce tasks probably need the same range, because the coordinator hands out reduce
+/// tasks in partition order.
 const JOB_BYTES: usize = BYTES_MAX / 4;
 
 /// The output of one attempt at a map task.
@@ -58,8 +58,9 @@ impl Catalogues {
     /// Returns the non-empty segments of a partition, if the cache has the partition. A segment is the part
     /// of one run that belongs to one partition.
     ///
-    /// A second execution of the map attempt may have replaced the file that contains the catalogue, which
-    /// makes the cached offsets invalid. Reads of the returned sources then fail.
+    /// A map task can run twice with the same attempt number, and then writes its catalogue to the same file
+    /// both times (see `layout.rs`). If that file has been replaced since the catalogue was cached, the
+    /// cached offsets are invalid, and reads of the returned sources fail.
     pub(crate) fn find(&self, output: &MapOutput<'_>, partition: usize) -> Option<Vec<Source>> {
         let cache = self.lock();
         let excerpt = cache.by_url.get(output.last.url())?;

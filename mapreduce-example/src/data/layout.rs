@@ -215,8 +215,8 @@ mod tests {
     use super::*;
     use crate::task::Stop;
 
-    /// Counts the calls of `is_stopped`. Each access to a store makes one call before it and one
-    /// after it.
+    /// Counts the calls of `is_stopped`. There is one call before each access to a store, and one after the
+    /// access.
     #[derive(Default)]
     struct Signs(AtomicU32);
 

@@ -249,8 +249,8 @@ fn is_of_a_process(path: &Path) -> bool {
         || path.parent().is_some_and(|path| leads_there(fs::canonicalize(path)))
 }
 
-/// Whether the name ends with `#` and digits. `object_store` mistakes such a file for one of its
-/// own unfinished uploads, and hides it.
+/// Whether the name ends with `#` and digits. `object_store` mistakes such a file for one of its own
+/// unfinished uploads, and hides the file.
 fn is_hidden(name: &str) -> bool {
     name.split_once('#').is_some_and(|(_, number)| {
         !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())

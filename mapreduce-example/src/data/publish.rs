@@ -32,9 +32,9 @@ pub(crate) fn publish(
         Err(DataError::Missing { .. }) => Ok(false),
         Err(error @ (DataError::Failed { .. } | DataError::Damaged { .. })) => Err(error),
     };
-    // Returns whether the results still have to be published. Fails if they do, but the job does not own the
-    // output folder. If they are published already, ownership is not required, because a job releases the
-    // folder after publishing.
+    // Returns whether the results still have to be published. Fails if they are unpublished and the job does
+    // not own the output folder. If the results are published already, ownership is not required, because a
+    // job releases the folder after publishing.
     let is_open = || -> Result<bool, TaskError> {
         if is_published()? {
             return Ok(false);

@@ -3,8 +3,8 @@
 //! A local file is identified by a checksum of the bytes that a task reads. The modification time and the
 //! inode number would not do, because they differ between machines. The time is also misleading in both
 //! directions. `touch` or an append changes the time, although the task's bytes stay the same. `cp -p` can
-//! replace the bytes but keep the time. An object in a bucket is identified by its ETag, so it need not be
-//! downloaded when the job is submitted.
+//! replace the bytes but keep the time. An object in a bucket is identified by its ETag, so the object need
+//! not be downloaded when the job is submitted.
 
 use std::cell::RefCell;
 use std::hash::Hasher;

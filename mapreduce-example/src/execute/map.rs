@@ -137,7 +137,7 @@ impl Text {
     }
 }
 
-/// Writes the pairs as a run, which is a sorted file. The catalogue at its end lists this run and
+/// Writes the pairs as a run, which is a sorted file. The catalogue at the end of the file lists this run and
 /// the `earlier` runs of the attempt. Returns the run and its size in bytes.
 fn write_run<J: Job>(
     job: &J,

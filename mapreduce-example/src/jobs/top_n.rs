@@ -11,8 +11,8 @@ use crate::job::{Argument, Combine, Emitter, Job, Kind, Piece};
 /// Finds the `n` most frequent words. Each result is a line `word count`, with the highest count
 /// first. Words with equal counts are in alphabetical order.
 ///
-/// The job supports only one reduce task, since each reduce task finds the most frequent words of
-/// its own partition.
+/// The job supports only one reduce task, since a reduce task sees only its own partition. Several reduce
+/// tasks would produce one list per partition, instead of one list for the whole input.
 #[derive(Copy, Clone, Debug)]
 pub struct TopN {
     n: usize,

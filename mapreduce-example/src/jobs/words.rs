@@ -19,7 +19,7 @@ pub fn words(text: &[u8], mut found: impl FnMut(&str)) {
 }
 
 fn words_of(text: &str, found: &mut impl FnMut(&str)) {
-    // Split at spaces first, which is safe because no word contains one. Most parts then consist of ASCII
+    // Split at spaces first, which is safe because no word contains a space. Most parts then consist of ASCII
     // letters only, and skip the slower Unicode rules.
     for part in text.split_ascii_whitespace() {
         if part.bytes().all(|byte| byte.is_ascii_alphabetic()) {

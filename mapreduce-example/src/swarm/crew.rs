@@ -136,8 +136,8 @@ impl Crew {
     }
 
     /// Starts the given number of workers, and restarts each one until it ends without an error. If
-    /// [`Crew::for_ever`] was called, a worker restarts even then. Returns a receiver for each worker, which
-    /// gets the reason for the worker's final end.
+    /// [`Crew::for_ever`] was called, a worker restarts even then. Returns a receiver for each worker. The
+    /// receiver gets the reason for the worker's final end.
     pub fn keep(&self, workers: u64) -> Vec<oneshot::Receiver<Ended>> {
         (0..workers).map(|number| self.keep_one(number)).collect()
     }

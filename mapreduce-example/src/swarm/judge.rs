@@ -1,6 +1,6 @@
-//! Checks a run against the replicated log. An `Oracle` replays the log and computes the correct
-//! responses of the coordinator, which contain the orders for the workers. [`judge`] compares them
-//! with the actual responses and with the actions of the workers.
+//! Checks a run against the replicated log. An `Oracle` replays the log and computes the correct responses of
+//! the coordinator, which contain the orders for the workers. [`judge`] compares these correct responses with
+//! the actual responses and with the actions of the workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

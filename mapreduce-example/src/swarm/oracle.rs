@@ -31,9 +31,9 @@ struct Job {
     /// The log index of the latest command that handed out a task of this job. Until the first task
     /// is handed out, this is the index of the command that submitted the job.
     served: u64,
-    /// A report that a map output is lost, which the coordinator does not trust yet, because the reporting
-    /// worker may be broken. Holds that worker and the time of its report. Reset to `None` when a reduce
-    /// attempt that started after the report succeeds, since that attempt has read all map outputs.
+    /// A report that a map output is lost. The coordinator does not trust the report yet, because the
+    /// reporting worker may be broken. Holds that worker and the time of its report. Reset to `None` when a
+    /// reduce attempt that started after the report succeeds, since that attempt has read all map outputs.
     unconfirmed_loss: Option<(WorkerId, Duration)>,
     tasks: BTreeMap<TaskId, Task>,
 }

@@ -1,6 +1,6 @@
 //! The checks that a leader makes before it changes the voters. A later check would be too late: a
-//! configuration is in force as soon as it is in the log, and only a majority of its voters can
-//! commit the next one.
+//! configuration is in force as soon as it is in the log, and only a majority of that configuration's voters
+//! can commit the next configuration.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

@@ -1,9 +1,9 @@
 //! Decides how soon a heartbeat round for reads may follow an unanswered one.
 //!
-//! A read needs a round that starts after its arrival. If that round could start only after the round in
-//! progress, a read would take 1.5 round trips on average. So rounds overlap on a high-latency link. But if
-//! rounds are slow because messages queue up on a link, they do not overlap: more heartbeats would only
-//! lengthen the queue.
+//! A read needs a round that starts after the read has arrived. If that round could start only after the
+//! round in progress, a read would take 1.5 round trips on average. So rounds overlap on a high-latency link.
+//! But if rounds are slow because messages queue up on a link, they do not overlap: more heartbeats would
+//! only lengthen the queue.
 
 use core::time::Duration;
 

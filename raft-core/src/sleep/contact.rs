@@ -58,7 +58,7 @@ pub struct Contact {
     notices_sent: u64,
     notices_received: u64,
     /// When the latest beat arrived, even one with outdated host epochs. `tick` sets this to `None` once that
-    /// beat is older than its `timeout` argument.
+    /// beat is older than the `timeout` passed to `tick`.
     beat_at: Option<Duration>,
     session: Session,
 }

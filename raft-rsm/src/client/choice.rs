@@ -34,9 +34,9 @@ use crate::{ClusterId, Status};
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The client's time limit for the other addresses to report their cluster, divided by this number, is the
-/// delay before it asks the first responding node for the members. In a healthy cluster, a majority of the
-/// addresses usually reports during this delay, which makes the request needless.
+/// The client waits before it asks the first responding node for the members. The delay is the time limit for
+/// the other addresses to report their cluster, divided by this number. In a healthy cluster, a majority of
+/// the addresses usually reports during this delay, so the client need not ask at all.
 const ASK_MEMBERS_PART: u32 = 10;
 
 /// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses
@@ -173,8 +173,8 @@ impl Router {
         }
     }
 
-    /// Returns `None` if the client must ask the nodes for their cluster. Otherwise returns its cluster,
-    /// which is itself `None` if the connector does not tell clusters apart.
+    /// Returns `None` if the client must ask the nodes for their cluster. Otherwise returns the client's
+    /// cluster id, or `Some(None)` if the connector does not tell clusters apart.
     pub(super) fn settled(&self) -> Option<Option<ClusterId>> {
         let cluster = self.connector.cluster_id();
         let is_sure = cluster.is_some() && lock(&self.cache).recheck.is_none();

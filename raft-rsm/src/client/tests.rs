@@ -369,9 +369,9 @@ fn next_operation_avoids_node_that_did_not_answer() {
     assert_eq!(connector.called(), [NodeId(1), NodeId(2), NodeId(2)]);
 }
 
-/// A client calls only nodes of the cluster that first handled an operation for it. If only a
-/// removed node is left there, this node may answer for ever that it knows no leader. So after a
-/// deadline without a leader, the client must also accept nodes of another cluster.
+/// A client calls only nodes of the cluster that first handled an operation for the client. If only a removed
+/// node is left of that cluster, this node may answer for ever that it knows no leader. So after a deadline
+/// without a leader, the client must also accept nodes of another cluster.
 #[test]
 fn client_leaves_cluster_after_a_deadline_without_leader() {
     let is_alone = Arc::new(AtomicBool::new(false));

@@ -30,7 +30,7 @@ const STACK_BYTES_MAX: usize = MIB;
 const VALUE_BYTES_MAX: usize = 32 * MIB;
 
 /// A value that needs more memory than this is *large*. The process decodes only one large value at a time.
-/// Otherwise short requests could make all its threads allocate [`VALUE_BYTES_MAX`] each at the same time.
+/// Otherwise short requests could make every thread allocate [`VALUE_BYTES_MAX`] at the same time.
 const LARGE_BYTES: usize = MIB;
 static TURN: Mutex<()> = Mutex::new(());
 
@@ -78,8 +78,8 @@ pub struct Budget {
     turn: OnceCell<MutexGuard<'static, ()>>,
     depth: Cell<usize>,
     /// The `size_of` the type of the field or item that is being decoded. A larger value cannot be stored
-    /// inline there. So if the decoder produces one, it must be on the heap, for example in a `Box`, and its
-    /// size is charged to the budget.
+    /// inline there. So if the decoder produces a larger value, that value must be on the heap, for example
+    /// in a `Box`, and its size is charged to the budget.
     place_bytes: Cell<usize>,
     /// The stack address at which the budget was created. Stack use is measured from there.
     stack_start: usize,

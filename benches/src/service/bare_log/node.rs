@@ -140,8 +140,8 @@ struct Ring {
 impl Ring {
     fn create(path: &Path) -> io::Result<Ring> {
         let mut ring = Ring { file: File::create_new(path)?, position: 0 };
-        // Fill the file with one large write. The kernel then caches it in large pages, which makes later
-        // writes faster.
+        // Fill the file with one large write. The kernel then caches the file in large pages, which makes
+        // later writes faster.
         ring.append(&vec![0; FILE_BYTES])?;
         ring.file.sync_all()?;
         Ok(ring)

@@ -86,8 +86,8 @@ async fn idle(hosts: &Hosts, time: Duration) -> Result<Figures> {
 async fn failover(hosts: &mut Hosts, killed: usize) -> Result<Figures> {
     let survivors = [1, 2].map(|step| IDS[(killed + step) % 3]);
     let before = hosts.client.groups(survivors[0]).await?;
-    // Start the clock only after the killed host's process has ended. Its connections stay open until the
-    // kernel has freed its memory, and that delay is not part of the failover.
+    // Start the clock only after the killed host's process has ended. The connections stay open until the
+    // kernel has freed the process's memory, and that delay is not part of the failover.
     hosts.servers.kill(killed)?;
     let began = Instant::now();
     hosts.groups[0].propose_once(b"after the kill", &payload(0, PAYLOAD_BYTES)).await?;

@@ -19,7 +19,7 @@ use crate::service::process::allow_open_files;
 use crate::statistics::{Ratio, median, percentile};
 
 /// The length of one measurement. It is short, and measurements with and without the extra work alternate, so
-/// that changes in the machine's speed affect them equally.
+/// that changes in the machine's speed affect both kinds of measurement equally.
 const WINDOW: Duration = Duration::from_millis(500);
 const CLIENTS: usize = 64;
 

@@ -1,5 +1,5 @@
-//! Three processes of etcd with its default options. Clients use gRPC and connect to the leader,
-//! which saves etcd from forwarding their requests.
+//! Three processes of etcd with its default options. Clients use gRPC and connect to the leader, so that etcd
+//! does not have to forward their requests.
 
 use std::path::Path;
 use std::time::Duration;

@@ -189,8 +189,8 @@ fn position_can_count_only_watched_events() {
         assert_eq!(is_ready(&store, "a", cursor, 0), rest > 0, "{seen}");
     }
     // This node has not reached revision 50 yet, so it must return the position unchanged. Also, a position
-    // that skips no event must equal the plain revision, which the client of an idle watch gets as its event
-    // id.
+    // that skips no event must equal the plain revision. The client of an idle watch gets that revision as
+    // its event id.
     let future = Cursor::after_watched(Revision(50), 1);
     assert_eq!(events(&store, "a", future), (vec![], future));
     assert_eq!(Cursor::after_watched(Revision(50), 0), from(50));

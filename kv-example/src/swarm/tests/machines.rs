@@ -19,8 +19,8 @@ enum Fault {
     /// After a restore, a node reports that there were no events before the snapshot, although it
     /// has only forgotten them.
     LosesEvents,
-    /// After a restore, a node returns a position before the last event instead of the one after
-    /// it, so a watch gets some events twice.
+    /// After a restore, a node returns a position before the last event instead of the position after that
+    /// event, so a watch gets some events twice.
     DoublesEvents,
     /// A node sometimes reports that events are forgotten, although it remembers them.
     ForgetsTooEarly,

@@ -62,7 +62,7 @@ impl Process {
     }
 }
 
-/// Returns the running descendants of this process: the command and all processes that it has
+/// Returns the running descendants of this process: the command and all processes that the command has
 /// started.
 ///
 /// Daemons are left out, because they are meant to outlive the command. A process counts as a daemon if

@@ -39,9 +39,9 @@ impl Child {
     /// Starts the command.
     ///
     /// At a terminal, the command stays in the process group of this process, as it would without
-    /// `lock-example run`. So it can read from the terminal, and keys such as Ctrl-C reach it.
-    /// Without a terminal, the command gets its own process group, so that one signal reaches all
-    /// of its processes.
+    /// `lock-example run`. So the command can read from the terminal, and keys such as Ctrl-C reach it.
+    /// Without a terminal, the command gets its own process group, so that one signal reaches all of its
+    /// processes.
     pub(super) fn spawn(mut command: Command) -> io::Result<Child> {
         let has_terminal = Process::current().is_some_and(|process| process.terminal != 0);
         let has_group = !has_terminal && !io::stdin().is_terminal();
@@ -88,8 +88,8 @@ impl Child {
         }
     }
 
-    /// Returns whether a signal has ended the command. In that case the command had no chance to
-    /// end the processes that it started, so this function tells them to end.
+    /// Returns whether a signal has ended the command. In that case the command had no chance to end the
+    /// processes that it started, so this function tells those processes to end.
     pub(in crate::run) fn was_signalled(&mut self) -> bool {
         let signal = self.status.and_then(WaitStatus::terminating_signal);
         // Do not send SIGTERM after SIGINT or SIGQUIT. These signals usually come from a key such as
@@ -153,8 +153,8 @@ impl Child {
         self.group.is_none() && !has_moved && Process::current().is_none_or(is_foreground)
     }
 
-    /// Tells the command and the processes that it has started to end. Also resumes the stopped
-    /// ones among them, so that they can end.
+    /// Tells the command to end, together with the processes that it has started. Also resumes any of these
+    /// processes that are stopped, so that they can end.
     pub(in crate::run) fn terminate(&mut self) {
         self.send(Number::TERM);
         self.resume();

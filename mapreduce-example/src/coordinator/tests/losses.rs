@@ -84,8 +84,8 @@ fn one_worker_that_cannot_read_repeats_no_map_task() {
     assert!(table.time > 300 * SECOND, "the test gave Ann too few chances");
 }
 
-/// Ann reports that the first output of the map task is lost, and Carl confirms it. The task runs
-/// again, and Carl reports its second output as lost. Ann's earlier report must not confirm this
+/// Ann reports that the first output of the map task is lost, and Carl confirms the loss. The task runs
+/// again, and Carl reports the task's second output as lost. Ann's earlier report must not confirm this
 /// second loss.
 #[test]
 fn each_lost_output_needs_reports_of_two_workers() {

@@ -36,8 +36,8 @@ impl Arbitrary for Step {
 #[derive(Default)]
 struct Known {
     jobs: Vec<JobId>,
-    /// The latest attempts that were handed out, each with its worker. An attempt stays here after
-    /// a report, so that a worker may report it several times.
+    /// The latest attempts that were handed out, each with its worker. An attempt stays here after a report,
+    /// so that a worker may report the same attempt several times.
     given: Vec<(u64, AttemptId)>,
     all_given: BTreeSet<AttemptId>,
 }
