@@ -41,7 +41,7 @@ pub use self::tokio::TokioRuntime;
 /// below.
 pub trait Runtime: Send + Sync + 'static {
     /// Runs `task` concurrently with the caller until the task completes. A task may run as long as
-    /// the node. It never blocks its thread for long.
+    /// the node, but never blocks its thread for long.
     fn spawn(&self, name: &str, task: BoxFuture<'static, ()>);
 
     /// Runs `work`, which may block for any time, even as long as the node runs. The runtime must run any
@@ -68,8 +68,8 @@ pub trait Runtime: Send + Sync + 'static {
     ///
     /// The default is `false`, which is always safe. The leader then does not use its lease, and confirms
     /// even a [`Consistency::Lease`](crate::Consistency::Lease) query with a heartbeat round. If a runtime
-    /// wraps an inner runtime and uses the inner runtime's clock, it should return the inner runtime's
-    /// result.
+    /// wraps an inner runtime and uses the inner runtime's clock, the wrapper should return the inner
+    /// runtime's result.
     fn counts_suspension(&self) -> bool {
         false
     }

@@ -118,9 +118,9 @@ pub trait StateMachine: Send + 'static {
     /// deadline. The node calls this method for each query. By default, it calls
     /// [`StateMachine::query`].
     ///
-    /// `time` is this node's estimate of the current log time. It is at least the [`Context::time`]
-    /// of the last entry, and advances between entries. It differs between nodes and can go back. So
-    /// use it only to show times, and leave it to [`StateMachine::advance`] to remove expired items.
+    /// `time` is this node's estimate of the current log time. The estimate is at least the [`Context::time`]
+    /// of the last entry, and advances between entries. It differs between nodes and can go back. So use
+    /// `time` only to show times, and let [`StateMachine::advance`] remove expired items.
     fn query_with_time(&self, query: Self::Query, time: Duration) -> Self::Answer {
         let _ = time;
         self.query(query)
@@ -312,8 +312,8 @@ pub trait StateMachine: Send + 'static {
     /// machine should remember the [`Context::index`] of this call, and answer with an error if a client asks
     /// to resume from a lower index, for example to continue a watch.
     ///
-    /// Every node calls this method at the same entry. Nodes with release 0.1.1 or older do not call
-    /// it, so responses must not depend on it while such nodes are members. By default, it does nothing.
+    /// Every node calls this method at the same entry. Nodes with release 0.1.1 or older skip the call, so
+    /// responses must not depend on the call while such nodes are members. The default does nothing.
     fn recovered(&mut self, context: &Context) {
         let _ = context;
     }

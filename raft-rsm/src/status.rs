@@ -71,8 +71,8 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "active version")]
     pub version: u32,
-    /// The state machine version that this node's program supports. If this version is greater than
-    /// [`Status::version`], it comes into force as soon as all members support it.
+    /// The state machine version that this node's program supports. A version greater than
+    /// [`Status::version`] comes into force as soon as all members support it.
     #[serde(with = "crate::Since::<2>")]
     pub version_known: u32,
     /// If this node leads: the members that keep [`Status::version_known`] from being put in force.
@@ -114,7 +114,7 @@ pub struct Status {
     pub priority: u32,
     /// The version of this library's own formats and rules that is in force at [`Status::applied`]. It is 0
     /// until all members offer a later version. Once a later version is in force, no member can be downgraded
-    /// to a program that lacks it.
+    /// to a program that lacks that version.
     #[serde(default, with = "crate::Since::<4>")]
     pub library_version: u32,
     /// The latest version of the library's formats and rules that this node offers to put in force. It is 0
@@ -126,8 +126,8 @@ pub struct Status {
     #[serde(skip)]
     #[doc(alias = "unreachable")]
     pub silent: Vec<NodeId>,
-    /// Whether the node has seen the commit of its own removal: see [`Status::is_removed`]. It is `false` in
-    /// a status that has come over the network.
+    /// Whether the node has seen the commit of its own removal: see [`Status::is_removed`]. The field is
+    /// `false` in a status that has come over the network.
     #[serde(skip)]
     pub knows_removal: bool,
     /// Whether the state machine has been busy with one entry for longer than [`crate::Options::apply_stall_max`].
@@ -199,8 +199,8 @@ impl Status {
     /// the node either hears no leader, or knows that its removal is committed. Third, the node is not
     /// waiting for entries that it has lost (`Status::lost` is `None`).
     ///
-    /// The result is also `true` for a new node that has lost the leader before it has received the entry
-    /// that adds it.
+    /// The result is also `true` for a new node that has lost the leader before receiving the entry that adds
+    /// the node to the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         let has_voters = !self.configuration.voters().is_empty();

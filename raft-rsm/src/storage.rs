@@ -105,7 +105,7 @@ pub trait Storage: Send + Sync + 'static {
     /// [`raft_core::Node::set_lost`]. `load` must fail in this state.
     ///
     /// The node loads its state through this method. The default implementation calls `load`. A
-    /// storage that wraps a [`FileStorage`] must forward the call, or it cannot be repaired.
+    /// storage that wraps a [`FileStorage`] must forward the call, or no repair is possible.
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         Ok((self.load().await?, None))
     }
@@ -133,8 +133,8 @@ pub trait Storage: Send + Sync + 'static {
 
     /// The size of the entries that are not compacted, in bytes. It is their size on the disk, or in memory
     /// if the storage has no disk. The files on the disk may be larger than this for a while, because a
-    /// storage may delay the removal of compacted entries. The storage's options limit how much larger they
-    /// can be.
+    /// storage may delay the removal of compacted entries. The storage's options limit how much larger the
+    /// files can be.
     fn log_bytes(&self) -> u64;
 
     /// Returns the free space: how many more bytes of entries or snapshots fit on the disk. The storage
@@ -183,9 +183,8 @@ pub trait Storage: Send + Sync + 'static {
     /// were async.
     fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError>;
 
-    /// Opens the newest complete snapshot. The reader can still read it after a newer snapshot has
-    /// replaced it. This method blocks, so the node calls it within
-    /// [`crate::Runtime::spawn_blocking`].
+    /// Opens the newest complete snapshot. The reader keeps working after a newer snapshot has replaced this
+    /// snapshot. This method blocks, so the node calls it within [`crate::Runtime::spawn_blocking`].
     fn open_snapshot(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
 }
 

@@ -169,9 +169,9 @@ struct Subscriber<A> {
     /// How long polls must keep failing before the stream reports `SubscriptionError::Interrupted`.
     patience: Duration,
     position: Position,
-    /// The [`digest`] of the latest item, as this process serializes it. It is used to skip repeated answers.
-    /// The digest in `position` is not enough for that, because two nodes might serialize the same answer
-    /// differently, for example during an upgrade.
+    /// The [`digest`] of the latest item, as this process serializes the item. The digest is used to skip
+    /// repeated answers. The digest in `position` is not enough for that, because two nodes might serialize
+    /// the same answer differently, for example during an upgrade.
     delivered: Option<u64>,
 }
 
@@ -215,7 +215,7 @@ impl<A: Serialize> Subscriber<A> {
     fn advance(&mut self, polled: Polled<A>) -> Result<Option<Update<A>>, SubscriptionError> {
         let (position @ Position { index, .. }, answer) = polled;
         // A poll is linearizable, so its index is at least as high as any index that a node of this cluster
-        // has reported before. If it is lower, the subscriber's index is from another cluster.
+        // has reported before. If the poll's index is lower, the subscriber's index is from another cluster.
         if index < self.position.index {
             return Err(SubscriptionError::Ahead { after: self.position.index, index });
         }

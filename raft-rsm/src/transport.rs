@@ -107,8 +107,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the longest packet that the transport carries, in bytes of its binary form. `None`
     /// means no limit.
     ///
-    /// A node refuses to start with options that need longer packets, since every attempt to send
-    /// them would fail.
+    /// A node refuses to start with options that need longer packets, since every attempt to send such a
+    /// packet would fail.
     fn packet_bytes_max(&self) -> Option<usize> {
         None
     }
@@ -165,8 +165,8 @@ pub trait Transport: Send + Sync + 'static {
 #[async_trait]
 pub trait TransportFactory: Send + Sync + 'static {
     /// Returns a new connector that this node uses to call the listed nodes. If `cluster` is given, the
-    /// connector calls only nodes of that cluster. Its requests must arrive at [`Service::call_from_node`], or
-    /// the node cannot forward commands.
+    /// connector calls only nodes of that cluster. The connector's requests must arrive at
+    /// [`Service::call_from_node`], or the node cannot forward commands.
     ///
     /// An automatic start needs [`Connector::identify`], and so does a node that joins without knowing the id
     /// of its cluster.
@@ -349,9 +349,9 @@ pub trait Connector: Send + Sync + 'static {
     /// Returns the nodes that can be called, sorted.
     fn nodes(&self) -> Vec<NodeId>;
 
-    /// Updates the addresses: the list replaces that of the previous call. The client
-    /// asks a node for the current addresses of the members, and passes them here.
-    /// [`Connector::nodes`] includes these nodes, and calls try these addresses first.
+    /// Updates the addresses: the list replaces the previous call's list. The client asks a node for the
+    /// current addresses of the members, and passes them here. [`Connector::nodes`] includes these nodes, and
+    /// calls try these addresses first.
     ///
     /// The nodes given at creation stay as a fallback. If the list disagrees with the given addresses about
     /// every node that appears in both, the whole cluster has moved, or is a copy. The TCP connectors then
@@ -397,7 +397,7 @@ pub trait Connector: Send + Sync + 'static {
     }
 
     /// Pins the connector to this cluster: it then calls no nodes of other clusters. A
-    /// connector that was created with a cluster id stays restricted to that one. The default
+    /// connector that was created with a cluster id stays restricted to the cluster with that id. The default
     /// implementation does nothing.
     #[doc(alias = "pin_cluster")]
     fn stay_in(&self, _cluster: ClusterId) {}

@@ -329,8 +329,8 @@ impl Inbox for Intake {
         }
         queued.packet_bytes += len_bytes;
         if batch.packets.is_empty() {
-            // Reserves space for one packet, where `push` would allocate space for four. An idle follower gets
-            // only one heartbeat at a time.
+            // An idle follower gets only one heartbeat at a time, so reserve space for one packet. `push`
+            // alone would allocate space for four.
             batch.packets.reserve_exact(1);
         }
         batch.packets.push(packet);

@@ -316,11 +316,11 @@ pub(crate) trait Gate: Send + Sync {
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection>;
 
     /// Decodes `command`, which is in the format of the state machine version `versions.body`. Returns the
-    /// payload for its entry.
+    /// payload for the command's log entry.
     ///
     /// # Errors
-    /// The machine refuses the command, or cannot decode it. Every node would stop at a committed
-    /// command that it cannot decode.
+    /// The machine refuses the command, or cannot decode it. An undecodable command must stay out of the log,
+    /// because it would stop every node once it is committed.
     fn admit(
         &self,
         versions: RequestVersions,

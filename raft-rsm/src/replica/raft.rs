@@ -40,7 +40,7 @@ use crate::{Runtime, StateMachine, Storage, Transport, versions};
 /// A handle to one replica of a state machine. Clones of the handle share the replica.
 ///
 /// The replica runs until [`Raft::shutdown`] is called, or until it stops by itself
-/// ([`Raft::stopped`]). Dropping the handles does not stop it.
+/// ([`Raft::stopped`]). Dropping the handles does not stop the replica.
 pub struct Raft<M: StateMachine> {
     handle: Arc<Handle>,
     gate: Arc<MachineGate<M>>,
@@ -415,9 +415,9 @@ impl<M: StateMachine> Raft<M> {
         result.await.unwrap_or_default()
     }
 
-    /// Returns a stream of the status: the current one, and then one after each change of the role, the
-    /// leader, the term, the [members](Status::configuration), the [silent members](Status::silent),
-    /// [`Status::waits_for`] or [`Status::diverged`].
+    /// Returns a stream of the status: the current status, and then a new status after each change of the
+    /// role, the leader, the term, the [members](Status::configuration), the
+    /// [silent members](Status::silent), [`Status::waits_for`] or [`Status::diverged`].
     ///
     /// A slow reader gets only the latest status. The stream ends when the replica accepts no more
     /// requests; [`Raft::stopped`] completes later, when no part of the replica runs any more.

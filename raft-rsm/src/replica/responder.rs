@@ -105,8 +105,8 @@ impl<E: Into<Failure>> Responder<Value, E> {
         match (self, output) {
             (Responder::Remote { reply, .. }, Output::Encoded(answer)) => reply.send(answer),
             (caller, Output::Value(value)) => caller.answer(Ok(value)),
-            // This does not occur, because the applier produces the form that the caller needs. If it did,
-            // the caller would see its request dropped without an answer.
+            // This case does not occur, because the applier produces the form that the caller needs.
+            // Otherwise the caller would see its request dropped without an answer.
             (_, Output::Encoded(_) | Output::Session(_)) => {}
         }
     }

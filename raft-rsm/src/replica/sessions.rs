@@ -262,8 +262,8 @@ impl Sessions {
     /// Records the version of the state machine that is in force.
     ///
     /// Two builds might serialize one response to different sizes, so one node could find its table full and
-    /// refuse a command that another applies. So once a version is in force, the check for a full table
-    /// ignores the sizes of stored responses. Until then, it includes them, as in older releases.
+    /// refuse a command that another node applies. So once a version is in force, the check for a full table
+    /// ignores the sizes of stored responses. Until then, the check includes them, as in older releases.
     pub(crate) fn activate_version(&mut self, version: u32) {
         self.version = version;
     }

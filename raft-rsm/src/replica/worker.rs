@@ -111,8 +111,8 @@ impl Worker {
         (worker, WorkerHandle { mailbox, drivers })
     }
 
-    /// Returns the future that runs the worker. It blocks its thread only while a state machine runs directly
-    /// in the worker's task (see `StateMachine::never_blocks`).
+    /// Returns the future that runs the worker. The future blocks its thread only while a state machine runs
+    /// directly in the worker's task (see `StateMachine::never_blocks`).
     pub(crate) fn run(mut self) -> impl Future<Output = ()> {
         poll_fn(move |cx| self.poll(cx))
     }

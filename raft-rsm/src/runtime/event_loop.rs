@@ -37,8 +37,8 @@ use super::suspension::Suspension;
 use super::timer::Timer;
 use crate::sync::{OnDrop, lock};
 
-/// The standby thread checks the loop's progress at this interval. So it takes over once a round has lasted
-/// between one and two intervals.
+/// The standby thread checks the loop's progress at this interval. So that thread takes over once a round has
+/// lasted between one and two intervals.
 const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// Replaces [`ROUND_MAX`] after [`EventLoop::expect_long_rounds`].

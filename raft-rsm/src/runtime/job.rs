@@ -8,8 +8,8 @@ use futures::channel::oneshot;
 
 use super::{Runtime, WorkLost, with_result};
 
-/// A kind of blocking work. The type is `pub` because a hidden method of [`Runtime`] takes it. It is not
-/// exported, so users cannot override that method.
+/// A kind of blocking work. The type is `pub` because a hidden method of [`Runtime`] takes it. The type is
+/// not exported, so users cannot override that method.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Job {
     Apply,

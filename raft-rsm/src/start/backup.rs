@@ -10,8 +10,8 @@ use crate::storage::fs::{FileSystem, ReadOnly};
 use crate::storage::{Inspection, StateFolder, StorageError};
 
 impl Inspection {
-    /// Like [`Inspection::back_up`], but `machine` verifies the copy of a [`crate::Database`]: it opens
-    /// the copy, and reads the whole state. This finds any damage that the database itself can detect.
+    /// Like [`Inspection::back_up`], but `machine` verifies the copy of a [`crate::Database`]: the machine
+    /// opens the copy, and reads the whole state. This finds any damage that the database itself can detect.
     ///
     /// # Errors
     /// Those of [`Inspection::back_up`]. The call also fails if the database is damaged, is too old for

@@ -168,7 +168,7 @@ impl std::fmt::Debug for ConnectOptions {
 /// [`ConnectOptions`] supersedes this function, which remains supported.
 ///
 /// `cluster` does not have to contain all members, because the client learns the others. If the
-/// listed nodes belong to several clusters, the client uses the one that most of them belong to.
+/// listed nodes belong to several clusters, the client uses the cluster with the most listed nodes.
 #[must_use]
 pub fn connect<M: StateMachine>(cluster: &Cluster) -> Client<M> {
     ConnectOptions::new(cluster).connect()

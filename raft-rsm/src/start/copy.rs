@@ -25,8 +25,8 @@ pub(super) async fn refuse_copy(
     connector: &dyn Connector,
 ) -> Result<(), ServeError> {
     let Identity { node: id, incarnation, .. } = own;
-    // `load_partial` would work in all cases, but it starts a task. So `load` is tried first. It fails while
-    // the log is under repair, and only then is `load_partial` needed.
+    // `load_partial` would work in all cases, but it starts a task. So `load` is tried first. `load` fails
+    // while the log is under repair, and only then is `load_partial` needed.
     let restored = match storage.load().await {
         Ok(restored) => restored,
         Err(_) => storage.load_partial().await?.0,

@@ -21,7 +21,7 @@ use crate::{ClusterId, Runtime, SnapshotView, Storage, block_on, versions};
 impl Inspection {
     /// Writes a backup into the directory `to`. The backup contains only a snapshot of `view`, with `version`
     /// as the state machine version. The data is first written to the directory `scratch`, which must not
-    /// exist yet, and is left there as a second copy.
+    /// exist yet. The data stays there as a second copy.
     ///
     /// # Errors
     /// One of the two directories is not empty, or cannot be written.

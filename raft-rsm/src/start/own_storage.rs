@@ -114,8 +114,8 @@ impl OwnStart<'_> {
                 let nodes = other_nodes(own, &loss.members, others)?;
                 await_source(&nodes, (own, loss.last, &loss.error), others, &*self.runtime).await
             };
-            // Replace the advice from `await_source`. It would tell the operator to run `recover`, which cannot
-            // read a user-defined storage.
+            // Replace the advice from `await_source`. That advice would tell the operator to run `recover`,
+            // which cannot read a user-defined storage.
             if source.await.is_err() {
                 return Err(loss.error.with_advice(NO_SOURCE).into());
             }

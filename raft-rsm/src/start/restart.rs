@@ -39,7 +39,7 @@ pub(super) async fn open(
         Opened::Intact(storage) => return Ok(storage),
         Opened::Damaged(damage) => damage,
     };
-    // The node must still be able to vote after the repair, which may remove its configuration. A node
+    // The node must still be able to vote after the repair, which may remove the node's configuration. A node
     // without a configuration votes only if it knows that it has lost an entry. So at least entry 1 is marked
     // as lost, even if the log had only a configuration and no entries.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));

@@ -175,7 +175,7 @@ impl ServeOptions {
         self
     }
 
-    /// Runs the replica on this runtime. Its TCP sockets get a thread of their own.
+    /// Runs the replica on this runtime. The replica's TCP sockets get a thread of their own.
     ///
     /// By default, the replica starts its own threads. Its driver then shares a thread with its sockets, which
     /// saves thread switches. If you set a runtime here, the driver and the sockets never share a thread, not

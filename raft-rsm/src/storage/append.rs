@@ -159,8 +159,8 @@ pub(crate) fn create_dir(
     }
 }
 
-/// Replaces the whole contents of a temporary file, and syncs it. This is part of an append if the log
-/// thereby regains the last entry that it lost to damage. `DataDir::finish_repair` then writes a new
+/// Replaces the whole contents of a temporary file, and syncs it. An append needs this step when it brings
+/// back the last entry that the log lost to damage. `DataDir::finish_repair` then writes a new
 /// `identity` file, which no longer says that entries are missing.
 ///
 /// This is the one sync that may be repeated on a full disk. Each attempt first empties the file and writes
@@ -202,8 +202,8 @@ pub(crate) fn write_zeroes<P: AsRef<Path>>(
     }
 }
 
-/// Overwrites the last record with its own bytes at startup. This marks its pages as dirty, so the caller's
-/// next sync writes them to the disk even if an earlier sync has failed.
+/// Overwrites the last record with its own bytes at startup. This marks the record's pages as dirty, so the
+/// caller's next sync writes them to the disk even if an earlier sync has failed.
 pub(crate) fn write_last_record_again(
     file: &dyn File,
     record: &[u8],

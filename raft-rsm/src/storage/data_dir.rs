@@ -158,8 +158,8 @@ impl DataDir {
         fill: impl FnOnce(&Path) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         // `identity.tmp` is written first. It marks the creation as unfinished, so that a later attempt may
-        // delete the files. A missing `identity` cannot serve as this mark, or the log of a complete
-        // directory would be deleted after the loss of that one file. As it is, such a directory has no
+        // delete the files. A missing `identity` cannot serve as this mark: a complete directory that has
+        // lost only `identity` would then have its log deleted. Such a directory has no
         // `identity.tmp`, so `refuse_foreign` refuses it, and its log survives.
         write_temporary(fs, path, owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
@@ -361,8 +361,8 @@ pub fn is_unused(path: &Path) -> bool {
 }
 
 /// Lists a directory, but omits `own::FOLDER`, the folder for a user-defined storage, if that folder is
-/// empty. The folder may be a mount point, which an operator cannot remove. If it were listed, a restore
-/// would refuse the directory as not empty.
+/// empty. The folder may be a mount point, which an operator cannot remove. If the folder were listed, a
+/// restore would refuse the directory as not empty.
 pub(super) fn names_in(fs: &dyn FileSystem, path: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = fs.list(path).map_err(StorageError::io("list", path))?;
     let is_empty = |name: &str| {
@@ -485,8 +485,8 @@ pub(crate) fn try_create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), Ap
 }
 
 /// Makes the data directory's name durable by syncing its parent. The sync is skipped if this user may not
-/// read the parent, or if the file system cannot sync it. That is safe: if a crash loses the name, the whole
-/// directory is missing, and the node refuses to start.
+/// read the parent, or if the file system cannot sync it. Skipping is safe: if a crash loses the name, the
+/// whole directory is missing, and the node refuses to start.
 fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
     match fs.sync_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied || is_unsupported(&error) => {

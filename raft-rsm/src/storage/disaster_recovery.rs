@@ -96,7 +96,7 @@ impl Recovery {
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
         // An interrupted recovery must not be checked like a backup: its directory may lack the sync marker,
-        // which `file_list::damage` would report as damage. Both that directory and a backup from an older
+        // and `file_list::damage` would count that as damage. Both that directory and a backup from an older
         // release are marked as unfinished, and have no file list. But a recovery always adds an identity to
         // `Owner::former`. So the report is ignored if the directory has a former identity and no file list.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();

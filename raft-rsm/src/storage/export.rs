@@ -47,9 +47,9 @@ pub(crate) trait Original {
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
 }
 
-/// Writes a temporary copy of the replica into a new folder within `parent`, and opens it as the source of a
-/// backup. The copy is deleted no later than when the returned `Source` is dropped. `database` is the folder
-/// that holds the replica's database. Pass `database` only if no state machine has that database open.
+/// Writes a temporary copy of the replica into a new folder within `parent`, and opens the copy as the source
+/// of a backup. The copy is deleted no later than when the returned `Source` is dropped. `database` is the
+/// folder that holds the replica's database. Pass `database` only if no state machine has that database open.
 pub(crate) fn export(
     original: &dyn Original,
     database: Option<&StateFolder>,

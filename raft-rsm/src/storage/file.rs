@@ -161,13 +161,13 @@ impl Inner {
     }
 }
 
-/// Returns the first write of a node that founds a cluster automatically. It stores the configuration as
-/// entry 1 of term 1. All founders make this same write, and every elected leader has a term above 1, so no
-/// leader can create a different entry with the same id.
+/// Returns the first write of a node that founds a cluster automatically. The write stores the configuration
+/// as entry 1 of term 1. All founders make this same write, and every elected leader has a term above 1, so
+/// no leader can create a different entry with the same id.
 pub(crate) fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));
-    // A sole voter stores its configuration as committed. With an uncommitted configuration, it would wait
-    // for an election timeout before it leads.
+    // A sole voter stores its configuration as committed. With an uncommitted configuration, the voter would
+    // wait for an election timeout before it leads.
     let commit = if configuration.voters().len() == 1 { id.index } else { LogIndex::ZERO };
     let entries =
         [Entry { id, payload: Payload::Configuration(configuration) }].into_iter().collect();

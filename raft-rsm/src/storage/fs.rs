@@ -92,7 +92,7 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns the length of a file. An implementation for a real disk must not open the file, because
-    /// closing it again would release the POSIX locks that a database in this process holds on it.
+    /// closing a file releases the POSIX locks that a database in this process holds on that file.
     ///
     /// # Errors
     /// As for [`FileSystem::open`].
@@ -123,7 +123,7 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     fn sync(&self) -> io::Result<()>;
 
     /// Asks the operating system to begin writing these bytes to the disk, so that the next sync
-    /// is short. It does not wait, and makes nothing durable.
+    /// is short. This call does not wait, and makes nothing durable.
     #[doc(hidden)]
     fn start_write_back(&self, bytes: Range<u64>) {
         let _ = bytes;

@@ -174,7 +174,7 @@ pub(crate) struct Verified {
 
 /// Verifies the snapshots in `dir`, newest first, and stops at the first intact one.
 ///
-/// If the node has a database, `database` is the index of the last entry that it contains. If the database
+/// If the node has a database, `database` is the index of the last entry in that database. If the database
 /// has reached a snapshot's last entry, the node does not need that snapshot's image, so the image is not
 /// verified unless it is a stub. If the database has not reached that entry, a stub counts as damaged,
 /// because it holds no state of its own.

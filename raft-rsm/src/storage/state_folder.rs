@@ -11,7 +11,7 @@ use super::{Env, Storage, StorageError, file_check, reserve};
 use crate::ClusterId;
 use crate::error::is_full;
 
-/// The name of an empty marker file next to the `state` folder. It records that the folder has held a
+/// The name of an empty marker file next to the `state` folder. The marker records that the folder has held a
 /// database.
 const USED: &str = ".database";
 

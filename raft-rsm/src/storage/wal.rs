@@ -59,8 +59,8 @@ use crate::sync::lock;
 /// `Writer::buffer` and `Writer::offsets` are each shrunk after a write if they exceed this many bytes.
 const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 
-/// When a record extends the file, the log also writes zeroes after it, which later records
-/// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
+/// When a record extends the file, the log also writes zeroes after the record, for later records to
+/// overwrite. The log does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
 /// The log writes zeroes ahead, and `spare.rs` prepares the next segment, only if at least this many records
@@ -404,7 +404,7 @@ impl Writer {
 
     /// Points the sync marker at the last record, and syncs the marker if the record has a new term or vote.
     /// Without that sync, a power failure could undo the marker's update. If the record were also damaged,
-    /// the restarting node could remove it as torn, and so forget its vote.
+    /// the restarting node could remove the record as torn, and so forget its vote.
     fn mark(&mut self, synced: Synced) -> Result<(), AppendError> {
         let marker = SyncMarker { sequence: self.next_sequence - 1, end: self.state.end() };
         self.marker.write(marker)?;

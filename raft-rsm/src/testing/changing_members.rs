@@ -32,8 +32,8 @@ const PIECE_BYTES: usize = 4096;
 pub(super) trait Parts {
     fn runtime(&self) -> Arc<dyn Runtime>;
 
-    /// Returns a new transport for the node, whose previous one has been shut down. If the transport works
-    /// only with one incarnation, the returned `Member` contains that incarnation.
+    /// Returns a new transport for the node, after its old transport was shut down. If the new transport
+    /// works only with one incarnation, the returned `Member` contains that incarnation.
     fn transport(&mut self, id: NodeId) -> (Member, Arc<dyn Transport>);
 
     /// Returns the storage of node 3. If `_is_new` is set, this is a new storage without members. Otherwise

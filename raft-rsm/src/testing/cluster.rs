@@ -136,7 +136,7 @@ impl<M: StateMachine> TestCluster<M> {
         &self.network
     }
 
-    /// Stops a node as a crash does: it keeps only its durable data, and a leader does not transfer its
+    /// Stops a node as a crash does: the node keeps only its durable data, and a leader does not transfer its
     /// leadership first. Does nothing if the node is stopped.
     ///
     /// # Panics

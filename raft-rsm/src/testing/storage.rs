@@ -135,8 +135,8 @@ rules! {
     /// `Write::compact`: may remove all entries. New entries then follow the snapshot.
     log::a_compaction_of_everything_leaves_an_empty_log_that_goes_on;
 
-    /// `Write::reset`: replaces the log by an empty one. Its start may be after the old log or within
-    /// it.
+    /// `Write::reset`: replaces the log by an empty one. The new log may start after the old log's end, or
+    /// within the old log.
     log::a_reset_replaces_the_whole_log;
 
     /// `Write`: all fields take effect, in the order in which the struct declares them.
@@ -146,7 +146,7 @@ rules! {
     log::a_write_without_a_hard_state_keeps_the_last_one;
 
     /// `Storage::write`: a write that does not fit the stored state fails, for example if it leaves a gap in the
-    /// log. Nothing of it is stored, and later writes fail with `StorageError::Stopped`.
+    /// log. Nothing of that write is stored, and later writes fail with `StorageError::Stopped`.
     log::a_write_that_does_not_fit_is_an_error_and_the_last;
 
     /// `Storage::read`: returns consecutive entries. A range that goes beyond the log ends with the last entry.

@@ -30,7 +30,7 @@ pub trait Network {
 
     /// Returns the transport of a node. The transport is not started yet. To restart a node, a
     /// check shuts down the node's transport and calls this function again. The new transport must
-    /// have the same address. It may have another incarnation, as after the loss of a disk.
+    /// have the same address, but may have another incarnation, as after the loss of a disk.
     ///
     /// The transport need not know its peers. Like a node, each check calls [`Transport::set_peers`].
     fn transport(&self, id: NodeId) -> Arc<dyn Transport>;
@@ -125,7 +125,7 @@ rules! {
     delivery::a_node_that_restarts_is_reached_again;
 
     /// `Transport::set_peers`: all peers in the list are reached, even if the previous list did not contain
-    /// them. An empty address keeps the last known one.
+    /// them. If a peer's address is empty, the transport keeps the peer's last known address.
     delivery::peers_that_are_named_are_reached;
 
     /// `Transport::set_peers`: the transport dials a new address of a peer.
@@ -142,7 +142,7 @@ rules! {
     delivery::naming_the_same_peers_again_disturbs_nothing;
 
     /// `Transport::set_peers`: if the list names another incarnation of a peer than the running one, no
-    /// packets pass between the two nodes. They pass again once a later list names the running one.
+    /// packets pass between the two nodes. Packets pass again once a list names the running incarnation.
     delivery::a_peer_is_the_incarnation_that_is_named;
 
     /// `Inbox::disconnected`: is called if a peer shuts down, at the latest at the next packet for this peer.

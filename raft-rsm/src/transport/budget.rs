@@ -78,7 +78,7 @@ impl ConnectionBudget {
         Counted(Arc::clone(&self.open))
     }
 
-    /// Returns whether the port has too many connections. It must then refuse its newest connection,
+    /// Returns whether the port has too many connections. The port must then refuse its newest connection,
     /// or close another one.
     #[must_use]
     pub fn is_exceeded(&self) -> bool {

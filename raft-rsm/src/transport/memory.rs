@@ -179,8 +179,8 @@ impl MemoryNetwork {
         }
     }
 
-    /// Returns the traffic of one node since the network was created. Restarts of the node do not
-    /// reset it.
+    /// Returns the traffic of one node since the network was created. Restarts of the node do not reset the
+    /// counts.
     #[must_use]
     pub fn counters(&self, id: NodeId) -> MemoryCounters {
         lock(&self.shared.state).counters.get(&id).copied().unwrap_or_default()

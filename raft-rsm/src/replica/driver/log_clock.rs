@@ -4,8 +4,8 @@
 //!
 //! A new leader continues from the log time that it has estimated as a follower: each node counts the time
 //! since the last entry (`log_clock/estimate.rs`). A node loses this count when it restarts. So while the
-//! machine has a deadline, the leader also writes *early* tick entries before that deadline, which store the
-//! log time in the log.
+//! machine has a deadline, the leader also writes *early* tick entries before that deadline, to store the log
+//! time in the log.
 
 mod estimate;
 

@@ -20,8 +20,8 @@ const PROGRAM: u64 = u64::MAX - (1 << 34);
 const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 
 /// A `VersionQuestion` has this value as its checksum if the sender can read a [`Program`]. Releases up to
-/// 0.1.2 send their state machine version in that field instead. When they receive a question, they ignore
-/// the field.
+/// 0.1.2 send their state machine version in that field instead. Those releases ignore the field in a
+/// question that they receive.
 const KNOWS_PROGRAMS: u32 = u32::MAX;
 
 /// The state machine version and the library version that a node supports.

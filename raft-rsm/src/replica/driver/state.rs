@@ -18,8 +18,8 @@ use crate::replica::wait::Wait;
 use crate::status::Refused;
 use crate::versions;
 
-/// The core, and the related state. It is plain data, so a test can give it to any part of the driver. All
-/// times are on the runtime's clock.
+/// The core, and the related state. This struct is plain data, so a test can give it to any part of the
+/// driver. All times are on the runtime's clock.
 pub(crate) struct State {
     pub(crate) node: Node,
     /// Replicas of a host share this value if their options are equal. Their priorities often differ, so

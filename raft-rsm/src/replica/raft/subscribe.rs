@@ -22,8 +22,8 @@ use crate::subscription::{POLL_WAIT, Polled, Position};
 use crate::{StateMachine, Subscription, SubscriptionError};
 
 impl<M: StateMachine> Raft<M> {
-    /// Returns a stream of this node's answers to `query`: the current answer, and then each changed
-    /// one. It works on followers too, continues after a change of leader, and ends when this node
+    /// Returns a stream of this node's answers to `query`: the current answer, and then each changed answer.
+    /// The stream works on followers too, continues after a change of leader, and ends when this node
     /// stops. [`Subscription`] has the rules.
     #[doc(alias = "watch")]
     pub fn subscribe(&self, query: &M::Query) -> Subscription<M::Answer> {

@@ -14,8 +14,8 @@ use super::{Open, SessionId, Sessions, nanos};
 pub(super) struct ByActivity {
     /// The sessions that have had a command, each listed under a lower bound on the log time of its last
     /// command. To keep commands cheap, a new command does not update the listed time. When the listed time
-    /// has expired, `expire` looks up the real time of the last command. It then either ends the session, or
-    /// lists it again under that time.
+    /// has expired, `expire` looks up the real time of the last command. `expire` then either ends the
+    /// session, or lists it again under the real time.
     pub(super) used: BTreeSet<(u64, SessionId)>,
     /// The sessions without commands, by the log time at which they were opened.
     pub(super) unused: BTreeSet<(u64, SessionId)>,

@@ -236,8 +236,8 @@ fn sessions_and_names_have_separate_limits() {
 
 #[test]
 fn fill_predicts_whether_a_session_is_refused() {
-    // The test runs twice: with a maximum age below the limit for unused sessions, and with one
-    // above it.
+    // The test runs twice: the maximum age of all sessions is first below the age limit for unused sessions,
+    // and then above that limit.
     for limits in [20, 200].map(|seconds| TableLimits { age_max_nanos: seconds * SECOND, ..LIMITS })
     {
         let mut sessions = Sessions::default();

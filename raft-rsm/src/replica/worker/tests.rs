@@ -100,8 +100,8 @@ fn worker_loses_no_wake_up_in_any_order() {
     explore(ORDERS, || use_replicas(|worker| block_on(worker.run())));
 }
 
-/// A waker that ignores wake-ups from other threads while the worker is polled. It imitates a faulty mailbox,
-/// which stores the waker only after it has looked for inputs.
+/// A waker that ignores wake-ups from other threads while the worker is polled. This imitates a faulty
+/// mailbox that first looks for inputs, and only then stores the waker.
 struct DeafWaker {
     waker: Waker,
     polled_by: Arc<Mutex<Option<ThreadId>>>,

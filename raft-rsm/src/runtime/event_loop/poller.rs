@@ -53,8 +53,8 @@ struct Readiness {
     /// Indexed by [`Side`].
     sides: [Waiter; 2],
     /// Whether the connection has ended. No further event follows then, so a task must not wait for one, even
-    /// after it has read all data. Instead, its next call on the socket returns the end of the stream or an
-    /// error.
+    /// after it has read all data. Instead, the task's next call on the socket returns the end of the stream
+    /// or an error.
     has_ended: bool,
 }
 

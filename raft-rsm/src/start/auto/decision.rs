@@ -43,8 +43,8 @@ impl Own<'_> {
         for (cluster, status) in self.running(round) {
             let member = status.configuration.member(self.id);
             if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
-                // The node may begin its log only with the cluster's first configuration, but the one in
-                // `status` could be a later one, and uncommitted. So the node rebuilds the first
+                // The node may begin its log only with the cluster's first configuration, but `status` could
+                // hold a later, uncommitted configuration. So the node rebuilds the first
                 // configuration from the listed nodes, and checks the result against the cluster id. If the
                 // check fails, the node starts without members, and gets them from the leader.
                 let voters = status.configuration.voters();

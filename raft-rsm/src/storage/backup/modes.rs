@@ -1,8 +1,8 @@
 //! Keeps a backup as private as its source.
 //!
-//! If all users can read the source, all users can read the backup. Otherwise only its owner can. Group
-//! permissions are not copied, because the backup may belong to a different Unix group than the source, and
-//! that group's members could then read the data.
+//! If all users can read the source, all users can read the backup. Otherwise only the backup's owner can.
+//! Group permissions are not copied, because the backup may belong to a different Unix group than the source,
+//! and that group's members could then read the data.
 //!
 //! On Windows, a backup inherits the access rules of its parent folder instead.
 
@@ -29,8 +29,8 @@ impl PrivateFileSystem {
     /// path `to` must be absolute, and free of symbolic links.
     pub(super) fn like(source: &Path, to: &Path) -> io::Result<PrivateFileSystem> {
         let source = source.canonicalize()?;
-        // The source is public only if all users can enter its ancestor directories. Ancestors that it shares
-        // with the backup are skipped, because their modes protect both equally.
+        // The source is public only if all users can enter its ancestor directories. Common ancestors of the
+        // source and the backup are skipped, because their modes protect both equally.
         let mut above = source.ancestors().skip(1).take_while(|above| !to.starts_with(above));
         let is_public = above.all(|above| allows(above, 0o011))
             && allows(&source, 0o055)

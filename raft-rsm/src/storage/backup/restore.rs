@@ -72,8 +72,8 @@ impl Restore {
     }
 
     /// Undoes [`Restore::begin`] as far as possible, for example because the backup is damaged. If the
-    /// directory was left by an earlier, interrupted restore, it keeps its files and stays marked as
-    /// incomplete.
+    /// directory was left by an earlier, interrupted restore, the directory keeps its files and stays marked
+    /// as incomplete.
     pub fn cancel(self) {
         if !self.found.as_deref().is_some_and(incomplete::is_marked) {
             let _ = incomplete::unmark(&StdFileSystem, &self.dir);

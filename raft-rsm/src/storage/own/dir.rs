@@ -146,8 +146,8 @@ impl OwnDir {
         Ok(Found::Data(OwnStorage::new(inner, current, self)))
     }
 
-    /// Returns the incarnation for an automatic start. It is kept in the otherwise empty data directory: see
-    /// `empty_dir.rs`.
+    /// Returns the incarnation for an automatic start. The incarnation is kept in the otherwise empty data
+    /// directory: see `empty_dir.rs`.
     pub(crate) async fn keep_incarnation(&self) -> Result<Incarnation, StorageError> {
         self.env.run(Job::OpenStorage, empty_dir::keep_incarnation).await
     }

@@ -1,10 +1,10 @@
 //! Stores the image of a snapshot in chunks. Each chunk gets a transaction of its own, so that log writes can
-//! run in between. One transaction for the whole image would block them, because redb runs only one write
-//! transaction at a time.
+//! run in between. One transaction for the whole image would block the log writes, because redb runs only one
+//! write transaction at a time.
 //!
-//! An image becomes the current snapshot only when the `Head` row refers to it, which happens after its last
-//! chunk is stored. So a crash leaves the previous snapshot in force, and the next start removes the chunks
-//! of the unfinished image.
+//! An image becomes the current snapshot only when the `Head` row refers to it. That row is updated after the
+//! last chunk is stored. So a crash leaves the previous snapshot in force, and the next start removes the
+//! chunks of the unfinished image.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::RangeBounds;

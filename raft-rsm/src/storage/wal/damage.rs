@@ -21,7 +21,7 @@ use super::{Replay, Wal};
 use crate::runtime::Runtime;
 
 /// The node's term and last entry just after record number `sequence` was written. `term` or `last` is `None`
-/// if an unreadable record may have changed it.
+/// if an unreadable record may have changed that value.
 #[derive(Default)]
 struct Evidence {
     sequence: u64,
@@ -87,8 +87,8 @@ impl Replay {
                 evidence.skip_to(previous, self.marker);
                 evidence.add(record);
             } else if window.is_zero_from(offset)? {
-                // Only zeroes follow this bad record, so it may be torn. Its header proves only that the
-                // previous record was synced.
+                // Only zeroes follow this bad record, so the record may be torn. Its header proves only that
+                // the previous record was synced.
                 synced = synced.max(previous);
                 break;
             }
@@ -96,8 +96,8 @@ impl Replay {
         }
         if synced.saturating_sub(evidence.sequence) > 1 {
             // Several records at the end of the log are destroyed, so the true end is unknown. The same
-            // damage may have destroyed even later records. The sync marker cannot rule that out, because it
-            // may lag behind the log.
+            // damage may have destroyed even later records. The sync marker cannot rule that out, because the
+            // marker may lag behind the log.
             return Ok(None);
         }
         evidence.skip_to(synced, self.marker);

@@ -77,7 +77,7 @@ impl LogReader {
     }
 
     /// Finds the extents that hold the entries from `first` to `last`, but stops once they hold enough
-    /// entries to reach `bytes_max`. Each extent is paired with the index before which its read must end.
+    /// entries to reach `bytes_max`. Each extent is paired with the exclusive end index of its read.
     fn extents(
         &self,
         first: LogIndex,
@@ -143,7 +143,7 @@ struct Collector {
 }
 
 impl Collector {
-    /// Adds the entries of one extent whose indices are below `end`. Returns false if `bytes_max`
+    /// Adds the entries of one extent, up to the exclusive end index `end`. Returns false if `bytes_max`
     /// allows no more entries.
     fn extent(
         &mut self,

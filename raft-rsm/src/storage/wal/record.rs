@@ -183,8 +183,8 @@ fn finish(
 /// The part of a record before its entries.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Meta {
-    /// The state of the log at the end of the previous segment. Only the first record of a segment
-    /// holds it.
+    /// The state of the log at the end of the previous segment. Only the first record of a segment holds this
+    /// state.
     State(LogState),
     /// A [`Write`]. Every record except the first one of a segment holds a write.
     Write {

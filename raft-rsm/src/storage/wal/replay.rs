@@ -1,4 +1,4 @@
-//! Reads the log up to its end or its first damage, without changing it.
+//! Reads the log up to its end or its first damage, without changing any file.
 //!
 //! Only one write runs at a time, so a crash can tear only the last record. A bad record counts as torn only
 //! if no data follows it and the sync marker does not show it as synced. Any other bad record is damaged, and
@@ -54,7 +54,7 @@ pub(super) struct Tail {
 impl Tail {
     /// Removes a torn record, and makes the other records durable. Returns the length of the file.
     ///
-    /// `was_synced` is `true` if the sync marker points to the last record. Otherwise the record may exist
+    /// `was_synced` is `true` if the sync marker points to the last record. Otherwise that record may exist
     /// only in the page cache, so it is written again before the sync. `append.rs` gives the reason.
     pub(super) fn settle(&self, was_synced: bool) -> Result<u64, StorageError> {
         let Tail { file, path, last: LastRecord { offset, end, .. }, .. } = self;

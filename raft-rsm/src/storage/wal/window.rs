@@ -65,7 +65,7 @@ impl<'a> Window<'a> {
     pub(super) fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
         while offset < self.file_bytes {
             let bytes = (self.file_bytes - offset).min(WINDOW_BYTES as u64);
-            // `fold` is used instead of `any`, because it has no early exit, and so compiles to SIMD
+            // `fold` is used instead of `any`, because `fold` has no early exit, and so compiles to SIMD
             // instructions.
             if self.read(offset, bytes)?.iter().fold(0, |all, byte| all | byte) != 0 {
                 return Ok(false);

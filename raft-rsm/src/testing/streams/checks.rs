@@ -136,9 +136,9 @@ impl<'t> Harness<'t> {
             }
             Ok(())
         });
-        // Whether the writer has yet to start, or is in the middle of a poll. On a busy machine, it can stall
-        // there merely because its thread is not scheduled. Such a stall must not be mistaken for a write
-        // that waits for the reader.
+        // Whether the writer has yet to start, or is in the middle of a poll. On a busy machine, the writer
+        // can stall in either state merely because its thread is not scheduled. Such a stall must not be
+        // mistaken for a write that waits for the reader.
         let is_running = Arc::new(AtomicBool::new(true));
         let flag = Arc::clone(&is_running);
         let writer = self.spawn(poll_fn(move |cx| {

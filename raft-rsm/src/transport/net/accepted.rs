@@ -37,7 +37,7 @@ const HANDSHAKES_PART: usize = 8;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 
 /// The open connections that this node has accepted. A connection gets a serial number when its handshake
-/// begins, and a new one when [`admit`] admits it as a client or peer.
+/// begins, and a new number when [`admit`] admits it as a client or peer.
 pub(crate) struct Accepted {
     /// Counts the descriptors of handshakes and clients. Connections from peers are left out, because they
     /// use the descriptors that the budget reserves for the node itself.
@@ -120,7 +120,7 @@ impl Accepted {
     }
 
     /// Adds a new connection, and returns its serial number. If a limit is reached, closes another connection.
-    /// The new one always stays, because it may come from a peer.
+    /// The new connection always stays, because it may come from a peer.
     pub(crate) fn add_handshake(&mut self, connection: Arc<Connection>, context: &Context) -> u64 {
         let counted = self.budget.count();
         let open = self.handshakes.len();
@@ -192,7 +192,7 @@ impl Accepted {
     }
 
     /// Checks whether `peer` may connect. This node keeps only one connection for each node id, so
-    /// the new connection would replace that of another process with the same id.
+    /// the new connection would replace the connection of another process with the same id.
     ///
     /// If the peer list specifies an incarnation, only that incarnation may connect. Otherwise this node cannot
     /// know which incarnation is valid, so the processes take turns: a connection cannot be replaced until it

@@ -2,7 +2,7 @@
 //! cluster.
 //!
 //! A *plain* address is one that was given without a node id. It may lead to one node, or to a load balancer
-//! in front of several. The client finds out which node is there only by dialling it.
+//! in front of several. The client finds out which node is there only by dialling the address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,7 +129,7 @@ impl AddressBook {
     }
 
     /// Returns the addresses to try for a node: first the learned one, then the given one. The order is
-    /// reversed if the whole cluster seems to have moved: see `moved.rs`. That is the case if the learned
+    /// reversed if the whole cluster seems to have moved: see `moved.rs`. A move is assumed if the learned
     /// address differs from the given one for every node that has both.
     pub(crate) fn addresses(&self, id: NodeId) -> Vec<&str> {
         let learned = self.learned.get(&id).map(String::as_str);

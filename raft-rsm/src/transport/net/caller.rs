@@ -48,8 +48,8 @@ struct State {
     pauses: BTreeMap<NodeId, Pause>,
 }
 
-/// A period during which the client does not dial a node. It begins when the node refuses a connection, either
-/// because it has too many connections or because of a TLS error.
+/// A period during which the client does not dial a node. The pause begins when the node refuses a
+/// connection, either because the node has too many connections or because of a TLS error.
 struct Pause {
     reason: String,
     /// Until this time on the runtime's clock, calls to the node fail at once, without dialling.

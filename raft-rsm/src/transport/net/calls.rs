@@ -42,8 +42,8 @@ pub(crate) struct Calls {
     /// Requests that the writer has not taken yet.
     queue: BatchQueue<(u64, Bytes)>,
     table: Arc<Table>,
-    /// The timer behind the latest alarm: see [`ALARM_AFTER`]. `table` acts as its waker, so no task has to
-    /// poll it.
+    /// The timer behind the latest alarm: see [`ALARM_AFTER`]. `table` acts as the timer's waker, so no task
+    /// has to poll the timer.
     alarm: Mutex<Option<BoxFuture<'static, ()>>>,
     waiting: Waiting,
     requests_max: usize,

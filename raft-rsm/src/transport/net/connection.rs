@@ -189,8 +189,8 @@ impl Connection {
     }
 
     /// Records that the other side is still reading, so that the current write does not time out. The writer
-    /// cannot see such progress by itself: the operating system wakes it only when much of the send buffer is
-    /// free, which takes a long time on a slow link.
+    /// cannot see such progress by itself: the operating system wakes the writer only when much of the send
+    /// buffer is free, which takes a long time on a slow link.
     pub(crate) fn note_progress(&self) {
         self.has_progress.store(true, Ordering::Relaxed);
     }

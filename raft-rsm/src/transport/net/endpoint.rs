@@ -165,8 +165,8 @@ impl Endpoint {
     /// Closes all connections and the listener, without waiting for their tasks.
     pub(crate) fn stop(&self) {
         self.context.stop();
-        // Drop the inbox only after releasing the lock, because dropping it may drop this transport, which
-        // calls `stop` again.
+        // Drop the inbox only after releasing the lock, because dropping the inbox may drop this transport,
+        // and the transport then calls `stop` again.
         let delivery = lock(&self.delivery).take();
         drop(delivery);
         self.close_links_and_listener();

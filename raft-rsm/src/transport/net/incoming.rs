@@ -178,8 +178,8 @@ async fn answer_hello(
     admitted.ok()
 }
 
-/// Authenticates the dialling side, and checks whether it may learn this node's identity. Returns the client,
-/// if its certificate or the application identifies one.
+/// Authenticates the dialling side, and checks whether it may learn this node's identity. Returns the
+/// client's identity, if a certificate or the application provides it.
 fn authorize(
     endpoint: &Endpoint,
     connection: &Connection,

@@ -82,8 +82,8 @@ impl Link {
         }
     }
 
-    /// Locks the [`Target`], which holds the peer's addresses, and passes it to `work`. For a change that may
-    /// need a new dial, use `list`, `unlist` or `accepted` instead.
+    /// Locks the [`Target`], which holds the peer's addresses, and passes the target to `work`. For a change
+    /// that may need a new dial, use `list`, `unlist` or `accepted` instead.
     pub(crate) fn target<R>(&self, work: impl FnOnce(&mut Target) -> R) -> R {
         work(&mut lock(&self.state).target)
     }
@@ -270,7 +270,7 @@ impl Link {
         reader_ended.as_mut().await;
         let successor = reader_ended.take_output()?.ok()??;
         // `read_echoes` has dialled the new connection, `successor`, without checking for a wrong incarnation
-        // or a clone, as `Link::dial` would. So use it only if it leads to the same process as the old one.
+        // or a clone, as `Link::dial` would. So use `successor` only if it still reaches the same process.
         let is_same_process = successor.identity == identity && successor.run == run;
         is_same_process.then_some(successor)
     }

@@ -31,8 +31,8 @@ pub(super) async fn follow_own_name(
         // A failed lookup does not mean that the address has changed, so keep the port as it is.
         let Some(Ok(mut found)) = context.unless_stopped(look_up).await else { continue };
         // A port on a public address must not move to a loopback address, where other machines could no
-        // longer reach the node. A port on a loopback address must not move to a public one, which would
-        // expose the port to other machines. So keep only addresses of the same kind as `bound`.
+        // longer reach the node. A port on a loopback address must not move to a public address, as that
+        // would expose the port to other machines. So keep only addresses of the same kind as `bound`.
         found.retain(|address| is_public(address) == is_public(&bound));
         if found.iter().any(|address| address.ip() == bound.ip()) {
             continue;

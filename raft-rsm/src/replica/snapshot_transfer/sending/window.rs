@@ -55,8 +55,8 @@ pub(super) struct Window {
     late_at: u64,
     /// The number of chunks that were confirmed since the last loss. `None` without a loss.
     chunks_since_loss: Option<usize>,
-    /// The random id that the receiver has given to the data that it holds. `None` before its first
-    /// answer. A new id means that the receiver has lost the data.
+    /// The random id that the receiver has given to the data that it holds. `None` before the receiver's
+    /// first answer. A new id means that the receiver has lost the data.
     reception: Option<u64>,
     /// The receiver has all bytes before this offset.
     confirmed: u64,
@@ -254,9 +254,9 @@ impl Window {
         if has_news {
             self.idle_since = None;
         } else if waits_for_next {
-            // The answer reports no new chunk. One such answer proves nothing, because its question may have
-            // been sent before the chunks in flight. But if such answers continue for `timeout`, later
-            // questions have overtaken all chunks in flight, so these chunks count as lost.
+            // The answer reports no new chunk. One such answer does not prove a loss, because its question
+            // may have been sent before the chunks in flight. But if such answers continue for `timeout`,
+            // later questions have overtaken all chunks in flight, so these chunks count as lost.
             let idle_since = *self.idle_since.get_or_insert(now);
             if now.saturating_sub(idle_since) >= self.timeout {
                 self.overtaken_below = self.transmissions + 1;

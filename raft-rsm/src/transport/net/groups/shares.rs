@@ -1,8 +1,8 @@
 //! Divides a connection's limit on in-flight requests among a host's groups.
 //!
 //! One group must not use up the whole limit, because the host stops reading requests from a connection that
-//! has reached it. A single unresponsive group would then block the requests for all other groups. Therefore a
-//! group may use only half of what the other groups have left free. With a limit of 64, three unresponsive
+//! is at the limit. A single unresponsive group would then block the requests for all other groups. Therefore
+//! a group may use only half of what the other groups have left free. With a limit of 64, three unresponsive
 //! groups get 32, 16 and 8 requests.
 
 use std::collections::hash_map::Entry;
