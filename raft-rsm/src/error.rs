@@ -92,7 +92,7 @@ pub enum ProposeError {
     #[error("{DISK_FULL}")]
     DiskFull,
     /// *Applied*: the [forwarded](crate::Forwarding) command took effect, but the leader cannot send its
-    /// response, which cannot be serialized or exceeds a limit. A retry fails again.
+    /// response, because the response cannot be serialized or exceeds a limit. A retry fails again.
     #[error("the command was applied, but {problem}")]
     #[non_exhaustive]
     NoResponse {
@@ -443,11 +443,10 @@ pub enum StopReason {
         /// The error of the state machine.
         problem: String,
     },
-    /// The state of this replica differs from the state of the majority, although all of them
-    /// applied the same commands. Either the state machine is not deterministic
-    /// ([`crate::StateMachine`]), or this node runs another program, or its memory or disk is
-    /// damaged. The other replicas continue. The snapshots of this node contain the wrong state,
-    /// too, so the node must join again with an empty disk.
+    /// The state of this replica differs from the state of the majority, although all replicas applied the
+    /// same commands. Either the state machine is not deterministic ([`crate::StateMachine`]), or this node
+    /// runs another program, or its memory or disk is damaged. The other replicas continue. The snapshots of
+    /// this node contain the wrong state, too, so the node must join again with an empty disk.
     #[error("{}", diverged(*index, *agreed, *own, *majority))]
     Diverged {
         /// The index at which the checksums were compared. The cause of the difference is at or

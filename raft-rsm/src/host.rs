@@ -222,8 +222,8 @@ impl GroupStatus {
     }
 }
 
-/// Why an operation on a group failed. After any error, a [`HostClient`] operation may be partly complete.
-/// Calling it again with the same arguments resumes it.
+/// Why an operation on a group failed. After any error, a [`HostClient`] operation may be partly complete. To
+/// resume the operation, repeat the call with the same arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {

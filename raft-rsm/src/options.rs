@@ -15,9 +15,9 @@ const GIB: u64 = 1024 * 1024 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Options {
-    /// The options of the protocol: the id of the node, its timeouts, and the limits of its queues
-    /// and buffers. Callers do not have to set the random seed, because [`crate::Raft::start`]
-    /// mixes a random number into it.
+    /// The options of the protocol: the id of the node, its timeouts, and the limits of its queues and
+    /// buffers. Callers do not have to set the random seed, because [`crate::Raft::start`] mixes a random
+    /// number into the seed.
     pub core: raft_core::Options,
     /// The number of bytes by which the log on disk may grow before the node takes the next
     /// snapshot. Default: 16 MiB.
@@ -96,7 +96,7 @@ pub struct Options {
     /// host then sends one heartbeat round per interval.
     pub batch_delay_max: Duration,
     /// The size in bytes from which a command counts as large. Short commands may overtake large ones.
-    /// Default: `None`, with which commands enter the log in the order of their arrival.
+    /// Default: `None`, which means that commands enter the log in the order of their arrival.
     ///
     /// While short commands arrive, the leader appends large commands to the log in portions of about
     /// 512 KiB. Short commands then wait less, and large ones wait up to 200 ms more.

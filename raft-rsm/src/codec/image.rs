@@ -130,8 +130,8 @@ pub(crate) struct Counting<W> {
     pub(crate) bytes: u64,
     /// A write beyond this size fails like a write to a full disk.
     pub(crate) bytes_max: u64,
-    /// Whether a write has failed because the disk is full. It is recorded here because the state machine may
-    /// return an error of its own in place of the original one.
+    /// Whether a write has failed because the disk is full. This flag is needed because the state machine may
+    /// replace the write's error with an error of its own.
     pub(crate) is_full: bool,
     /// Whether `is_full` was set because of `bytes_max`, and not because of the disk.
     pub(crate) is_at_limit: bool,

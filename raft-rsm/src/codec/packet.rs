@@ -35,8 +35,8 @@ pub struct SnapshotChunk {
     pub image_bytes: u64,
     /// The offset of `data` in the image, in bytes.
     pub offset: u64,
-    /// The checksum over `data` and the fields that identify it. The sender computes it when it
-    /// reads the part. See [`SnapshotChunk::is_sound`].
+    /// The checksum over `data` and the fields that identify this part. The sender computes the checksum when
+    /// it reads the part. See [`SnapshotChunk::is_sound`].
     pub checksum: u32,
     /// The bytes of the part. Empty if the sender only asks for the status of the transfer.
     pub data: Bytes,

@@ -12,9 +12,9 @@ use crate::storage::fs::StdFileSystem;
 use crate::storage::{Env, FileStorageOptions};
 use crate::{ClusterId, Storage, block_on};
 
-/// Opens a shared log in the empty directory `dir`. The input is its only segment. If the log opens, each
-/// replica must return all its entries after a repair. The log then moves live data out of old segments and
-/// is reopened, which must not change any replica's state.
+/// Opens a shared log in the empty directory `dir`. The input is the log's only segment. If the log opens,
+/// each replica must return all its entries after a repair. The log then moves live data out of old segments
+/// and is reopened, which must not change any replica's state.
 pub fn shared_log(dir: &Path, input: &[u8]) {
     let options = FileStorageOptions::new(dir, ClusterId(1), NodeId(1));
     let options = FileStorageOptions { segment_bytes: 300, ..options };
@@ -44,8 +44,8 @@ fn repair_and_read(log: Arc<SharedLog>) -> Vec<(Restored, Option<EntryId>)> {
         let (restored, lost) = block_on(storage.load_partial()).unwrap();
         let mut read = restored.start.last.index;
         let last = restored.terms.last().index;
-        // A piece with a correct checksum can still hold entries that differ from those that its section
-        // describes. So a failed read is not a fault.
+        // Even if a piece has a correct checksum, its entries may not match their description in the record's
+        // section. So a failed read does not indicate a bug.
         while read < last
             && let Ok(entries) = block_on(storage.read(read.next(), last, 200))
         {

@@ -43,7 +43,7 @@ use crate::transport::Connector;
 use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
 
 /// Creates, moves and destroys groups, and provides a [`Client`] for each group. These clients all share the
-/// `HostClient`'s connections. Create one with [`ConnectOptions::connect_hosts`].
+/// `HostClient`'s connections. Create a `HostClient` with [`ConnectOptions::connect_hosts`].
 ///
 /// An operation on a group is retried until [`ClientOptions::deadline`] has passed. An attempt that is in
 /// progress at the deadline still runs to completion. Every operation except `restore` is safe to repeat,
@@ -89,8 +89,8 @@ impl HostClient {
         HostClient { hosts, silence: Arc::default(), runtime, options }
     }
 
-    /// Returns a client for a group. Reuse the client, because it caches the leader. It keeps working when
-    /// the group moves to other hosts. Its requests fail with [`crate::ClientError::NotAdmitted`] if the
+    /// Returns a client for a group. Reuse the client, because it caches the leader. The client keeps working
+    /// when the group moves to other hosts. Its requests fail with [`crate::ClientError::NotAdmitted`] if the
     /// group is destroyed, or if no host has it. A command that the state machine rejects fails with the same
     /// error; use [`HostClient::locate`] to tell the cases apart.
     #[must_use]
@@ -237,10 +237,10 @@ impl HostClient {
 
     /// Removes from `reserved` each founder that is no longer a voter of the group.
     ///
-    /// Suppose that a group has moved away from a host, which then restarts from a disk copy that is older
-    /// than the group. The host has forgotten that it ran a founder and that the group has moved, so a
-    /// repeated `create` would start the founder again. Together with a replica that has missed the move, the
-    /// founder could form a second majority.
+    /// Suppose that a group has moved away from a host, and that the host then restarts from a disk copy that
+    /// is older than the group. The host has forgotten that it ran a founder and that the group has moved, so
+    /// a repeated `create` would start the founder again. Together with a replica that has missed the move,
+    /// the founder could form a second majority.
     async fn skip_removed_founders(
         &self,
         id: GroupId,

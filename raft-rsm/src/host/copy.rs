@@ -12,8 +12,8 @@ use crate::{Identity, Runtime, ServeError};
 /// according to its groups' configurations.
 ///
 /// The original host may itself still be starting. Its port is then already open, but the host does not
-/// answer yet. `silence` is the longest time that this can last, so an `identify` call that times out is
-/// retried for that long.
+/// answer yet. `silence` is the longest time that this phase can last, so an `identify` call that times out
+/// is retried for that long.
 pub(super) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,

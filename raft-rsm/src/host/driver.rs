@@ -142,8 +142,8 @@ impl Hosting for OnHost {
 
     /// Runs before the node's tick. The order of the steps matters. `note_changed_contacts` must read
     /// `Contacts::changes` before any other step reads a host session, or a change in between would go
-    /// unnoticed. `decide_on_returns` must run before `count_beats`, because it decides which host sessions
-    /// `count_beats` sees.
+    /// unnoticed. `decide_on_returns` must run before `count_beats`, because the decision determines which
+    /// host sessions `count_beats` sees.
     fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
         self.note_changed_contacts(state, duties);
         self.update_log_share(state);
@@ -354,8 +354,8 @@ impl OnHost {
         }
     }
 
-    /// Decides whether a leader keeps ignoring newly opened host sessions in this round, which delays the
-    /// catch-up of its followers on those hosts: see `driver/returns.rs`.
+    /// Decides whether a leader keeps ignoring newly opened host sessions in this round. Ignoring a session
+    /// delays the catch-up of the follower on that host: see `driver/returns.rs`.
     fn decide_on_returns(&mut self, state: &State, batch: &Batch) {
         if self.returns == Returns::Seen {
             return;
@@ -514,8 +514,8 @@ impl OnHost {
 /// Returns whether `packet` comes from a candidate that this replica will not vote for, because this replica
 /// is the leader or has a newer log.
 ///
-/// The caller then stops throttling this replica, because the group needs its timers: a leader must send the
-/// candidate a heartbeat, and a replica with a newer log may have to campaign itself.
+/// The caller then stops throttling this replica, because the replica's timers must run: a leader must send
+/// the candidate a heartbeat, and a replica with a newer log may have to campaign itself.
 fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
     let Packet::Raft(Envelope { message, .. }) = packet else { return false };
     matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }

@@ -449,7 +449,7 @@ impl Groups {
         self.parts.tell(group, ReplicaEvent::Creating).await?;
         let node = self.parts.identity.node;
         // A replica refuses a database with another cluster id. So give each replica its own cluster id,
-        // derived from its group and its host, so that it cannot open another replica's database by mistake.
+        // derived from its group and its host, so that no replica can open another's database by mistake.
         let cluster = ClusterId(hash([origin, group.0, node.0]));
         let identity = Identity { cluster, node, incarnation };
         let members = first.clone().unwrap_or_default();

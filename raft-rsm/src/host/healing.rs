@@ -47,8 +47,8 @@ const HEALING_MAX: usize = 64;
 /// The time between two ticks of the healing task.
 const TICK: Duration = Duration::from_millis(250);
 
-/// The maximum number of replicas whose health one tick checks. The same limit applies to the groups with a
-/// missing replica, which the ticks queue for another examination.
+/// The maximum number of replicas whose health one tick checks. Each tick also queues at most this many
+/// groups with a missing replica for another examination.
 const GROUPS_EACH_TICK: usize = 256;
 
 /// The maximum number of groups waiting for an examination. Further suspects are dropped. A dropped group
@@ -301,10 +301,10 @@ impl Healer {
                 Ok(Next::Examine)
             }
             // The replica that should replace the lost voter has an empty log, and is waiting for other
-            // nodes. Delete it and create another, because it may wait for ever if the host has restarted
-            // while the log was still empty.
+            // nodes. Delete this replica and create another, because this one may wait for ever if the host
+            // has restarted while the log was still empty.
             //
-            // It can get stuck in two ways. First, with `verify_start`, the replica waits for all members to
+            // The replica can get stuck in two ways. First, with `verify_start`, it waits for all members to
             // answer, but one of them may be lost too. Second, a snapshot that the replica had just received
             // may be damaged. The replica then cannot run until a voter that lists it as a member repairs it,
             // but the leader adds only running replicas. A newly created replica has neither problem.

@@ -23,7 +23,7 @@ pub(super) struct Health {
     /// majority if an operator stopped another host.
     pub(super) delays_readiness: bool,
     /// Whether the healing task should examine the group. This is set if the replica is not a healthy voter,
-    /// because the cause may be that the group has removed it.
+    /// because the cause may be that the group has removed the replica.
     pub(super) is_suspect: bool,
 }
 

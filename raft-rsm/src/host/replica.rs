@@ -374,8 +374,8 @@ impl Replica {
         }
     }
 
-    /// Returns the health of the replica. If the replica has ever started, also calls `read` with its status,
-    /// and a flag that tells whether it is asleep.
+    /// Returns the health of the replica. If the replica has ever started, also calls `read` with the
+    /// replica's status, and a flag that tells whether the replica is asleep.
     pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
         let state = lock(&self.state);
         let mut health = Health::of_stopped(state.need);
@@ -477,8 +477,8 @@ async fn start<M: StateMachine>(
     });
 }
 
-/// Makes one attempt to start the replica: opens and verifies its data, repairs it if necessary, and starts
-/// the node. `permit` comes from the semaphore [`Parts::starting`].
+/// Makes one attempt to start the replica: opens and verifies its data, repairs the data if necessary, and
+/// starts the node. `permit` comes from the semaphore [`Parts::starting`].
 async fn launch<M: StateMachine>(
     make: Make<M>,
     parts: &Parts,

@@ -75,8 +75,8 @@ impl Server {
         let groups = &self.groups;
         match request {
             // Refuse a request that does not include the state machine's name. The request may be meant for a
-            // different type of state machine, and the replica would still decode it as one of its own
-            // commands or queries.
+            // different type of state machine, and the replica would still decode the request as one of its
+            // own commands or queries.
             Request::Replica(_)
                 if is_for_machine(&rest) && matches!(split_service(&rest), Ok((None, _))) =>
             {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterId;
 
-/// Identifies one Raft group among those on a set of hosts. The user chooses it. `u64::MAX` is reserved.
+/// Identifies one Raft group on a set of hosts. The user chooses the id. `u64::MAX` is reserved.
 // Users must be able to write `GroupId(7)`, so the type is exhaustive like the other ids.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId(pub u64);

@@ -112,8 +112,8 @@ pub(crate) struct Shared {
 }
 
 impl Applier {
-    /// Creates the applier of a machine. `own_version` is the machine version that this node's program
-    /// supports. [`crate::Options`] describes `divergence_check_entries`.
+    /// Creates the applier of a machine. `own_version` is the machine version that this node offers to the
+    /// cluster. [`crate::Options`] describes `divergence_check_entries`.
     pub(crate) fn new(
         machine: Box<dyn Machine>,
         own_version: u32,

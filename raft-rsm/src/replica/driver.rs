@@ -360,10 +360,10 @@ impl Driver {
         self.state.refused.requests += mem::take(&mut batch.refused_requests);
     }
 
-    /// Tells the intake how many requests wait in the driver. This takes a lock, so it is skipped if no request
-    /// waits now and none waited at the previous call. `is_estimated` forces the update. The caller sets it
-    /// after the driver has taken or answered requests, because the intake's own count is then only an
-    /// estimate.
+    /// Tells the intake how many requests wait in the driver. The update takes a lock, so it is skipped if no
+    /// request waits now and none waited at the previous call. `is_estimated` forces the update. The caller
+    /// sets this flag after the driver has taken or answered requests, because the intake's own count is then
+    /// only an estimate.
     fn report_pending(&mut self, is_estimated: bool) {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };

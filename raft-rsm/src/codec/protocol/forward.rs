@@ -41,8 +41,8 @@ impl Origin {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Forwarded {
     /// The leader's incarnation, as the sender knows it. A process with another incarnation must refuse the
-    /// proposal: although it listens at the leader's address, it may belong to a second cluster with the same
-    /// id.
+    /// proposal: although that process listens at the leader's address, it may belong to a second cluster
+    /// with the same cluster id.
     pub(crate) leader: Option<Incarnation>,
     pub(crate) origin: Origin,
 }

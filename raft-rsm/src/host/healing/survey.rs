@@ -120,9 +120,9 @@ impl Surveys {
         let awaited = Vec::from_iter(self.peers.iter().filter(is_awaited).map(|(host, _)| *host));
         if awaited.is_empty() && !self.has_concluded {
             self.has_concluded = true;
-            // Each local replica's `Need` says whether a replica on another host needs its vote. If so, a
-            // survey has set `Need::UpTo` by now, because all hosts that are up have been surveyed. So change
-            // each remaining `Need::Unknown` to `Need::None`.
+            // All hosts that are up have now been surveyed. If a replica on one of them needs a local
+            // replica's vote, a survey has set the local replica's `Need` to `Need::UpTo`. So change each
+            // remaining `Need::Unknown` to `Need::None`.
             let replicas = healer.groups.replicas(GroupId(0), usize::MAX);
             replicas.iter().for_each(|replica| replica.raise_need(Need::None));
         }

@@ -131,7 +131,7 @@ impl Findings {
         let is_lost = |voter: &Member| voter.id == self.host && !self.is_own(voter);
         // Suppose that this host has deleted its replica after a committed removal, and that the group has no
         // leader. A configuration that still includes this host then probably comes from a replica that has
-        // missed the move, so it is ignored.
+        // missed the move, so that configuration is ignored.
         let is_outdated = self.has_left && self.leader().is_none();
         let stays = members.voters().iter().any(|voter| voter.id == self.host);
         let mut all = members.voters().iter().chain(members.outgoing());
@@ -251,9 +251,9 @@ impl Findings {
         }
         // A leader that is the sole voter in its own configuration may itself run on an old copy of its
         // directory, so two stricter rules apply. First, the leader must not be the only one of the local
-        // replica's `voters` that has given the replica up. The leader always follows itself, so that proves
-        // nothing. Second, a voter is not counted just because its host does not know the group, since that
-        // host may merely have lost its disk.
+        // replica's `voters` that has given the replica up. A leader always follows itself, even on an old
+        // copy, so its answer alone is no evidence. Second, a voter is not counted just because its host does
+        // not know the group, since that host may merely have lost its disk.
         let leads_alone = leader.status.configuration.voters().len() == 1;
         let has_given_up = |voter: &&Member| match self.answers.get(&voter.id) {
             Some(Ok(status)) => follows(status, leader),

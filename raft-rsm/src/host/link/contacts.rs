@@ -41,8 +41,8 @@ pub(crate) struct Contacts {
     by_host: Mutex<BTreeMap<NodeId, Contact>>,
     /// When the latest host session with each host began.
     opened_at: Mutex<BTreeMap<NodeId, Duration>>,
-    /// Whether a lane or the disk hangs, so that this host's replicas cannot keep their promises. This host
-    /// then sends its beats with `hears: false`, which ends all its host sessions.
+    /// Whether a lane or the disk hangs. This host's replicas then cannot keep their promises, so the host
+    /// sends its beats with `hears: false`, which ends all its host sessions.
     is_stuck: AtomicBool,
     /// Whether this host's disk has no room for commands.
     pub(crate) is_full: AtomicBool,

@@ -30,8 +30,8 @@ use crate::storage::append::{self, AppendError};
 use crate::storage::data_dir::{create_dirs, try_create_dirs};
 use crate::storage::fs::{File, FileSystem, empty_if_missing, open_or_create};
 
-/// The name of the folder for the copies, which is next to the segments' folder. Each segment has one file
-/// there, with the same name as the segment.
+/// The name of the folder for the copies. This folder is next to the segments' folder, and has one file for
+/// each segment, with the same name as the segment.
 const LISTS: &str = "lists";
 
 fn folder(segments: &Segments) -> PathBuf {

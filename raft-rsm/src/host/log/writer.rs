@@ -191,8 +191,8 @@ impl Writer {
         // The cap matters because a segment's last record can overshoot that size, and the reserve grows with
         // the longest segment. Leaders accept commands based on `Space::room_bytes`, which does not expect
         // this extra growth. If the reserve grew before the write, it could take the free space that the
-        // accepted commands need. So it grows for the overshoot only after the write, when `self.length`
-        // includes the record.
+        // accepted commands need. So the reserve grows for the overshoot only after the write, when
+        // `self.length` includes the record.
         let planned = (self.next.offset + new_bytes).min(self.space.segment);
         let movable_bytes =
             self.lengths.longest().max(self.length).max(planned) + index.grown_bytes;
@@ -265,8 +265,8 @@ impl Writer {
             return Ok(Flushed::Full);
         }
         // Until the marker is durable, a restart could mistake damage to this record for a torn write, and
-        // silently remove the record. That must not happen to a vote, or to data that was moved out of a
-        // segment which is about to be removed.
+        // silently remove the record. The log must not lose a vote in this way, or data that was moved out of
+        // a segment which is about to be removed.
         let needs_durable_marker = self.syncs_marker || self.freed.is_some();
         self.syncs_marker = false;
         if needs_durable_marker {

@@ -1,6 +1,6 @@
-//! Applies log entries. Each entry advances the log time, the clock of the replicated state, which
-//! lets idle sessions expire. The machine then gets the command of the entry. The sessions ensure that the
-//! machine gets a command only once, even if the command is in the log twice (diss. §6.3).
+//! Applies log entries. Each entry advances the log time, which is the clock of the replicated state, and so
+//! may cause idle sessions to expire. The machine then gets the command of the entry. The sessions ensure
+//! that the machine gets a command only once, even if the command is in the log twice (diss. §6.3).
 //!
 //! Invariant: the effect of an entry depends only on the log up to that entry, and never on this node's clock
 //! or options, or on whether a caller waits here. Suppose that sessions expired by the local clock. One

@@ -173,7 +173,7 @@ impl Applier {
     }
 
     /// Ends the database's transaction. If `after` holds the frames of the stored bookmark, this is a commit,
-    /// which appends a change to them. If `after` is `None`, this is a save, which writes a whole bookmark.
+    /// which appends a change to the bookmark. Otherwise this is a save, which writes a whole bookmark.
     fn write_bookmark(&mut self, after: Option<Frames>) -> io::Result<()> {
         if !self.has_database {
             return Ok(());

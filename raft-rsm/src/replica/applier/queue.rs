@@ -321,8 +321,8 @@ impl Queue {
         lock(&self.inner).idle.is_some()
     }
 
-    /// Returns the index of the last applied entry. The applier updates it after each entry, whereas it sends
-    /// `Report::Applied` only once per batch.
+    /// Returns the index of the last applied entry. The applier updates this index after each entry, whereas
+    /// it sends `Report::Applied` only once per batch.
     pub(crate) fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Relaxed))
     }

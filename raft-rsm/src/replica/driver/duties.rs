@@ -238,8 +238,8 @@ impl Duties {
     }
 
     /// Returns the voter that should take over if this leader gives up its leadership voluntarily. The first
-    /// choice is the healthy voter with the highest priority. If no such voter has made an offer, the choice
-    /// is the voter with the longest log among those with room on their disks.
+    /// choice is the healthy voter with the highest priority. If no healthy voter has offered to take over,
+    /// the choice is the voter with the longest log among those with room on their disks.
     pub(super) fn successor(&self, state: &State) -> Option<NodeId> {
         let stays = |id: NodeId| state.node.configuration().voters().iter().any(|it| it.id == id);
         let by_log = || {

@@ -46,8 +46,8 @@ impl Driver {
     /// `Report::Applied`, taking them here saves a further round.
     fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
         // Committed entries in the core, or delayed proposals, may be waiting for this `Report::Applied`.
-        // Taking the report here would not pass them on, because only a whole round does that. So if there
-        // are any, the report stays queued, which causes another round.
+        // Taking the report here would not pass them on, because only a whole round does that. So if such
+        // entries or proposals exist, the report stays queued, and causes another round.
         let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());

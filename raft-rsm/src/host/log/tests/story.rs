@@ -226,8 +226,8 @@ impl Story {
     ) -> Result<(), StorageError> {
         let mut last =
             log.terms.last().max(log.snapshot.as_ref().map_or(EntryId::ZERO, |it| it.last));
-        // The new snapshot must not end at the same entry as the old one. It would get the same file name,
-        // and so replace the old file before the log names the new snapshot.
+        // The new snapshot must not end at the same entry as the old one. Otherwise both would have the same
+        // file name, and the old file would be replaced before the log names the new snapshot.
         if self.below(4) == 0 || log.snapshot.as_ref().is_some_and(|it| it.last == last) {
             last = EntryId::new(last.term.max(log.hard_state.term), LogIndex(last.index.0 + 3));
         }

@@ -206,8 +206,8 @@ impl DiskSpace {
         NEVER
     }
 
-    /// Refuses a command at a leader if it does not fit on this disk, or if too few voters have room to
-    /// commit it.
+    /// On a leader, refuses a command that does not fit on this node's disk. Also refuses the command if too
+    /// few voters have room to commit it.
     pub(super) fn admit(
         &mut self,
         command_bytes: usize,

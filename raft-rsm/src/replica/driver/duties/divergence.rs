@@ -246,9 +246,9 @@ fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
 }
 
 /// Returns whether a divergence is over, given that a member's checksum differed from this node's at `since`,
-/// and agrees at `own`. It is over unless the checksums were reset in between. Applying entries never makes
-/// different checksums equal, so without a reset, one of the two nodes must have replaced its state, for
-/// example by restoring a snapshot.
+/// and agrees at `own`. The divergence is over unless the checksums were reset in between. Applying entries
+/// never makes different checksums equal, so without a reset, one of the two nodes must have replaced its
+/// state, for example by restoring a snapshot.
 fn is_over(since: LogIndex, own: ChecksumPoint) -> bool {
     let run = |index: LogIndex| index.0.saturating_sub(1) / ANEW_EACH_ENTRIES;
     since <= own.index && run(since) == run(own.index)

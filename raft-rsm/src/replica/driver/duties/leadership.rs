@@ -48,8 +48,8 @@ impl LeadershipTransfer {
             Ok(to) => to,
             Err(error) => return caller.answer(Err(error.into())),
         };
-        // The core accepts only one transfer at a time. So if an earlier one is still stored, it
-        // has failed.
+        // The core runs only one transfer at a time, and has just accepted this one. So an earlier transfer
+        // that is still in `self.transfer` must have failed.
         if let Some(earlier) = self.transfer.replace(Transfer { to, is_chosen: chosen.is_some() }) {
             callers.transfer_ended(earlier.result(None));
         }

@@ -191,8 +191,8 @@ impl Priorities {
         }
     }
 
-    /// Forgets the peer's offers, because the peer may have crashed. Its wait starts over with its next
-    /// offer.
+    /// Forgets the peer's offers, because the peer may have crashed. The peer's wait for the leadership
+    /// starts over with its next offer.
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
         self.candidates.retain(|candidate| candidate.id != peer);
     }

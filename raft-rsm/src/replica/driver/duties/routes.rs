@@ -10,8 +10,8 @@ use super::NEVER;
 use super::membership::Membership;
 use crate::replica::driver::state::{Action, State};
 
-/// A removed member stays reachable for this long, so that it learns of its removal. This is a few
-/// election timeouts.
+/// A removed member stays reachable for this long, so that it learns of its removal. The duration equals a
+/// few election timeouts.
 const LINGERS: Duration = Duration::from_secs(5);
 
 /// Remembers the members and the leader on which the transport's current list of peers is based.

@@ -214,8 +214,8 @@ fn late_and_repeated_marks_change_nothing() {
     }
     // This node no longer keeps its own checksum of index 10.
     assert_eq!(one.hears_and_answers(2, 10, 9), (vec![], None));
-    // This node still keeps its own checksum of index 150. It compares the checksum of member 2
-    // when this arrives for the first time, but not when it is repeated.
+    // This node still keeps its own checksum of index 150. The node compares it with member 2's checksum on
+    // the first delivery, but not when member 2 repeats that checksum.
     let news = (vec![differs(2, 150), split(150)], Some(mark(150, 1)));
     assert_eq!(one.hears_and_answers(2, 150, 9), news);
     assert_eq!(one.hears_and_answers(2, 150, 9), (vec![], None));

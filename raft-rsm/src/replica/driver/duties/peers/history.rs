@@ -162,10 +162,10 @@ impl History {
         let learns = |configuration: &Configuration| {
             configuration.learners().iter().any(|learner| learner.is(own_id, own_incarnation))
         };
-        // All voters may have been replaced while this node was away, so its own cluster may have no voter that
-        // this node knows. Therefore this node also accepts a peer whose configuration lists it as a learner.
-        // But any cluster can add a learner. So if this node is one of several voters in its own configuration,
-        // the peer's configuration must also name another member that this node knows.
+        // All voters may have been replaced while this node was away, so its own cluster may have no voter
+        // that this node knows. So a peer is also accepted if its configuration lists this node as a learner.
+        // But any cluster can add a learner. So if this node is one of several voters in its own
+        // configuration, the peer's configuration must also name another member that this node knows.
         let members = self.configuration.members().into_iter().filter_map(named);
         let shares_member = members.filter(|one| *one != self.own).any(|one| names(theirs, one));
         let is_voter = self.is_member

@@ -39,8 +39,8 @@ pub(super) struct StartCheck {
     start_configuration: Configuration,
     /// The nodes that the connector was created with.
     listed: Vec<NodeId>,
-    /// Only if this node is a sole voter: the nodes that have sent it packets, each with the time of its last
-    /// packet.
+    /// Only if this node is a sole voter: the peers that have sent packets to this node, and the time of each
+    /// peer's last packet.
     dialers: BTreeMap<NodeId, Duration>,
     /// When the node stops waiting for silent nodes. `None` with `verify_start`, which waits indefinitely.
     wait_until: Option<Duration>,
@@ -233,9 +233,9 @@ impl StartCheck {
         }
         self.asked.insert(peer, Some(status.incarnation));
         self.has_news = true;
-        // A waiting sole voter uses the status even of a peer that seems to belong to another cluster, and so
-        // is no witness. If this node's data is old, all voters may have been replaced since, and its own
-        // cluster then looks like another one. Ignoring the peer could let the node elect itself on old data.
+        // A peer that seems to be in another cluster is no witness, but a waiting sole voter still uses the
+        // peer's status. If this node's data is old, all voters may have been replaced since, so its own
+        // cluster looks like another one. Ignoring the peer could let the node elect itself on old data.
         let leads_alone = votes_alone(&self.start_configuration, self.own) && self.is_waiting();
         if !is_witness && !leads_alone {
             return None;

@@ -34,8 +34,8 @@ pub(super) struct Situation {
     pub(super) now: Duration,
     /// The active version of the state machine.
     pub(super) active_version: u32,
-    /// The size of the newest snapshot's image, in bytes, or 0 if it is not known. `None` if the
-    /// node has no snapshot, or has not applied its entries yet.
+    /// The size of the newest snapshot's image, in bytes, or 0 if the size is not known. `None` if the node
+    /// has no snapshot, or has not yet applied all entries that the snapshot covers.
     pub(super) image_bytes: Option<u64>,
     /// Whether the log has grown enough for a compaction.
     pub(super) has_grown: bool,
@@ -125,9 +125,9 @@ impl Database {
         self.unsaved_bytes > self.unsaved_bytes_max
     }
 
-    /// Adds the payload bytes of the entries that the applier gets to `unsaved_bytes`. A stub, in contrast,
-    /// becomes due by the size of the whole log, which grows faster than the payloads alone. So a stub, which
-    /// includes a save, is usually due before [`Database::wants_save`] is true.
+    /// Adds the payload bytes of `entries`, which go to the applier, to `unsaved_bytes`. This sum decides
+    /// when a save is due. For a stub, the size of the whole log decides, and that size grows faster. So a
+    /// stub, which includes a save, is usually due before [`Database::wants_save`] is true.
     pub(super) fn handed_out(&mut self, entries: &Entries) {
         let bytes = entries.cost_bytes().saturating_sub(entries.len() * Entry::OVERHEAD_BYTES);
         self.unsaved_bytes = self.unsaved_bytes.saturating_add(bytes as u64);

@@ -1,6 +1,6 @@
-//! Tracks the followers that have received a *streamed* snapshot, one sent straight from the leader's
-//! database, and that still need the entries after it. The leader delays the compaction of its log for these
-//! followers. Otherwise its next stub would remove the entries.
+//! Tracks the followers that still need the entries after a *streamed* snapshot that they have received. Such
+//! a snapshot is sent straight from the leader's database. The leader delays the compaction of its log for
+//! these followers. Otherwise its next stub would remove the entries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
