@@ -43,7 +43,8 @@ struct State {
     /// sleep removes the entry.
     sleepers: BTreeMap<(Duration, u64), Waker>,
     last_id: u64,
-    /// When the current wait ends. Only a sleep that ends earlier has to interrupt the wait.
+    /// The time until which the timer thread or the event loop waits. A new timer interrupts this wait if
+    /// the timer is due earlier, or if this time has already passed.
     waits_until: Duration,
     /// Whether the timer thread is running.
     running: bool,

@@ -50,8 +50,8 @@ pub(super) fn in_snapshot(error: io::Error) -> io::Error {
     }
 }
 
-/// Returns an error of the same kind, whose text ends with the remedy. `start` says how to start
-/// the node afterwards.
+/// Returns `error` with a remedy appended to its text. `start` is the remedy's last step, such as "start the
+/// node again". The advice `if_lost` follows if the error may mean that the data is lost.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other kinds share one remedy")]
 fn with_remedy(error: &io::Error, start: &str, if_lost: &str) -> io::Error {
     let (first, is_lost_otherwise) = match error.kind() {

@@ -58,8 +58,8 @@ impl<M: StateMachine> Caller<M> {
     /// the command to the leader. The client's rights are checked with [`StateMachine::authorization`].
     ///
     /// If the request has an `Idempotency-Key`, the command takes effect once, and each repetition gets
-    /// the first response. A key stands for one command. So a handler must make the same command from
-    /// the same request, and should propose only one.
+    /// the first response. The nodes refuse a different command with the same key. So a handler must build
+    /// the same command for each repetition, and should call this method only once for a request.
     ///
     /// # Errors
     /// The error says whether the command may take effect.

@@ -383,8 +383,8 @@ fn request_kind(request: &[u8]) -> RequestKind {
         Some(Request::Query(_)) => {
             RequestKind::Query(read_consistency(request).unwrap_or_default())
         }
-        // A request that no node can decode has no effect, so it is reported as a status request,
-        // which has no effect either. `Cluster::forward` reports a forwarded command itself.
+        // All other requests count as status requests, because they bring the checkers no new command or query.
+        // This includes forwarded commands, which `Cluster::forward` has already reported.
         Some(Request::Status | _) | None => RequestKind::Status,
     }
 }

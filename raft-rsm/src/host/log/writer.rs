@@ -265,8 +265,8 @@ impl Writer {
             return Ok(Flushed::Full);
         }
         // Until the marker is durable, a restart could mistake damage to this record for a torn write, and
-        // silently remove the record. The log must not lose a vote in this way, or data that was moved out of
-        // a segment which is about to be removed.
+        // silently remove the record. So the marker is synced at once if the record holds a vote, or if it
+        // holds data from a segment that is about to be removed.
         let needs_durable_marker = self.syncs_marker || self.freed.is_some();
         self.syncs_marker = false;
         if needs_durable_marker {
