@@ -65,7 +65,7 @@ planted! {
     packets_for_several_nodes_arrive_at_each: Broadcasts, "only at its receiver";
     sending_never_waits_however_full_the_queue_is: SendWaitsForThePeer, "returns at once";
     a_node_that_restarts_is_reached_again: NeverDialsAgain, "restarts";
-    peers_that_are_named_are_reached: ForgetsAddresses, "An empty address";
+    peers_that_are_named_are_reached: ForgetsAddresses, "address is empty";
     a_new_address_is_dialled: KeepsTheFirstAddress, "a new address";
     naming_peers_never_waits: ListWaitsForThePeer, "never waits";
     a_new_member_answers_a_peer_that_it_does_not_know: NeverDialsBack, "can answer a peer";
