@@ -18,13 +18,26 @@ const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
 
-/// Makes this process refuse JSON that has a field unknown to the target Rust type, at any depth. This holds
-/// for all routes, for [`Json`](crate::http::Json), and for the commands `propose`, `query` and `subscribe`.
+/// Makes this process refuse JSON that has a field unknown to the target Rust type, also in nested values. This
+/// holds for all routes, for [`Json`](crate::http::Json), and for the commands `propose`, `query` and `subscribe`.
 ///
 /// Call this function if a dropped field would change what a command does. Suppose that a client writes
 /// `verison` for an optional `version`. By default, the node only logs the unknown name, and applies the
 /// command as if it had no `version`. The drawback of this function is that an older node also refuses the
 /// fields that a newer client has added.
+///
+/// # Fields that it misses
+///
+/// For some types, serde first copies the JSON into a buffer, and does not report the fields that it drops
+/// from there. So unknown fields are neither refused nor logged anywhere inside:
+///
+/// - an enum with `#[serde(tag = "...")]` or `#[serde(untagged)]`,
+/// - the content of an enum with `#[serde(tag = "...", content = "...")]`, if it precedes the tag,
+/// - a struct with a `#[serde(flatten)]` field.
+///
+/// Put `#[serde(deny_unknown_fields)]` on such an enum, and on each type inside it. With `tag` alone, also
+/// write a variant without fields as `Clear {}`, because `Clear` accepts any field. serde does not support
+/// that attribute together with `flatten`, so name the fields in the struct itself.
 pub fn refuse_unknown_fields() {
     REFUSES_UNKNOWN_FIELDS.store(true, Ordering::Relaxed);
 }
@@ -119,6 +132,52 @@ mod tests {
             parse::<Vec<Command>>(br#"[{"Delete": {"verison": 7}}]"#).unwrap();
         assert_eq!(commands, [Command::Delete { version: None }]);
         assert!(dropped.unwrap().contains("verison"));
+    }
+
+    /// The documentation of `refuse_unknown_fields` names these exceptions.
+    #[test]
+    fn unknown_field_that_serde_buffers_is_missed() {
+        #[derive(serde::Deserialize)]
+        #[serde(tag = "op")]
+        enum Internal {
+            Delete {},
+        }
+        #[derive(serde::Deserialize)]
+        #[serde(tag = "op", content = "with")]
+        enum Adjacent {
+            Delete {},
+        }
+        assert_eq!(parse::<Internal>(br#"{"op": "Delete", "x": 7}"#).unwrap().dropped, None);
+        let is_noticed = |text: &[u8]| parse::<Adjacent>(text).unwrap().dropped.is_some();
+        assert!(!is_noticed(br#"{"with": {"x": 7}, "op": "Delete"}"#));
+        assert!(is_noticed(br#"{"op": "Delete", "with": {"x": 7}}"#));
+        assert!(is_noticed(br#"{"op": "Delete", "with": {}, "x": 7}"#));
+    }
+
+    #[test]
+    fn tagged_enum_with_the_attribute_refuses_unknown_fields() {
+        #[derive(serde::Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Inner {}
+        #[derive(serde::Deserialize)]
+        #[serde(tag = "op", deny_unknown_fields)]
+        enum Internal {
+            Delete {},
+            Put(Inner),
+            Unit,
+        }
+        #[derive(serde::Deserialize)]
+        #[serde(tag = "op", content = "with", deny_unknown_fields)]
+        enum Adjacent {
+            Delete {},
+        }
+        for (op, refuses) in [("Delete", true), ("Put", true), ("Unit", false)] {
+            let with = |rest| parse::<Internal>(format!(r#"{{"op": "{op}"{rest}}}"#).as_bytes());
+            assert!(with("").is_ok());
+            assert_eq!(with(r#", "x": 7"#).is_err(), refuses, "{op}");
+        }
+        assert!(parse::<Adjacent>(br#"{"with": {}, "op": "Delete"}"#).is_ok());
+        assert!(parse::<Adjacent>(br#"{"with": {"x": 7}, "op": "Delete"}"#).is_err());
     }
 
     #[test]
