@@ -64,7 +64,7 @@ pub async fn main(streams: Streams, raft_route: Router) -> ExitCode {
             let served = serve(args, streams, raft_route).await;
             served.map_err(|error| Failure::environment(with_causes(&*error)))
         }
-        Ok(Command::Operator(command)) => command.run().await,
+        Ok(Command::Operator(command)) => command.trial_machine(Counter::default).run().await,
         Err(code) => return code,
     };
     outcome.map_or_else(Failure::report, |()| ExitCode::SUCCESS)

@@ -282,7 +282,9 @@ async fn act(action: Action) -> Result<(), Failure> {
         Action::Import(args) => clients::import(args).await,
         Action::Export(args) => clients::export(args).await,
         Action::Bench(args) => bench::bench(args).await,
-        Action::Operator(command) => command.run_with_token_prefix("kv").await,
+        Action::Operator(command) => {
+            command.trial_machine(Store::default).run_with_token_prefix("kv").await
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use raft_rsm::Addresses;
 use raft_service::units::{duration, size};
 use raft_service::{ClientArgs, NodeArgs, OperatorCommand};
 
-use crate::coordinator::Clerk;
+use crate::coordinator::{Clerk, Coordinator};
 use crate::dashboard::Server;
 use crate::failure::Failure;
 use crate::generate::generate;
@@ -334,7 +334,7 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
         Action::Cancel(args) => jobs::cancel(args).await,
         Action::Close(args) => jobs::close(args).await,
         Action::Open(args) => jobs::open(args).await,
-        Action::Operator(command) => Ok(command.run().await?),
+        Action::Operator(command) => Ok(command.trial_machine(Coordinator::default).run().await?),
         Action::Generate(args) => {
             let GenerateArgs { dir, files, bytes, seed, json } = args;
             let place = dir.display().to_string();

@@ -24,6 +24,7 @@
 // | `healing.rs` | brings lost replicas back, and deletes those that a move has left behind |
 // | `health.rs`, `status.rs` | judge the health of one replica, and add up the totals of the host |
 // | `directory.rs` | reads the directory of a stopped host |
+// | `trial.rs` | tries to restore a group's data into its state machine |
 // | `upload.rs` | receives a backup from a client |
 // | `protocol.rs` | the requests to a host |
 // | `client.rs` | combines these requests into the operations on a group |
@@ -55,6 +56,7 @@ mod routes;
 mod server;
 mod status;
 mod tombstones;
+mod trial;
 mod upload;
 
 use std::fmt;

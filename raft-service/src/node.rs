@@ -28,6 +28,7 @@ use crate::NodeArgs;
 use crate::failure::Failure;
 use crate::http::Routes;
 use crate::operator::DatabaseTools;
+use crate::operator::trial::Machines;
 use crate::stdio::finish;
 
 type Change = Box<dyn FnOnce(&mut Options) + Send>;
@@ -101,6 +102,11 @@ impl<M: StateMachine> Node<M> {
         let back_up =
             Box::new(move |dir: &_, to: &_| Inspection::back_up_with(&mut machine, dir, to));
         Some(DatabaseTools { back_up, plain })
+    }
+
+    pub(crate) fn into_machines(self) -> Machines {
+        let machine = self.machine;
+        Machines::of_node(|| machine)
     }
 
     /// Lets the node report the name and the version of `program`.

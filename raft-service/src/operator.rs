@@ -1,11 +1,12 @@
-//! The operator's commands. They work on any service, because they never decode a command, a query
-//! or the image in a snapshot.
+//! The operator's commands. They work on any service, because they treat commands and snapshots as bytes.
+//! Only a trial restore and the tools for a database need the service's state machine.
 //!
 //! | file | commands |
 //! |---|---|
 //! | `status`, `members`, `add`, `leave` | show and change the members, the leader and the snapshots |
 //! | `view` | the state of a cluster as its nodes report it |
 //! | `inspect`, `backup`, `recover` | read, copy and revive data directories |
+//! | `trial` | `inspect --try-restore` |
 //! | `stopped_host` | `inspect` and `backup` for the directory of a host |
 //! | `group_list`, `backup_set` | the groups on a command line, and a directory with their backups |
 //! | `bucket`, `upload` | backups in object stores |
@@ -25,14 +26,18 @@ mod recover;
 mod status;
 mod stopped_host;
 mod token;
+pub(crate) mod trial;
 #[cfg(any(test, feature = "cloud"))]
 mod upload;
 pub(crate) mod view;
 
+use std::sync::{Mutex, PoisonError};
+
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
-use raft_rsm::{Addresses, Cluster};
+use raft_rsm::{Addresses, Cluster, StateMachine};
 
 pub(crate) use self::backup::DatabaseTools;
+use self::trial::Machines;
 use self::view::View;
 use crate::client::on_current_runtime;
 use crate::failure::Failure;
@@ -41,7 +46,11 @@ use crate::stdio::finish;
 /// One of the [operator's commands](crate#commands). Add them to the subcommands of a program with
 /// `#[command(flatten)]`. They work on any service.
 #[derive(Debug)]
-pub struct OperatorCommand(Action);
+pub struct OperatorCommand {
+    action: Action,
+    /// The mutex only keeps this type `Sync`.
+    machines: Mutex<Option<Machines>>,
+}
 
 #[derive(Debug, Subcommand)]
 enum Action {
@@ -74,6 +83,26 @@ enum Action {
 }
 
 impl OperatorCommand {
+    /// Sets the state machine into which `inspect --try-restore` restores a backup: see
+    /// [`Inspection::try_restore`](raft_rsm::storage::Inspection::try_restore). `make` returns the initial
+    /// state, and no other command calls it. Without a machine, the program refuses that option.
+    #[must_use]
+    pub fn trial_machine<M: StateMachine>(
+        self,
+        make: impl FnOnce() -> M + Send + 'static,
+    ) -> OperatorCommand {
+        self.with_machines(|| Some(Machines::of_node(make)))
+    }
+
+    /// Calls `machines` only if the command needs them.
+    pub(crate) fn with_machines(
+        self,
+        machines: impl FnOnce() -> Option<Machines>,
+    ) -> OperatorCommand {
+        let is_trial = matches!(&self.action, Action::Inspect(args) if args.try_restore);
+        OperatorCommand { machines: Mutex::new(is_trial.then(machines).flatten()), ..self }
+    }
+
     /// Runs the command on the tokio runtime of the caller, and prints its result.
     ///
     /// # Errors
@@ -96,7 +125,8 @@ impl OperatorCommand {
     }
 
     async fn run_with(self, prefix: &str, tools: Option<DatabaseTools>) -> Result<(), Failure> {
-        let outcome = match self.0 {
+        let machines = self.machines.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let outcome = match self.action {
             Action::Status(args) => status::status(args).await,
             Action::Members(args) => members::members(args).await,
             Action::Add(args) => add::add(args).await,
@@ -104,7 +134,7 @@ impl OperatorCommand {
             Action::Leave(args) => leave::leave(args).await,
             Action::Transfer(args) => members::transfer(args).await,
             Action::Snapshot(args) => members::snapshot(args).await,
-            Action::Inspect(args) => inspect::inspect(&args),
+            Action::Inspect(args) => inspect::inspect(args, machines).await,
             Action::Backup(args) => backup::backup(&args, tools).await,
             Action::Restore(args) => recover::restore(args, tools.and_then(|it| it.plain)).await,
             Action::Recover(args) => recover::recover(args).await,
@@ -118,11 +148,12 @@ impl OperatorCommand {
 
 impl FromArgMatches for OperatorCommand {
     fn from_arg_matches(matches: &ArgMatches) -> Result<OperatorCommand, clap::Error> {
-        Action::from_arg_matches(matches).map(OperatorCommand)
+        Action::from_arg_matches(matches)
+            .map(|action| OperatorCommand { action, machines: Mutex::default() })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.0.update_from_arg_matches(matches)
+        self.action.update_from_arg_matches(matches)
     }
 }
 

@@ -18,6 +18,7 @@ use crate::host::commands::HostCommand;
 use crate::host::process;
 use crate::machine_commands::MachineCommand;
 use crate::operator::DatabaseTools;
+use crate::operator::trial::Machines;
 use crate::output::print_json_error;
 use crate::stdio::{finish, usage};
 use crate::{Node, NodeArgs, OperatorCommand};
@@ -91,7 +92,11 @@ pub struct Service {
     about: &'static str,
     example: &'static str,
     groups: Vec<Group>,
+    /// Shared with the group of the operator's commands, so that [`Service::trial_machine`] can set it later.
+    machines: Rc<Cell<Option<MakeMachines>>>,
 }
+
+type MakeMachines = Box<dyn FnOnce() -> Option<Machines>>;
 
 /// Some subcommands, and the function that runs them.
 struct Group {
@@ -112,21 +117,24 @@ struct NoArgs {}
 impl Service {
     /// Creates a program whose `node` subcommand runs the given `Node`.
     pub fn new<M: StateMachine>(node: Node<M>) -> Service {
-        // Two closures need the node, so they share it in a `Cell`. A process runs only one command, so at
+        // Three closures need the node, so they share it in a `Cell`. A process runs only one command, so at
         // most one of them takes the node.
         let node = Rc::new(Cell::new(Some(node)));
         let for_backup = Rc::clone(&node);
+        let for_trial = Rc::clone(&node);
         Service::of(
             move |NoArgs {}, _| node.take().ok_or_else(|| Failure::environment("there is no node")),
             move || for_backup.take()?.into_database_tools(),
         )
+        .with_machines(Box::new(move || for_trial.take().map(Node::into_machines)))
     }
 
     /// Creates a program whose `node` subcommand takes the additional options `A`, and runs the node that
     /// `make` returns. No other subcommand calls `make`, so `make` is free to open a database or read a
     /// secret. The drawback is that the other subcommands have no instance of the state machine: for a
     /// stopped node, `backup --data` cannot verify the database, and prints a warning. `backup` and `restore`
-    /// also cannot convert between a backup and a plain database file, such as an SQLite file.
+    /// also cannot convert between a backup and a plain database file, such as an SQLite file. For
+    /// `inspect --try-restore`, add [`Service::trial_machine`].
     ///
     /// ```no_run
     /// # use raft_service::raft_rsm::StateMachine;
@@ -146,6 +154,7 @@ impl Service {
     ///         call(own.webhook.clone(), leadership.fencing_number())
     ///     }))
     /// })
+    /// .trial_machine(Queue::default)
     /// .run()
     /// # }
     /// ```
@@ -169,20 +178,33 @@ impl Service {
             Ok(async { node?.run(args).await }.boxed_local())
         };
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
-        let operator =
-            group(async |command: OperatorCommand| command.run_with_tools(tools()).await);
+        let service = Service::named();
+        let operator = service.operator_group(Box::new(tools));
         let groups = vec![node, group(MachineCommand::run::<M>), operator];
         Service {
             about: "A replicated service: server and client",
             example: EXAMPLE,
             groups,
-            ..Service::named()
+            ..service
         }
+    }
+
+    fn operator_group(&self, tools: Box<dyn FnOnce() -> Option<DatabaseTools>>) -> Group {
+        let machines = Rc::clone(&self.machines);
+        group(async move |command: OperatorCommand| {
+            command.with_machines(|| machines.take()?()).run_with_tools(tools()).await
+        })
+    }
+
+    fn with_machines(self, make: MakeMachines) -> Service {
+        self.machines.set(Some(make));
+        self
     }
 
     /// Returns the program of a [host of many groups](raft_rsm::host). Its command `host` calls `configure`,
     /// which adds the state machines. An option on the command line overrides any value that `configure` sets
-    /// with [`HostOptions::options`] or [`HostOptions::groups_max`].
+    /// with [`HostOptions::options`] or [`HostOptions::groups_max`]. `inspect --try-restore` calls `configure`
+    /// too, and creates a machine for each group that it checks.
     ///
     /// The program also has the commands `hosts`, `group`, `drain`, `inspect`, `certs` and `token`. Add your
     /// own client commands with [`Service::commands`] and [`crate::ClientArgs::connect_hosts`].
@@ -194,6 +216,14 @@ impl Service {
     /// # }
     /// ```
     pub fn host(configure: impl FnOnce(HostOptions) -> HostOptions + 'static) -> Service {
+        // A process runs only one command, so only one copy of this closure is called.
+        let once = Rc::new(Cell::new(Some(configure)));
+        let configure = move |options| match once.take() {
+            Some(configure) => configure(options),
+            None => options,
+        };
+        let for_trial = configure.clone();
+        let service = Service::named().with_machines(Box::new(|| Machines::of_host(for_trial)));
         let start = |matches: &ArgMatches, program: &Command| {
             let matches = matches.subcommand_matches("host").unwrap_or(matches).clone();
             let version = program.get_version().map(|it| (program.get_name().into(), it.into()));
@@ -204,19 +234,26 @@ impl Service {
             start: Box::new(start),
             has_json_errors: true,
         };
-        let mut shared = group(OperatorCommand::run);
+        let mut shared = service.operator_group(Box::new(|| None));
         shared.commands.retain(|it| ["inspect", "certs", "token"].contains(&it.get_name()));
         Service {
             about: "A replicated service with many groups",
             example: EXAMPLE_OF_HOSTS,
             groups: vec![host, group(HostCommand::run), shared],
-            ..Service::named()
+            ..service
         }
     }
 
     /// Returns a program without commands.
     fn named() -> Service {
-        Service { name: program(), version: None, about: "", example: "", groups: Vec::new() }
+        Service {
+            name: program(),
+            version: None,
+            about: "",
+            example: "",
+            groups: Vec::new(),
+            machines: Rc::default(),
+        }
     }
 
     /// Returns the program with only the operator's commands.
@@ -241,6 +278,15 @@ impl Service {
     /// Sets the first line of the help.
     pub fn about(self, about: &'static str) -> Service {
         Service { about, ..self }
+    }
+
+    /// Sets the state machine for `inspect --try-restore`, like [`OperatorCommand::trial_machine`]. Only a
+    /// program from [`Service::with_args`] needs this call, because the others know their machines.
+    pub fn trial_machine<M: StateMachine>(
+        self,
+        make: impl FnOnce() -> M + Send + 'static,
+    ) -> Service {
+        self.with_machines(Box::new(|| Some(Machines::of_node(make))))
     }
 
     /// Adds the subcommands `C`, and the function that runs them. A subcommand replaces an earlier

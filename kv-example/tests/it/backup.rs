@@ -55,6 +55,7 @@ fn inspect_shows_files_and_entries_of_running_node() {
     assert_eq!(found["incarnation"], status["incarnation"]);
     assert_eq!((&found["log"]["vote"], &found["damage"]), (&1.into(), &Value::Null));
     assert!(inspect(&[]).ok().text().contains("check    intact"));
+    assert!(inspect(&["--try-restore"]).ok().text().contains("trial restore has succeeded"));
 
     assert_eq!(inspect(&["--entries", "2..3", "--json"]).ok().text().lines().count(), 2);
     assert!(inspect(&["--entries", "2.."]).ok().text().contains("two.lines"));

@@ -18,7 +18,7 @@ pub struct HostDirectory {
     pub identity: Identity,
     /// The groups with a replica here, in ascending order.
     pub groups: Vec<GroupLabel>,
-    stopped: StoppedLog,
+    pub(super) stopped: StoppedLog,
 }
 
 /// The verified data of one replica.
@@ -51,7 +51,7 @@ impl HostDirectory {
         Ok(Some(HostDirectory { identity, groups, stopped }))
     }
 
-    /// Reads and verifies all of a replica's data, except its database.
+    /// Verifies the checksums of all of a replica's data, except its database. No state machine reads the data.
     ///
     /// # Errors
     /// The host has no such replica, or a file cannot be read.

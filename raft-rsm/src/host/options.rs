@@ -22,11 +22,13 @@ use super::lanes::{Lanes, Threads};
 use super::replica::{Factory, GroupOptions, Need, Parts, factory};
 use super::routes::Routes;
 use super::server::Server;
+use super::trial::MakeTrial;
 use super::{GroupId, Host, NO_NAME, Probe};
 use crate::host::link::HostParts;
 use crate::host::link::contacts::Contacts;
 use crate::host::log::SharedLog;
 use crate::identity::node_span;
+use crate::replica::applier::trial::Trial;
 use crate::runtime::{Job, within};
 #[cfg(feature = "tokio")]
 use crate::start::sockets::RuntimeKind;
@@ -64,6 +66,7 @@ pub struct HostOptions {
     storage: FileStorageOptions,
     sockets: Sockets,
     machines: Vec<(Option<&'static str>, Factory)>,
+    pub(super) trials: Vec<(Option<&'static str>, MakeTrial)>,
     options: GroupOptions,
     groups_max: usize,
     tail_bytes_max: usize,
@@ -105,6 +108,7 @@ impl HostOptions {
             storage,
             sockets,
             machines,
+            trials: Vec::new(),
             options,
             groups_max: GROUPS_MAX,
             tail_bytes_max: TAIL_BYTES_MAX,
@@ -123,7 +127,9 @@ impl HostOptions {
         mut self,
         make: impl Fn(GroupId) -> M + Send + Sync + 'static,
     ) -> HostOptions {
-        self.machines.push((M::service_name(), factory(Arc::new(make))));
+        let make = Arc::new(make);
+        self.machines.push((M::service_name(), factory(make.clone())));
+        self.trials.push((M::service_name(), Arc::new(move |group| Trial::of(make(group)))));
         self
     }
 
@@ -288,6 +294,7 @@ impl HostOptions {
             storage,
             sockets,
             machines,
+            trials: _,
             options,
             groups_max,
             tail_bytes_max,

@@ -12,12 +12,14 @@
 //! | `query.rs` | answers queries |
 //! | `snapshot.rs` | takes and restores snapshots |
 //! | `database.rs` | saves and commits the state of a machine that has a database |
+//! | `trial.rs` | tries to restore a backup into a machine, without a node |
 
 mod apply;
 mod database;
 mod query;
 mod queue;
 mod snapshot;
+pub(crate) mod trial;
 
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

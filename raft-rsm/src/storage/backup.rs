@@ -34,7 +34,7 @@ use super::data_dir::{
     self, DataDir, GROUP_LABEL, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER,
 };
 use super::fs::{File, FileSystem, Lock, ReadOnly, empty_if_missing};
-use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
+use super::inspection::{ATTEMPTS_MAX, NO_DATA, changes_too_fast};
 use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
@@ -59,7 +59,8 @@ impl Inspection {
     /// make it take a [snapshot](crate::Raft::snapshot) first.
     ///
     /// A node cannot start from the copy, because the copy lacks the node's later votes and entries.
-    /// To restore it, use [`super::Restore`].
+    /// To restore it, use [`super::Restore`]. This call checks only the bytes of the copy, and
+    /// [`Inspection::try_restore`] checks whether your state machine can read them.
     ///
     /// # Errors
     /// Those of [`Inspection::of`]. The call also fails if `dir` is damaged, is under repair or has
@@ -101,7 +102,7 @@ impl Inspection {
         } else if let Some(damage) = self.damage.take() {
             return Err(damage);
         } else if self.last().index == LogIndex::ZERO || self.configuration().is_none() {
-            "its node has not received the data of a cluster yet; use the directory of the leader"
+            NO_DATA
         } else if self.database.is_empty() && self.has_stub(fs, dir) {
             IN_DATABASE
         } else {

@@ -29,7 +29,7 @@ pub(super) fn is_export(name: &str) -> bool {
     number.is_some_and(|it| it.len() == 16 && it.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// Read access to the replica that is being exported. Its data may change between any two calls.
+/// Read access to a replica, for an export or a trial restore. Its data may change between any two calls.
 pub(crate) trait Original {
     /// Returns the path to show in error messages.
     fn place(&self) -> PathBuf;

@@ -13,17 +13,25 @@ use raft_core::{Configuration, Entry, EntryId, LogIndex, Restored};
 
 use super::backup::file_list;
 use super::data_dir::{self, IDENTITY, LOG, Owner, SNAPSHOTS};
+use super::export::Original;
 use super::fs::{FileSystem, ReadOnly};
+use super::log_state::LogState;
 use super::scan::Scan;
 use super::wal::{LogReader, SyncMarker};
-use super::{StateFolder, StorageError, incomplete, snapshots};
+use super::{SnapshotReader, StateFolder, StorageError, incomplete, snapshots};
 use crate::identity::{GroupLabel, Identity};
 use crate::status::has_member;
 
 /// The maximum number of attempts to read a directory that changes during the read.
 pub(super) const ATTEMPTS_MAX: usize = 20;
 
+pub(super) const NO_DATA: &str =
+    "its node has not received the data of a cluster yet; use the directory of the leader";
+
 /// The contents of a data directory. All methods block, and none changes the directory.
+///
+/// *Intact* means only that the bytes match their checksums. [`Inspection::try_restore`] checks whether a state
+/// machine can read them.
 #[non_exhaustive]
 pub struct Inspection {
     /// The node to which the directory belongs.
@@ -49,6 +57,8 @@ pub struct Inspection {
     /// backups that release 0.1.2 has written.
     pub group: Option<GroupLabel>,
     pub(crate) owner: Owner,
+    fs: Arc<dyn FileSystem>,
+    dir: PathBuf,
     log: LogReader,
     pub(super) marker: Option<SyncMarker>,
 }
@@ -148,6 +158,8 @@ impl Inspection {
             group: if owner.has_file_list { GroupLabel::read(&**fs, dir)? } else { None },
             lost: owner.lost,
             owner,
+            fs: Arc::clone(fs),
+            dir: dir.to_owned(),
         })
     }
 
@@ -188,6 +200,35 @@ impl Inspection {
     pub fn is_member(&self) -> bool {
         let Identity { node, incarnation, .. } = self.identity;
         self.configuration().is_some_and(|members| has_member(members, node, incarnation))
+    }
+}
+
+impl Original for Inspection {
+    fn place(&self) -> PathBuf {
+        self.dir.clone()
+    }
+
+    fn log(&self) -> Result<(Owner, LogState), StorageError> {
+        let has_data = self.last().index > LogIndex::ZERO && self.configuration().is_some();
+        match (&self.damage, self.state.clone().filter(|_| has_data)) {
+            (Some(damage), _) => Err(StorageError::refused(&self.dir, crate::with_causes(damage))),
+            (None, None) => Err(StorageError::refused(&self.dir, NO_DATA)),
+            (None, Some(state)) => Ok((self.owner.clone(), LogState::of(state).0)),
+        }
+    }
+
+    fn entries(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        self.log.read(first, last, bytes_max)
+    }
+
+    fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        let Some(file) = &self.snapshot else { return Ok(None) };
+        Ok(Some(Box::new(snapshots::read(&*self.fs, file.path.clone(), file.last)?)))
     }
 }
 

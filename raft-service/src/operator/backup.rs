@@ -18,6 +18,7 @@ use super::bucket::Bucket;
 use super::group_list::{GroupList, groups};
 use super::inspect::{summary_json, summary_text};
 use super::stopped_host;
+use super::trial::Checked;
 use super::view::{addresses, ask_all, freshest, no_members, reason, tls_refusals};
 use crate::addresses::list;
 use crate::client::{Trust, for_each_node};
@@ -128,7 +129,9 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
         warnings.push(NOT_VERIFIED.to_owned());
     }
     let Some((plain, staged)) = plain else {
-        return conclude(copy, to, bucket, &warnings, args.json).await;
+        let has_read_database = is_verified && args.data.is_some() && !copy.database.is_empty();
+        let checked = if has_read_database { Checked::Database } else { Checked::Bytes };
+        return conclude(copy, &checked, to, bucket, &warnings, args.json).await;
     };
     convert(plain.export, staged.path(), to).await?;
     warnings.iter().for_each(|warning| tell(&format!("warning: {warning}")));
@@ -187,6 +190,7 @@ pub(super) async fn convert(
 /// Uploads a backup if `to` is an object store, and prints the result of the command.
 pub(crate) async fn conclude(
     mut copy: Inspection,
+    checked: &Checked,
     to: &Path,
     bucket: Option<(Bucket, TempDir)>,
     warnings: &[String],
@@ -201,9 +205,9 @@ pub(crate) async fn conclude(
     }
     warnings.iter().for_each(|warning| tell(&format!("warning: {warning}")));
     if !as_json {
-        return print_line(&summary_text(&copy));
+        return print_line(&summary_text(&copy, checked));
     }
-    let mut summary = summary_json(&copy);
+    let mut summary = summary_json(&copy, checked);
     summary["warnings"] = json!(warnings);
     print_line(&summary.to_string())
 }

@@ -29,6 +29,13 @@ impl BackupSet {
         Ok(BackupSet(dir.to_owned()))
     }
 
+    /// Returns `None` unless `dir` holds a complete set.
+    pub(super) fn find(dir: &Path) -> Option<BackupSet> {
+        // A node's directory may have a file of the user with the same name as the index.
+        let is_set = dir.join(INDEX).is_file() && !dir.join("identity").exists();
+        is_set.then(|| BackupSet(dir.to_owned()))
+    }
+
     /// Like [`BackupSet::at`], but for writing a backup. Fails unless the directory is absent, is empty, or
     /// holds an interrupted backup.
     pub(crate) fn begin(dir: &Path) -> Result<BackupSet, Failure> {

@@ -1,24 +1,28 @@
 //! The command `inspect` reads a data directory, also while its node runs.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use raft_rsm::host::GroupLabel;
+use raft_dashboard::hosts::counted;
+use raft_rsm::host::{GroupId, GroupLabel, HostOptions};
 use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Payload, Restored};
 use raft_rsm::storage::{DataFile, Inspection, StorageError};
 use serde_json::{Value, json};
 
+use super::backup_set::BackupSet;
 use super::group_list::{GroupList, groups};
 use super::stopped_host;
+use super::trial::{Checked, Machines, NO_MACHINE, outcome_of_groups, try_group};
 use super::view::in_words;
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::report::log_end_json;
-use crate::stdio::one_line;
+use crate::stdio::{one_line, tell};
 
 /// The maximum size of the entries in one read from the log, in bytes.
 const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -26,27 +30,42 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 /// The text output shows this many bytes of each command.
 const SHOWN_BYTES_MAX: usize = 100;
 
+/// The advice after a check of only the bytes.
+const CHECK_MORE: &str =
+    "to test a state in memory, run `inspect --try-restore` with the service's own program";
+const CHECK_DATABASE: &str = "to test the database, restore a backup, and start a node on it";
+
 #[derive(Debug, Args)]
 #[command(after_help = named("\
 The command verifies the checksums of the log and of the snapshot, and compares a backup with its list of files. It changes nothing. The node may be running. If a file \
 is damaged, the command prints the intact part, and ends with exit code 2.
 
+\"intact\" means only that the bytes are as they were written. --try-restore also shows whether the state machine can read \
+them, and ends with exit code 2 if it cannot. It needs the service's own program, and a state that is in memory.
+
 The directory of a host can be read only while the host is stopped. The command then prints a line for each replica.
 
 Examples:
+  {program} inspect --data /backups/monday --try-restore
   {program} inspect --data /var/lib/db
   {program} inspect --data /var/lib/db --entries 100..120"))]
 pub(super) struct InspectArgs {
-    /// The data directory of a node or of a stopped host, or a backup
+    /// The data directory of a node or of a stopped host, a backup, or the backups of several groups
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Read only these groups, if --data is the directory of a host: 7, or 1-100,250 [default: all]
+    /// Read only these groups, if --data holds several: 7, or 1-100,250 [default: all]
     #[arg(long, value_name = "GROUPS", value_parser = groups)]
     group: Option<GroupList>,
     /// Print the entries from FIRST up to and including LAST, one per line. Either index can be left
     /// out
     #[arg(long, value_name = "FIRST..LAST", value_parser = indexes)]
     entries: Option<RangeInclusive<u64>>,
+    /// Also restore the data into this program's state machine, in memory
+    #[arg(long, conflicts_with = "entries")]
+    pub(super) try_restore: bool,
+    /// The machine of a host for --try-restore, if the backup names none. --group then gives the id of its group
+    #[arg(long, value_name = "NAME", requires_all = ["try_restore", "group"])]
+    machine: Option<String>,
     /// Print a JSON object; with --entries, one for each entry
     #[arg(long)]
     json: bool,
@@ -62,23 +81,92 @@ fn indexes(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
         .ok_or("expected two ascending indexes, such as 100..120")
 }
 
-pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
-    if let Some(host) = stopped_host::open(&args.data, args.group.is_some())? {
-        return stopped_host::inspect(&host, args.group.as_ref(), args.entries.as_ref(), args.json);
+pub(super) async fn inspect(args: InspectArgs, machines: Option<Machines>) -> Result<(), Failure> {
+    if !args.try_restore {
+        return inspect_with(&args, None);
+    }
+    let machines = machines.ok_or_else(|| Failure::environment(NO_MACHINE))?;
+    // A state machine may block on a future, which panics on a thread that runs async tasks.
+    let trial = tokio::task::spawn_blocking(move || inspect_with(&args, Some(machines)));
+    trial.await.map_err(Failure::caused)?
+}
+
+fn inspect_with(args: &InspectArgs, machines: Option<Machines>) -> Result<(), Failure> {
+    let for_groups = || machines.as_ref().map(Machines::for_groups).transpose();
+    if let Some(set) = BackupSet::find(&args.data) {
+        return inspect_set(&set, args, for_groups()?);
+    }
+    let wanted = args.group.as_ref();
+    let named = wanted.and_then(|list| list.single).zip(args.machine.as_deref());
+    if let Some(host) = stopped_host::open(&args.data, wanted.is_some() && named.is_none())? {
+        return stopped_host::inspect(
+            &host,
+            wanted,
+            args.entries.as_ref(),
+            for_groups()?,
+            args.json,
+        );
     }
     let found = Inspection::of(&args.data).map_err(Failure::caused)?;
+    let machines = machines.filter(|_| found.damage.is_none());
+    let checked = machines.map_or(Checked::Bytes, |it| it.try_restore(&found, named));
     let read = |first, last, bytes_max| found.entries(first, last, bytes_max);
     let printed = match &args.entries {
         Some(wanted) => {
             found.state.iter().try_for_each(|state| print_entries(state, read, wanted, args.json))
         }
-        None => print_summary(&found, args.json),
+        None if args.json => print_line(&summary_json(&found, &checked).to_string()),
+        None => print_line(&summary_text(&found, &checked)),
     };
-    found.damage.map_or(printed, |damage| Err(Failure::caused(damage)))
+    found.damage.map_or(checked.outcome().and(printed), |damage| Err(Failure::caused(damage)))
 }
 
-fn print_summary(found: &Inspection, json: bool) -> Result<(), Failure> {
-    print_line(&if json { summary_json(found).to_string() } else { summary_text(found) })
+/// Checks the backups of several groups. A damaged backup does not end the check of the others.
+fn inspect_set(
+    set: &BackupSet,
+    args: &InspectArgs,
+    machines: Option<&HostOptions>,
+) -> Result<(), Failure> {
+    if args.entries.is_some() {
+        return Err(Failure::environment("--entries needs one group; give its folder to --data"));
+    }
+    let mut checks = Vec::new();
+    let mut damaged = BTreeMap::new();
+    for id in args.group.as_ref().map_or_else(|| set.groups(), |list| Ok(list.ids.clone()))? {
+        let found = Inspection::of(&set.folder(id));
+        let checked = match found.and_then(|mut it| it.damage.take().map_or(Ok(it), Err)) {
+            Ok(found) => machines.map(|host| try_group(host, &found, None)),
+            Err(damage) => {
+                damaged.insert(id, raft_rsm::with_causes(&damage));
+                None
+            }
+        };
+        checks.push((id, checked.unwrap_or(Checked::Bytes)));
+    }
+    if args.json {
+        let object = |(id, checked): &(GroupId, Checked)| {
+            checked.add_to(json!({ "group": id, "damage": damaged.get(id) }))
+        };
+        print_line(&json!({ "groups": Value::from_iter(checks.iter().map(object)) }).to_string())?;
+    } else {
+        let row = |(id, checked): &(GroupId, Checked)| {
+            let check = if damaged.contains_key(id) { "damaged" } else { "intact" };
+            [id.to_string(), check.to_owned(), checked.text().to_owned()]
+        };
+        let rows = Vec::from_iter(checks.iter().map(row));
+        print_groups(&output::table(["group", "check", "checked"], &rows), machines.is_some())?;
+    }
+    let Some((id, damage)) = damaged.first_key_value() else { return outcome_of_groups(&checks) };
+    let count = counted(damaged.len(), "damaged backup");
+    Err(Failure::environment(format!("found {count}; group {id}: {damage}")))
+}
+
+pub(super) fn print_groups(table: &str, is_trial: bool) -> Result<(), Failure> {
+    print_line(table.trim_end())?;
+    if !is_trial {
+        tell(&format!("note: {CHECK_MORE}"));
+    }
+    Ok(())
 }
 
 pub(super) fn members(state: &Restored) -> &Configuration {
@@ -92,7 +180,7 @@ pub(super) fn log_range(state: &Restored) -> String {
     }
 }
 
-pub(super) fn summary_text(found: &Inspection) -> String {
+pub(super) fn summary_text(found: &Inspection, checked: &Checked) -> String {
     let raft_rsm::Identity { cluster, node, incarnation } = found.identity;
     let mut lines =
         vec![format!("node     {node} of cluster {cluster}, incarnation {incarnation}")];
@@ -122,7 +210,12 @@ pub(super) fn summary_text(found: &Inspection) -> String {
                 .to_owned(),
         );
     }
-    lines.push(format!("check    {}\n", if found.damage.is_some() { "damaged" } else { "intact" }));
+    lines.push(format!("check    {}", if found.damage.is_some() { "damaged" } else { "intact" }));
+    let advice = if found.database.is_empty() { CHECK_MORE } else { CHECK_DATABASE };
+    lines.push(match *checked == Checked::Bytes && found.damage.is_none() {
+        true => format!("checked  {}; {advice}\n", checked.text()),
+        false => format!("checked  {}\n", checked.text()),
+    });
     let row = |DataFile { path, bytes, last, .. }: &DataFile| {
         [
             path.display().to_string(),
@@ -142,9 +235,9 @@ pub(super) fn summary_text(found: &Inspection) -> String {
     lines.join("\n")
 }
 
-pub(super) fn summary_json(found: &Inspection) -> Value {
+pub(super) fn summary_json(found: &Inspection, checked: &Checked) -> Value {
     let file = |DataFile { path, bytes, last, .. }: &DataFile| json!({ "path": path.to_string_lossy(), "bytes": bytes, "last": log_end_json(*last) });
-    json!({
+    checked.add_to(json!({
         "cluster": found.identity.cluster.to_string(),
         "node": found.identity.node.0,
         "incarnation": found.identity.incarnation.to_string(),
@@ -158,7 +251,7 @@ pub(super) fn summary_json(found: &Inspection) -> Value {
         "lost": found.lost.map(log_end_json),
         "has_file_list": found.has_file_list,
         "damage": found.damage.as_ref().map(ToString::to_string),
-    })
+    }))
 }
 
 pub(super) fn log_json(state: &Restored) -> Value {

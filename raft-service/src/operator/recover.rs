@@ -65,10 +65,11 @@ pub(super) struct RecoverArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
-The command verifies the backup, and creates the data directory of one node, which may have any id. This node is the only \
+The command verifies the bytes of the backup, and creates the data directory of one node, which may have any id. This node is the only \
 voter of a new cluster. The backup is not changed. Stop all nodes of the old cluster first, and run this command on one \
 machine only. Afterwards, empty the data directories of all other nodes, start these nodes with --auto or --join, and add \
-them. If this command is interrupted, run it again. Until then, no node starts on the directory.
+them. If this command is interrupted, run it again. Until then, no node starts on the directory. To learn beforehand \
+whether the state machine can read the backup, run `inspect --try-restore` with the service's own program.
 
 Example:
   {program} restore --from /backups/monday --data node2 --members 2=10.0.0.2:7101

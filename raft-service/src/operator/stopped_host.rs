@@ -5,14 +5,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use raft_dashboard::hosts::counted;
-use raft_rsm::host::{GroupId, GroupLabel, HostDirectory, StoredReplica};
+use raft_rsm::host::{GroupId, GroupLabel, HostDirectory, HostOptions, StoredReplica};
 use raft_rsm::with_causes;
 use serde_json::{Value, json};
 
 use super::backup::{NOT_VERIFIED, bucket_at, conclude, staging_beside};
 use super::backup_set::BackupSet;
 use super::group_list::GroupList;
-use super::inspect::{log_json, log_range, members, print_entries};
+use super::inspect::{log_json, log_range, members, print_entries, print_groups};
+use super::trial::{Checked, outcome_of_groups};
 use crate::failure::Failure;
 use crate::output::{print_line, table};
 use crate::report::log_end_json;
@@ -54,12 +55,20 @@ pub(super) fn inspect(
     host: &HostDirectory,
     wanted: Option<&GroupList>,
     entries: Option<&RangeInclusive<u64>>,
+    machines: Option<&HostOptions>,
     as_json: bool,
 ) -> Result<(), Failure> {
     let verify = |label: &GroupLabel| host.verify(label.id).map_err(Failure::caused);
     let labels = select(host, wanted)?;
     let replicas = labels.iter().map(|label| verify(label)).collect::<Result<Vec<_>, _>>()?;
     let all = || labels.iter().copied().zip(&replicas);
+    let try_restore = |(label, replica): (&GroupLabel, &StoredReplica)| {
+        let machines = machines.filter(|_| replica.damage.is_none());
+        let trial = machines.map(|it| it.try_restore_replica(label, host));
+        (label.id, trial.map_or(Checked::Bytes, Checked::after))
+    };
+    let checks = Vec::from_iter(all().map(try_restore));
+    let checked = all().zip(checks.iter().map(|(_, checked)| checked));
     let raft_rsm::Identity { cluster, node, .. } = host.identity;
     match (entries, &labels[..]) {
         (Some(range), [label]) => {
@@ -70,21 +79,25 @@ pub(super) fn inspect(
             return Err(Failure::environment("--entries needs one group; add --group ID"));
         }
         (None, _) if as_json => {
-            let groups = Value::from_iter(all().map(|(label, it)| replica_json(label, it)));
+            let groups = Value::from_iter(
+                checked.map(|((label, it), checked)| checked.add_to(replica_json(label, it))),
+            );
             let json = json!({ "cluster": cluster.to_string(), "host": node, "groups": groups });
             print_line(&json.to_string())?;
         }
         (None, _) => {
-            let heading = ["group", "machine", "voters", "term", "commit", "log", "check"];
-            let rows = Vec::from_iter(all().map(|(label, it)| row(label, it)));
+            let heading =
+                ["group", "machine", "voters", "term", "commit", "log", "check", "checked"];
+            let rows =
+                Vec::from_iter(checked.map(|((label, it), checked)| row(label, it, checked)));
             let count = counted(host.groups.len(), "replica");
             let text =
                 format!("host {node} of cluster {cluster}, {count}\n\n{}", table(heading, &rows));
-            print_line(text.trim_end())?;
+            print_groups(&text, machines.is_some())?;
         }
     }
     let mut damaged = all().filter_map(|(label, it)| Some((label.id, it.damage.as_ref()?)));
-    let Some((id, damage)) = damaged.next() else { return Ok(()) };
+    let Some((id, damage)) = damaged.next() else { return outcome_of_groups(&checks) };
     Err(Failure::environment(format!(
         "the host has {}; at its start, it repairs them from the other hosts; group {id}: {}",
         counted(1 + damaged.count(), "damaged replica"),
@@ -96,7 +109,7 @@ fn voters(replica: &StoredReplica) -> Vec<u64> {
     members(&replica.state).voters().iter().map(|voter| voter.id.0).collect()
 }
 
-fn row(label: &GroupLabel, replica: &StoredReplica) -> [String; 7] {
+fn row(label: &GroupLabel, replica: &StoredReplica, checked: &Checked) -> [String; 8] {
     let check = match (&replica.damage, replica.lost) {
         (Some(_), _) => "damaged",
         (None, Some(_)) => "under repair",
@@ -110,6 +123,7 @@ fn row(label: &GroupLabel, replica: &StoredReplica) -> [String; 7] {
         replica.state.hard_state.commit.to_string(),
         log_range(&replica.state),
         check.to_owned(),
+        checked.text().to_owned(),
     ]
 }
 
@@ -140,7 +154,7 @@ pub(super) async fn backup(
     let copy = host.back_up(label, dir, staging_beside(dir)?.path()).map_err(Failure::caused)?;
     let mut warnings = vec![OUTDATED.to_owned()];
     warnings.extend((!copy.database.is_empty()).then(|| NOT_VERIFIED.to_owned()));
-    conclude(copy, to, bucket, &warnings, as_json).await
+    conclude(copy, &Checked::Bytes, to, bucket, &warnings, as_json).await
 }
 
 /// Backs up several groups. If one group fails, continues with the rest, because this directory might hold

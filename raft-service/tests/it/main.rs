@@ -11,3 +11,4 @@ mod public_interface;
 mod remedies;
 #[cfg(feature = "cloud")]
 mod slow_buckets;
+mod trials;

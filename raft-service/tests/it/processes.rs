@@ -78,7 +78,7 @@ fn service_main() {
         println!("{}", args.connect::<Counter>()?.propose(&1).await?);
         Ok(())
     });
-    exit_after(service, &line);
+    exit_after(service.trial_machine(|| Counter(0)), &line);
 }
 
 pub(crate) fn exit_after(service: Service, line: &str) {

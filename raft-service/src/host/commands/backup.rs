@@ -17,10 +17,12 @@ use crate::failure::Failure;
 use crate::operator::backup::{NOT_VERIFIED, bucket_at, conclude, download};
 use crate::operator::backup_set::BackupSet;
 use crate::operator::group_list::{GROUPS_HELP, GroupList, groups};
+use crate::operator::trial::Checked;
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
-A backup has the same form as that of a single node, and also names its group and its machine. `inspect` checks it. It has \
+A backup has the same form as that of a single node, and also names its group and its machine. `inspect` checks its bytes, \
+and with --try-restore its state. It has \
 all commands that were answered before it began, unless there is a warning. A replica that has stopped can be copied too.
 
 With --all, a range or a list, each group gets a folder in --to, with its id as the name. The groups are not copied at one \
@@ -75,7 +77,7 @@ async fn one(id: GroupId, BackupArgs { to, host, common, .. }: &BackupArgs) -> R
         format!("the backup may be outdated, because host {source} does not lead group {id}");
     let mut warnings = Vec::from_iter((!leads).then_some(outdated));
     warnings.extend((!copy.database.is_empty()).then(|| NOT_VERIFIED.to_owned()));
-    conclude(copy, to, bucket, &warnings, common.json).await
+    conclude(copy, &Checked::Bytes, to, bucket, &warnings, common.json).await
 }
 
 async fn several(BackupArgs { groups, to, host, common, .. }: &BackupArgs) -> Result<(), Failure> {

@@ -1,0 +1,166 @@
+//! A trial restore: rebuilds the state from stored data, without a node and without writing a file.
+//!
+//! The entries pass through an ordinary [`Applier`], so sessions, versions and the log time have the same
+//! effects as in a node. A machine with a database must get no entry and no image, because its database may
+//! be the one that a node uses.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::io::{self, BufReader, Read};
+use std::sync::Arc;
+
+use raft_core::{Applies, Configuration, Entry, NodeId, SnapshotMeta};
+
+use super::{Applier, Shared};
+use crate::codec::image::STUB_BYTES;
+use crate::panics::catch;
+use crate::replica::bookmark::read_state;
+use crate::replica::intake::Intake;
+use crate::replica::machine::Machine;
+use crate::replica::tasks::Tasks;
+use crate::runtime::ThreadRuntime;
+use crate::storage::export::{Original, STEP_BYTES};
+use crate::storage::{Inspection, MemoryStorage, StorageError};
+use crate::{Options, Quoted, StateMachine, versions, with_causes};
+
+const HAS_DATABASE: &str = "a trial restore needs a state in memory, but this state is in a database; to \
+                            test the backup, restore it into a spare directory, and start a node there";
+
+/// A state machine of any type, in its initial state.
+pub(crate) struct Trial {
+    machine: Box<dyn Machine>,
+}
+
+impl Inspection {
+    /// Tries to restore this backup or data directory into `machine`, which must be in its initial state.
+    /// Returns the machine, so that you can query it. The call blocks, and writes no file.
+    ///
+    /// [`Inspection::of`] checks only the bytes. This method shows whether your program can read them: the
+    /// machine restores the snapshot, and applies all later entries, as it would after a real restore. It
+    /// then takes a snapshot in memory and restores that too, because a restored node soon depends on its
+    /// own snapshots. So the call needs memory for the image and for up to two copies of the state.
+    ///
+    /// ```no_run
+    /// # use raft_rsm::{StateMachine, storage::{Inspection, StorageError}};
+    /// # fn check<Counter: StateMachine + Default>() -> Result<(), StorageError> {
+    /// let counter = Inspection::of("/backups/monday".as_ref())?.try_restore(Counter::default())?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The data is damaged, or comes from a group with another machine. Or the machine cannot read a snapshot
+    /// or a command, or panics. A machine with a [database](StateMachine::database) is refused, and its
+    /// database is neither opened nor changed.
+    pub fn try_restore<M: StateMachine>(&self, machine: M) -> Result<M, StorageError> {
+        let restored = self.restore_any(M::service_name(), Trial::of(machine))?;
+        restored.downcast().map(|machine| *machine).map_err(|_| StorageError::Stopped)
+    }
+
+    fn restore_any(&self, name: Option<&str>, trial: Trial) -> Result<Box<dyn Any>, StorageError> {
+        if let Some((label, own)) = self.group.as_ref().zip(name)
+            && label.machine != own
+        {
+            let theirs = Quoted(&label.machine);
+            let problem = format!("it holds the machine {theirs}, not {}", Quoted(own));
+            return Err(StorageError::refused(&self.place(), problem));
+        }
+        trial.run(self)?.ok_or_else(|| StorageError::refused(&self.place(), HAS_DATABASE))
+    }
+}
+
+impl Trial {
+    pub(crate) fn of(machine: impl StateMachine) -> Trial {
+        Trial { machine: Box::new(machine) }
+    }
+
+    /// Returns the machine with the state of `data`, or `None` if the machine has a database.
+    pub(crate) fn run(mut self, data: &dyn Original) -> Result<Option<Box<dyn Any>>, StorageError> {
+        if self.machine.commits() || self.machine.saved_bookmark().is_some() {
+            return Ok(None);
+        }
+        let refused = |problem: &str| StorageError::refused(&data.place(), problem);
+        let unreadable = |problem: String| {
+            refused(&format!(
+                "this program cannot restore it: {problem}; keep this data, and use a program that can read it"
+            ))
+        };
+        let (owner, log) = data.log()?;
+        if owner.lost.is_some() {
+            return Err(refused("its repair is not complete; use the data of another node"));
+        }
+        let mut applier = Applier::without_node(self.machine);
+        if let Some(image) = data.image()? {
+            if image.len_bytes() == STUB_BYTES {
+                return Err(unreadable(
+                    "its state is in a database, but the machine has none".into(),
+                ));
+            }
+            let meta = image.meta().clone();
+            let last = meta.last;
+            let loaded = applier.try_image(meta, &mut BufReader::new(image));
+            loaded
+                .map_err(|problem| unreadable(format!("the snapshot up to {last}: {problem}")))?;
+        }
+        // A snapshot from a leader replaces a log that lacks the snapshot's last entry (§7).
+        let last =
+            if log.terms.contains(applier.applied) { log.terms.last() } else { applier.applied };
+        while applier.applied.index < last.index {
+            let entries = data.entries(applier.applied.index.next(), last.index, STEP_BYTES)?;
+            let entries = entries.filter(|entries| !entries.is_empty());
+            let entries =
+                entries.ok_or_else(|| refused("its log has changed; try a backup of it"))?;
+            applier.try_entries(entries).map_err(unreadable)?;
+        }
+        applier.try_next_snapshot().map_err(|problem| {
+            refused(&format!(
+                "this program can read it, but cannot restore its own snapshot of that state: {problem}; \
+                 correct the program before a snapshot replaces the log"
+            ))
+        })?;
+        Ok(Some(applier.machine))
+    }
+}
+
+impl Applier {
+    fn without_node(machine: Box<dyn Machine>) -> Applier {
+        let options = Options::new(NodeId(1));
+        let intake = Arc::new(Intake::of(Arc::default(), &options));
+        let shared = Shared {
+            queue: Arc::default(),
+            storage: Arc::new(MemoryStorage::new(Configuration::default())),
+            tasks: Tasks::new(intake, Arc::new(ThreadRuntime::new())),
+        };
+        let version = machine.version();
+        Applier::new(machine, version, options.divergence_check_entries, shared)
+    }
+
+    fn try_image(&mut self, meta: SnapshotMeta, image: &mut dyn Read) -> Result<(), String> {
+        let describe = |error: io::Error| with_causes(&error);
+        let (header, sessions) = read_state(image, self.own_version).map_err(describe)?;
+        let restore = || versions::read_in(header.version, || self.machine.restore(image));
+        catch("`StateMachine::restore`", restore)?.map_err(describe)?;
+        self.set_state(meta, header, sessions);
+        Ok(())
+    }
+
+    fn try_entries(&mut self, entries: Vec<Entry>) -> Result<(), String> {
+        // No driver takes the reports, and they would keep all applied entries in memory.
+        self.shared.queue = Arc::default();
+        let applies =
+            Applies { entries: entries.into(), configuration: self.configuration.clone() };
+        match catch("the state machine", || self.apply(applies, VecDeque::new())) {
+            Ok(applied) => applied.map(drop).map_err(|reason| reason.to_string()),
+            Err(panic) => Err(format!("at entry {}, {panic}", self.applied.index.next())),
+        }
+    }
+
+    fn try_next_snapshot(&mut self) -> Result<(), String> {
+        let mut image = Vec::new();
+        let written =
+            catch("`StateMachine::snapshot`", || self.freeze().write_to(&mut image, true))?;
+        written.map_err(|error| with_causes(&error))?.map_err(|reason| reason.to_string())?;
+        let (meta, _) = self.position();
+        self.try_image(meta, &mut image.as_slice())
+    }
+}

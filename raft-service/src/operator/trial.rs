@@ -1,0 +1,159 @@
+//! The state machines for `inspect --try-restore`, and the report of what a command has checked.
+
+use std::fmt;
+
+use raft_dashboard::hosts::counted;
+use raft_rsm::host::{GroupId, HostOptions};
+use raft_rsm::storage::{Inspection, StorageError};
+use raft_rsm::{Cluster, ClusterId, NodeId, StateMachine, with_causes};
+use serde_json::{Value, json};
+
+use crate::failure::Failure;
+use crate::stdio::tell;
+
+pub(super) const NO_MACHINE: &str = "--try-restore needs the state machine, which this program does not give to `inspect`; \
+    use the service's own program; if this is that program, let it call `Service::trial_machine` or \
+    `OperatorCommand::trial_machine`";
+
+const HAS_DATABASE: &str = "a trial restore needs a state in memory; to test the backup of a group with a \
+                            database, restore it under a spare id";
+
+type TryRestore = Box<dyn FnOnce(&Inspection) -> Result<(), StorageError> + Send>;
+
+/// The state machines of a program.
+pub(crate) enum Machines {
+    OfNode(TryRestore),
+    OfHost(Box<HostOptions>),
+}
+
+impl Machines {
+    pub(crate) fn of_node<M: StateMachine>(make: impl FnOnce() -> M + Send + 'static) -> Machines {
+        Machines::OfNode(Box::new(|found| found.try_restore(make()).map(drop)))
+    }
+
+    pub(crate) fn of_host(configure: impl FnOnce(HostOptions) -> HostOptions) -> Option<Machines> {
+        // No host starts with these options, so the ids, the address and the directory are placeholders.
+        let hosts = Cluster::new([(NodeId(1), "localhost:1")]).ok()?;
+        let options = HostOptions::new(ClusterId(0), &hosts, NodeId(1), "");
+        Some(Machines::OfHost(Box::new(configure(options))))
+    }
+
+    /// `named` is the group and its machine, if the command line has both.
+    pub(super) fn try_restore(self, found: &Inspection, named: Option<(GroupId, &str)>) -> Checked {
+        match self {
+            Machines::OfNode(restore) => Checked::after(restore(found).map(|()| true)),
+            Machines::OfHost(host) => try_group(&host, found, named),
+        }
+    }
+
+    pub(super) fn for_groups(&self) -> Result<&HostOptions, Failure> {
+        match self {
+            Machines::OfHost(host) => Ok(host),
+            Machines::OfNode(_) => Err(Failure::environment(
+                "this program has only one state machine; use that of the hosts, or give the backup of one group to --data",
+            )),
+        }
+    }
+}
+
+impl fmt::Debug for Machines {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Machines").finish_non_exhaustive()
+    }
+}
+
+pub(super) fn try_group(
+    host: &HostOptions,
+    found: &Inspection,
+    named: Option<(GroupId, &str)>,
+) -> Checked {
+    match named.or(found.group.as_ref().map(|label| (label.id, &*label.machine))) {
+        Some((group, machine)) => Checked::after(host.try_restore(group, machine, found)),
+        None => Checked::Failed(
+            "the backup names no group; add --group ID and --machine NAME".to_owned(),
+        ),
+    }
+}
+
+/// What a command has checked, apart from the checksums.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Checked {
+    /// Nothing else.
+    Bytes,
+    /// The state machine has read the database in a new backup.
+    Database,
+    /// A trial restore has succeeded.
+    Restored,
+    /// A trial restore has left the group out, because its machine has a database.
+    Skipped,
+    /// A trial restore has failed, or was refused.
+    Failed(String),
+}
+
+impl Checked {
+    /// `trial` holds `false` if the machine has a database.
+    pub(super) fn after(trial: Result<bool, StorageError>) -> Checked {
+        match trial {
+            Ok(true) => Checked::Restored,
+            Ok(false) => Checked::Skipped,
+            Err(error) => Checked::Failed(with_causes(&error)),
+        }
+    }
+
+    pub(super) fn text(&self) -> &'static str {
+        match self {
+            Checked::Bytes => "only the bytes",
+            Checked::Database => "the bytes, and the state machine has read the database",
+            Checked::Restored => "the bytes, and a trial restore has succeeded",
+            Checked::Skipped => "only the bytes, because the machine has a database",
+            Checked::Failed(_) => "only the bytes, because the trial restore has FAILED",
+        }
+    }
+
+    /// Adds the fields `checked` and `restore_error` to a JSON object.
+    pub(super) fn add_to(&self, mut object: Value) -> Value {
+        object["checked"] = match self {
+            Checked::Bytes | Checked::Skipped | Checked::Failed(_) => json!(["bytes"]),
+            Checked::Database => json!(["bytes", "database"]),
+            Checked::Restored => json!(["bytes", "restore"]),
+        };
+        object["restore_error"] = json!(self.error());
+        object
+    }
+
+    fn error(&self) -> Option<&str> {
+        match self {
+            Checked::Bytes | Checked::Database | Checked::Restored => None,
+            Checked::Skipped => Some(HAS_DATABASE),
+            Checked::Failed(problem) => Some(problem),
+        }
+    }
+
+    pub(super) fn outcome(&self) -> Result<(), Failure> {
+        self.error().map_or(Ok(()), |problem| Err(Failure::environment(problem)))
+    }
+}
+
+/// Fails if the trial of any group has failed, or if all groups were left out.
+pub(super) fn outcome_of_groups(groups: &[(GroupId, Checked)]) -> Result<(), Failure> {
+    let mut failed = groups.iter().filter(|(_, it)| matches!(it, Checked::Failed(_)));
+    if let Some((id, first)) = failed.next() {
+        let count = counted(1 + failed.count(), "group");
+        let summary = format!("the trial restore of {count} has failed; group {id}");
+        return first.outcome().map_err(|failure| failure.after(&summary));
+    }
+    match groups.iter().filter(|(_, it)| *it == Checked::Skipped).count() {
+        0 => {}
+        all if all == groups.len() => return Checked::Skipped.outcome(),
+        some => tell(&format!("warning: left out {}: {HAS_DATABASE}", counted(some, "group"))),
+    }
+    Ok(())
+}
+
+#[test]
+fn trial_of_groups_fails_if_one_fails_or_none_is_tried() {
+    let outcome = |first, second| outcome_of_groups(&[(GroupId(1), first), (GroupId(2), second)]);
+    assert!(outcome(Checked::Skipped, Checked::Restored).is_ok());
+    assert!(outcome(Checked::Skipped, Checked::Skipped).is_err());
+    assert!(outcome(Checked::Restored, Checked::Failed(String::new())).is_err());
+}
