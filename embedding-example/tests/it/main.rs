@@ -6,3 +6,4 @@ mod guide;
 mod processes;
 mod recipes;
 mod streams;
+mod survivor;

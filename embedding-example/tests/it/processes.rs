@@ -173,6 +173,32 @@ fn axum_cluster_on_redb_loses_and_doubles_no_command() {
 }
 
 #[test]
+fn survivor_on_redb_is_rescued_with_the_subcommands() {
+    let mut site = Site::new(AXUM, "/raft", &["--redb"]);
+    (1..=3).for_each(|id| site.start(id));
+    eventually("a command", || request(&site.ports[0], "POST /add/first").ok()?.ok());
+    site.operate(3, "members");
+    site.operate(3, "remove --id 3");
+    // Both remaining voters must store this command.
+    eventually("a command", || request(&site.ports[0], "POST /add/second").ok()?.ok());
+    site.nodes.clear();
+    [2, 3].into_iter().for_each(|id| site.wipe(id));
+    let recover = format!("recover --yes --members {}", site.list(1));
+    for command in ["inspect", "backup --to backup", &recover] {
+        site.run(&format!("{command} --data 1")).fails(2, &["back it up over the network"]);
+    }
+
+    site.start(1);
+    site.operate(3, "backup --id 1 --to backup");
+    site.run("inspect --data backup --try-restore").ok();
+    site.wipe(1);
+    site.run(&format!("restore --from backup --data 1 --members {}", site.list(1))).ok();
+    site.start(1);
+    site.operate(1, "status");
+    assert_eq!(site.count_at(1), 2);
+}
+
+#[test]
 fn axum_cluster_behind_nginx_loses_and_doubles_no_command() {
     let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/embedding.md");
     let guide = fs::read_to_string(guide).unwrap();

@@ -45,7 +45,8 @@ pub(crate) const IDENTITY: &str = "identity";
 /// The folder that holds a host's shared log. A single node refuses a directory that contains this folder.
 pub(crate) const SHARED: &str = "shared";
 const OF_OWN_STORAGE: &str = "the node keeps its log in a storage of its own; start it with \
-                              `ServeOptions::own_storage`, and back it up over the network";
+                              `ServeOptions::own_storage`, and back it up over the network, which needs no \
+                              majority; then inspect or restore that backup";
 const NO_IDENTITY: &str =
     "this is not a data directory, there is no file 'identity' in it; check the path";
 const IDENTITY_TEMPORARY: &str = "identity.tmp";

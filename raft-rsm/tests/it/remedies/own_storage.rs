@@ -6,16 +6,16 @@ use std::sync::Arc;
 use raft_rsm::raft_core::Configuration;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
-use raft_rsm::storage::{FileStorageOptions, RedbStorage};
+use raft_rsm::storage::{FileStorageOptions, Inspection, RedbStorage};
 use raft_rsm::transport::TransportFactory;
 use raft_rsm::{Begin, ConnectOptions, NodeId, ServeOptions, block_on};
 use redb::TableDefinition;
-use test_support::{eventually, is_long};
+use test_support::{eventually, is_long, short_or_long};
 
 use super::{empty, restore};
 use crate::embedding::hub::{Fault, Hub};
 use crate::embedding::pipes::Pipes;
-use crate::embedding::site::{Site, Sum, on_pipes};
+use crate::embedding::site::{Site, Sum, members, on_pipes};
 use crate::hosts::assert_fails;
 
 const FILE: &str = "3/storage/raft.redb";
@@ -92,6 +92,33 @@ fn sole_voter_without_its_database_restores_a_backup() {
     restore(&site.path("backup"), &site.path(1), &site.cluster);
     site.start(1);
     assert_eq!(eventually("the sum", || block_on(site.nodes[&1].query(())).ok()), 1);
+}
+
+/// The state is only in a database, so the survivor must take a snapshot without a leader.
+#[test]
+fn survivor_with_a_database_is_backed_up_and_restored() {
+    let cases = [(true, true), (true, false), (false, true)];
+    for (restarts, has_later_entry) in cases.into_iter().take(short_or_long(1, 3)) {
+        let pipes = Pipes::default();
+        let mut site = on_redb(2, &pipes);
+        site.compact();
+        if has_later_entry {
+            site.add_at(1);
+        }
+        site.stop(2);
+        if restarts {
+            site.stop(1);
+            site.start(1);
+        }
+        assert_fails(Inspection::of(&site.path(1)), "back it up over the network");
+        let client =
+            ConnectOptions::new(&site.cluster).streams(pipes.dialler(None)).connect::<Sum>();
+        block_on(client.back_up(NodeId(1), &site.path("backup"), |_, _| ())).unwrap();
+        site.stop(1);
+        empty(&site.path(1));
+        restore(&site.path("backup"), &site.path(1), &members(1));
+        site.returns(1);
+    }
 }
 
 /// Only the long form runs this test, because the node waits ten seconds for the other nodes.
