@@ -1,10 +1,14 @@
 //! Tests that a node opens the data of each earlier release. `make.sh` wrote the folders in
 //! `stored/`, each with the program of its release.
+//!
+//! `stored/0.1.3.tar.gz` has the directories of three nodes, a backup, the output of `scan --json`, and the
+//! lease of the key `tied`. The request with the `Idempotency-Key` `released-1` has created the key `once`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use test_support::http::{ask, get};
+use test_support::released;
 
 use crate::process::{Cluster, run};
 use crate::recovery::copy;
@@ -103,4 +107,45 @@ fn backup_of_each_release_is_restored_completely() {
         run(&["restore", "--from", from, "--data", to, "--members", &cluster.members]).ok();
         assert_opens(&mut cluster, release, &[]);
     }
+}
+
+/// Returns nodes that are down and have no directories, with the unpacked archive beside them.
+fn with_archive(count: usize) -> Cluster {
+    let cluster = Cluster::new(count, &["--http", "127.0.0.1:0"]);
+    released::unpack(include_bytes!("stored/0.1.3.tar.gz"), cluster.dir());
+    cluster
+}
+
+#[track_caller]
+fn assert_matches_archive(cluster: &Cluster) {
+    let stored = |name| fs::read_to_string(cluster.dir().join(name)).unwrap();
+    let lease = cluster.run(&["lease", "show", "--json", stored("lease").trim()]).ok().json();
+    assert_eq!(lease["keys"][0], "tied");
+    ask(cluster.http(1), "PUT", "/v1/kv/once", &[("idempotency-key", "released-1")], b"first")
+        .is(201);
+    assert_eq!(cluster.run(&["scan", "--json"]).ok().text(), stored("scan.jsonl"));
+}
+
+#[test]
+fn nodes_open_complete_data_of_release_0_1_3() {
+    let mut cluster = with_archive(3);
+    for id in 1..=3 {
+        copy(&cluster.dir().join(format!("n{id}")), &cluster.data(id));
+        cluster.restart(id);
+    }
+    assert_matches_archive(&cluster);
+    cluster.run(&["snapshot"]).ok();
+    (1..=3).for_each(|id| cluster.kill(id));
+    (1..=3).for_each(|id| cluster.restart(id));
+    assert_matches_archive(&cluster);
+}
+
+#[test]
+fn backup_of_release_0_1_3_is_restored_completely() {
+    let mut cluster = with_archive(1);
+    let from = cluster.dir().join("backup").display().to_string();
+    let to = cluster.data(1).display().to_string();
+    run(&["restore", "--from", &from, "--data", &to, "--members", &cluster.members]).ok();
+    cluster.restart(1);
+    assert_matches_archive(&cluster);
 }

@@ -1,5 +1,6 @@
 //! Tests that hosts and clients of different releases send each other the same bytes. The file
-//! `released/0.1.2.txt` has the bytes that release 0.1.2 produced for the values below.
+//! `released/0.1.2.txt` has the bytes that release 0.1.2 produced for the values below. The file for each
+//! later release has the encodings that were new in that release.
 
 use bytes::Bytes;
 use raft_core::{EntryId, Incarnation, LogIndex, Member, NodeId, Term};
@@ -113,4 +114,18 @@ fn host_requests_have_the_same_bytes_as_in_release_0_1_2() {
         ("answers", outcomes().iter().map(|outcome| encode(outcome, &[])).collect()),
     ];
     assert_same_bytes(include_str!("released/0.1.2.txt"), &sections);
+}
+
+#[test]
+fn host_status_has_the_same_additions_as_in_release_0_1_3() {
+    let status = HostStatus {
+        waits_for: Some("why".to_owned()),
+        missing: 29,
+        named_voters: [(HOST, 30)].into(),
+        in_contact: vec![NodeId(31)],
+        hangs: true,
+        ..host_status()
+    };
+    let sections = [("the additions to a status", vec![status.additions().into()])];
+    assert_same_bytes(include_str!("released/0.1.3.txt"), &sections);
 }

@@ -46,6 +46,16 @@ impl Cluster {
         })
     }
 
+    /// Starts nodes that have run before. `create` creates the data directory of a node.
+    pub(super) fn on_data(nodes: u64, create: impl Fn(u64, &Path)) -> Cluster {
+        Cluster::begun_by(PROGRAM, nodes, |cluster| {
+            (1..=nodes).all(|id| {
+                create(id, &cluster.data(id));
+                cluster.start_node(id, &[])
+            })
+        })
+    }
+
     /// Calls `start` with new ports until it succeeds in starting the nodes.
     fn begun_by(
         program: &'static str,

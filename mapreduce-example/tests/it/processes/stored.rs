@@ -1,5 +1,6 @@
 //! Tests that a coordinator opens the data of each earlier release. `stored/make.sh` wrote the
-//! folders in `stored/`, each with the program of its release.
+//! folders in `stored/`, each with the program of its release. `stored/0.1.3.tar.gz` has the
+//! directories of three nodes, and the output of `jobs --json`.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +9,7 @@ use futures::executor::block_on;
 use mapreduce_example::ground::worker_client;
 use raft_rsm::raft_core::NodeId;
 use serde_json::Value;
-use test_support::TIME_LIMIT;
+use test_support::{TIME_LIMIT, released};
 
 use super::cluster::Cluster;
 
@@ -70,4 +71,14 @@ fn coordinator_opens_complete_data_of_each_release() {
         opened += 1;
     }
     assert!(opened >= 1, "there are no folders");
+}
+
+#[test]
+fn coordinators_open_complete_data_of_release_0_1_3() {
+    let dir = tempfile::tempdir().unwrap();
+    released::unpack(include_bytes!("stored/0.1.3.tar.gz"), dir.path());
+    let cluster = Cluster::on_data(3, |id, data| copy(&dir.path().join(format!("n{id}")), data));
+    let jobs: Value =
+        serde_json::from_slice(&fs::read(dir.path().join("jobs.json")).unwrap()).unwrap();
+    assert_eq!(cluster.run("jobs", &["--json"]).ok().json(), jobs);
 }
