@@ -9,8 +9,8 @@ mod file;
 mod snapshots;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::{fmt, fs, io};
 
 use async_trait::async_trait;
@@ -22,7 +22,7 @@ use redb::{Database, Error, ReadableDatabase, ReadableTable, TableDefinition, Wr
 use serde::{Deserialize, Serialize};
 
 use self::file::{Backend, Written};
-use self::snapshots::Image;
+use self::snapshots::{Image, Retained};
 use super::fs::{FileSystem, StdFileSystem};
 use super::log_state::{LogState, StoredState};
 use super::{SnapshotReader, SnapshotWriter, Storage, StorageError};
@@ -59,6 +59,7 @@ struct Shared {
     log_bytes: AtomicU64,
     /// The number that the next snapshot image will get.
     next_image: AtomicU64,
+    retained: Mutex<Retained>,
     /// Set while a write runs, and cleared only if the write succeeds. So after a failed or cancelled write,
     /// the storage refuses all further writes.
     failed: AtomicBool,
@@ -158,6 +159,7 @@ impl RedbStorage {
                 path: file,
                 log_bytes: log_bytes.into(),
                 next_image,
+                retained: Mutex::default(),
                 failed: false.into(),
             };
             Ok(RedbStorage { shared: Arc::new(shared), written, identity, runtime: for_work })

@@ -5,22 +5,24 @@
 //! An image becomes the current snapshot only when the `Head` row refers to it. That row is updated after the
 //! last chunk is stored. So a crash leaves the previous snapshot in force, and the next start removes the
 //! chunks of the unfinished image.
+//!
+//! No transaction outlasts a call. redb reuses no page while an older read transaction is open, so each log
+//! write would grow the file for as long as a leader sends a snapshot. A reader therefore reads each chunk in a
+//! new transaction, and a replaced image stays in the database while it has readers.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::RangeBounds;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use raft_core::SnapshotMeta;
-use redb::{
-    Database, Error, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
-    WriteTransaction,
-};
+use redb::{Database, Error, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::{HEAD, Head, Shared, begin, damaged, failed, seal, unseal};
 use crate::storage::snapshots::seek;
 use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
+use crate::sync::lock;
 
 /// The chunks of all images, keyed by the image's number and the chunk's offset within the image.
 const CHUNKS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("chunks");
@@ -45,9 +47,34 @@ fn remove(transaction: &WriteTransaction, keys: impl RangeBounds<(u64, u64)>) ->
 }
 
 impl Image {
-    fn remove(&self, transaction: &WriteTransaction) -> Result<(), Error> {
-        remove(transaction, (self.number, 0)..=(self.number, u64::MAX))
+    fn remove(&self, database: &Database) -> Result<(), Error> {
+        let transaction = begin(database)?;
+        remove(&transaction, (self.number, 0)..=(self.number, u64::MAX))?;
+        Ok(transaction.commit()?)
     }
+}
+
+/// Tracks the images that must outlast their replacement.
+#[derive(Default)]
+pub(super) struct Retained {
+    /// The image of each reader.
+    read: Vec<Weak<Image>>,
+    /// The images that the `Head` row no longer refers to, and whose chunks are still stored.
+    replaced: Vec<Image>,
+}
+
+impl Retained {
+    fn take_unused(&mut self) -> Vec<Image> {
+        let read = Vec::from_iter(self.read.iter().filter_map(|it| Some(it.upgrade()?.number)));
+        self.replaced.extract_if(.., |image| !read.contains(&image.number)).collect()
+    }
+}
+
+/// Removes the replaced images that have no reader. Writers call this function before they need the space. A
+/// reader does not, because it may be dropped on a thread that must not wait for the disk.
+fn remove_unused(shared: &Shared) -> Result<(), Error> {
+    let unused = lock(&shared.retained).take_unused();
+    unused.iter().try_for_each(|image| image.remove(&shared.database))
 }
 
 /// Removes all images except `newest`. Returns the number for the next image.
@@ -79,6 +106,7 @@ impl Writer {
     }
 
     fn store_chunk(&mut self) -> Result<(), Error> {
+        remove_unused(&self.shared)?;
         let transaction = begin(&self.shared.database)?;
         let key = (self.image.number, self.image.bytes);
         transaction.open_table(CHUNKS)?.insert(key, seal(&mut self.chunk.clone()))?;
@@ -92,15 +120,17 @@ impl Writer {
         self.store_chunk()?;
         let transaction = begin(&self.shared.database)?;
         let mut head = Head::read(&transaction.open_table(HEAD)?)?;
-        match head.snapshot.replace(self.image.clone()) {
-            Some(other) if other.meta.last.index > self.image.meta.last.index => return Ok(()),
-            Some(older) => older.remove(&transaction)?,
-            None => {}
+        let previous = head.snapshot.replace(self.image.clone());
+        if previous.as_ref().is_some_and(|it| it.meta.last.index > self.image.meta.last.index) {
+            return Ok(());
         }
         // Set the flag before committing the transaction. Even a commit that returns an error may have taken
         // effect. `Head` then refers to the chunks, so `drop` must not remove them.
         self.is_newest = true;
-        head.commit(transaction)
+        head.commit(transaction)?;
+        // Only after the commit is it certain that the previous image gets no further reader.
+        lock(&self.shared.retained).replaced.extend(previous);
+        remove_unused(&self.shared)
     }
 }
 
@@ -127,28 +157,27 @@ impl Drop for Writer {
     fn drop(&mut self) {
         if !self.is_newest {
             // If this removal fails, the next start removes the chunks.
-            let _ = begin(&self.shared.database).and_then(|transaction| {
-                self.image.remove(&transaction)?;
-                Ok(transaction.commit()?)
-            });
+            let _ = self.image.remove(&self.shared.database);
         }
     }
 }
 
 pub(super) fn open(shared: &Arc<Shared>) -> Result<Option<Box<dyn SnapshotReader>>, Error> {
+    // The lock keeps a writer from removing the image before its reader is registered.
+    let mut retained = lock(&shared.retained);
     let transaction = shared.database.begin_read()?;
     let Some(image) = Head::read(&transaction.open_table(HEAD)?)?.snapshot else { return Ok(None) };
-    let chunks = transaction.open_table(CHUNKS)?;
-    let reader = Reader { chunks, _shared: Arc::clone(shared), image, position: 0, chunk: None };
+    let image = Arc::new(image);
+    retained.read.retain(|image| image.strong_count() > 0);
+    retained.read.push(Arc::downgrade(&image));
+    let reader = Reader { shared: Arc::clone(shared), image, position: 0, chunk: None };
     Ok(Some(Box::new(reader)))
 }
 
 struct Reader {
-    /// The table as it was when the snapshot was opened.
-    chunks: ReadOnlyTable<(u64, u64), &'static [u8]>,
-    /// Keeps the database open.
-    _shared: Arc<Shared>,
-    image: Image,
+    shared: Arc<Shared>,
+    /// Keeps the chunks in the database: see [`Retained`].
+    image: Arc<Image>,
     position: u64,
     /// The chunk that was read last, with its offset.
     chunk: Option<(u64, Vec<u8>)>,
@@ -156,7 +185,8 @@ struct Reader {
 
 impl Reader {
     fn load(&self, offset: u64) -> Result<Vec<u8>, Error> {
-        let value = self.chunks.get((self.image.number, offset))?;
+        let chunks = self.shared.database.begin_read()?.open_table(CHUNKS)?;
+        let value = chunks.get((self.image.number, offset))?;
         value
             .and_then(|value| Some(unseal(value.value())?.to_vec()))
             .ok_or_else(|| damaged("the snapshot"))
