@@ -1,248 +1,214 @@
 //! The checks use the streams directly, without the handshakes and keep-alive frames that would hide a fault.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::io::{self, IoSlice};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::sync::Arc;
 
-use bytes::{Buf, Bytes, BytesMut};
-use futures::FutureExt;
-use futures::future::{AbortHandle, abortable};
 use raft_core::{Incarnation, Member, NodeId};
 
 use super::StreamsUnderTest;
+use super::flow::Calls;
+use super::harness::{BUFFERS_BYTES_MAX, Harness, STALL, Transfer, directions};
 use crate::testing::changing_members::{self, Parts};
-use crate::transport::net::socket::{ByteStream, Listener, Network};
+use crate::transport::net::socket::Network;
 use crate::transport::{Streams, TcpLimits, TcpOptions, TcpTransport};
-use crate::{Cluster, ClusterId, Identity, Runtime, Transport, with_causes};
+use crate::{Cluster, ClusterId, Identity, Runtime, Transport};
 
-/// If a stream accepts more bytes than this while nothing is read, its buffers count as unlimited.
-const BUFFERS_BYTES_MAX: usize = 128 << 20;
-
-/// A write counts as waiting once it has made no progress for this time.
-const STALL: Duration = Duration::from_millis(200);
-
-const PIECE_BYTES: usize = 64 << 10;
-
-type Stream = Arc<dyn ByteStream>;
-
-/// A listening server, and the `Streams` of a second server, through which the checks dial the listening one.
-struct Harness<'t> {
-    under_test: &'t dyn StreamsUnderTest,
-    dialler: Streams,
-    listener: Arc<dyn Listener>,
-    address: String,
-}
-
-/// Work on the runtime under test. Dropping this value ends the work.
-struct Task<T> {
-    result: mpsc::Receiver<io::Result<T>>,
-    abort: AbortHandle,
-    patience: Duration,
-}
-
-impl<T> Task<T> {
-    fn result(self, what: &str) -> io::Result<T> {
-        let result = self.result.recv_timeout(self.patience);
-        result.unwrap_or_else(|_| panic!("{what} does not end within {:?}", self.patience))
-    }
-
-    fn value(self, what: &str) -> T {
-        self.result(what).unwrap_or_else(|error| panic!("{what} fails: {}", with_causes(&error)))
-    }
-}
-
-impl<T> Drop for Task<T> {
-    fn drop(&mut self) {
-        self.abort.abort();
-    }
-}
-
-impl<'t> Harness<'t> {
-    fn new(under_test: &'t dyn StreamsUnderTest) -> Harness<'t> {
-        Harness::with_dialler(under_test, under_test.serve().0)
-    }
-
-    fn with_dialler(under_test: &'t dyn StreamsUnderTest, dialler: Streams) -> Harness<'t> {
-        let (streams, address) = under_test.serve();
-        let listener = streams.listen().expect("each server needs its own `Streams`").into();
-        Harness { under_test, dialler, listener, address }
-    }
-
-    fn spawn<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = io::Result<T>> + Send + 'static,
-    ) -> Task<T> {
-        let (sender, result) = mpsc::channel();
-        let (work, abort) = abortable(work.map(move |done| drop(sender.send(done))));
-        self.under_test.runtime().spawn("check", work.map(drop).boxed());
-        Task { result, abort, patience: self.under_test.patience() }
-    }
-
-    /// Returns the dialled and the accepted end of a new stream.
-    fn connect(&self) -> (Stream, Stream) {
-        let dialler = self.dialler.clone();
-        let address = self.address.clone();
-        let dialled = self.spawn(async move { dialler.dial(&address).await });
-        let dialled = Stream::from(dialled.value("the dial"));
-        let greeting = self.write(&dialled, Bytes::from("hello"));
-        let listener = Arc::clone(&self.listener);
-        let accepted = self.spawn(poll_fn(move |cx| listener.poll_accept(cx)));
-        let accepted = Stream::from(accepted.value("the wait for `accept`"));
-        assert_eq!(self.read(&accepted, 5).value("the first read"), "hello");
-        greeting.value("the first write");
-        (dialled, accepted)
-    }
-
-    fn write(&self, stream: &Stream, bytes: Bytes) -> Task<()> {
-        let stream = Arc::clone(stream);
-        self.spawn(async move { write_all(&*stream, bytes).await })
-    }
-
-    /// Reads `count` bytes, or up to the end of the stream.
-    fn read(&self, stream: &Stream, count: usize) -> Task<BytesMut> {
-        let stream = Arc::clone(stream);
-        self.spawn(async move {
-            let mut bytes = BytesMut::new();
-            while bytes.len() < count {
-                let wanted = PIECE_BYTES.min(count - bytes.len());
-                if poll_fn(|cx| stream.poll_read(cx, &mut bytes, wanted)).await? == 0 {
-                    break;
-                }
-            }
-            Ok(bytes)
-        })
-    }
-
-    fn carry(&self, from: &Stream, to: &Stream, text: &'static str) {
-        let written = self.write(from, Bytes::from(text));
-        assert_eq!(self.read(to, text.len()).value("the read"), text);
-        written.value("the write");
-    }
-
-    /// Writes to `stream` until a write has to wait for the reader, or [`BUFFERS_BYTES_MAX`] bytes are
-    /// written. Returns the writing task, and the number of bytes written so far.
-    fn fill(&self, stream: &Stream) -> (Task<()>, usize) {
-        let written = Arc::new(AtomicUsize::new(0));
-        let stream = Arc::clone(stream);
-        let count = Arc::clone(&written);
-        let mut writing = Box::pin(async move {
-            let piece = Bytes::from(vec![7; PIECE_BYTES]);
-            while count.load(Ordering::Relaxed) < BUFFERS_BYTES_MAX {
-                write_all(&*stream, piece.clone()).await?;
-                count.fetch_add(PIECE_BYTES, Ordering::Relaxed);
-            }
-            Ok(())
-        });
-        // Whether the writer has yet to start, or is in the middle of a poll. On a busy machine, the writer
-        // can stall in either state merely because its thread is not scheduled. Such a stall must not be
-        // mistaken for a write that waits for the reader.
-        let is_running = Arc::new(AtomicBool::new(true));
-        let flag = Arc::clone(&is_running);
-        let writer = self.spawn(poll_fn(move |cx| {
-            flag.store(true, Ordering::Relaxed);
-            let polled = writing.as_mut().poll(cx);
-            flag.store(false, Ordering::Relaxed);
-            polled
-        }));
-        let mut before = None;
-        let mut blocked = Duration::ZERO;
-        loop {
-            std::thread::sleep(STALL);
-            let bytes = written.load(Ordering::Relaxed);
-            if before.replace(bytes) == Some(bytes) {
-                if !is_running.load(Ordering::Relaxed) {
-                    return (writer, bytes);
-                }
-                blocked += STALL;
-                assert!(blocked < self.under_test.patience(), "a write blocks its thread");
-            }
-        }
-    }
-}
-
-async fn write_all(stream: &dyn ByteStream, mut bytes: Bytes) -> io::Result<()> {
-    while !bytes.is_empty() {
-        match poll_fn(|cx| stream.poll_write(cx, &[IoSlice::new(&bytes)])).await? {
-            0 => return Err(io::ErrorKind::WriteZero.into()),
-            written => bytes.advance(written),
-        }
-    }
-    poll_fn(|cx| stream.poll_flush(cx)).await
-}
+/// A write of this size takes the whole flow.
+const WHOLE: &[usize] = &[usize::MAX];
+const TINY: &[usize] = &[1, 2, 7, 3, 20];
+/// The lists have different lengths, so that the boundaries of the writes and of the reads meet in many ways.
+const MIXED: Calls =
+    Calls::sized(&[20, 70_000, 1, 4096, 300, 9000, 3], &[1, 8192, 13, 256 << 10, 1000, 4095]);
 
 pub(super) fn a_dialled_stream_is_accepted_at_its_address(under_test: &dyn StreamsUnderTest) {
     let first = Harness::new(under_test);
-    let second = Harness::with_dialler(under_test, first.dialler.clone());
+    let mut second = Harness::dialling_itself(under_test);
+    second.connect();
+    second.dialler = first.dialler.clone();
     [&first, &second, &first].into_iter().for_each(|harness| drop(harness.connect()));
 }
 
 pub(super) fn flushed_bytes_arrive_in_both_directions(under_test: &dyn StreamsUnderTest) {
     let harness = Harness::new(under_test);
-    let (dialled, accepted) = harness.connect();
-    for text in ["a", "bc", "d"] {
-        harness.carry(&accepted, &dialled, text);
-        harness.carry(&dialled, &accepted, text);
+    let ends = harness.connect();
+    for (len_bytes, flushes) in [(1, 1), (2, 2), (1, 1)] {
+        harness.exchange(&ends, Calls { flushes, ..Calls::PLAIN }, len_bytes);
     }
 }
 
 pub(super) fn many_bytes_arrive_unchanged(under_test: &dyn StreamsUnderTest) {
     let harness = Harness::new(under_test);
-    let (dialled, accepted) = harness.connect();
-    let bytes: Bytes = (0..300_000_u32).flat_map(u32::to_le_bytes).collect();
-    let ends = [&dialled, &accepted];
-    let writers = ends.map(|end| harness.write(end, bytes.clone()));
-    for reader in ends.map(|end| harness.read(end, bytes.len())) {
-        // `assert_eq!` would print a megabyte of text.
-        assert!(reader.value("the read") == bytes, "the bytes have changed on their way");
+    let ends = harness.connect();
+    for calls in [Calls { write_bytes: WHOLE, ..Calls::PLAIN }, MIXED] {
+        harness.both_ways(&ends, calls, 1_200_000).into_iter().for_each(Transfer::finish);
     }
-    writers.into_iter().for_each(|writer| writer.value("the write"));
+}
+
+pub(super) fn reads_and_writes_may_have_any_size(under_test: &dyn StreamsUnderTest) {
+    let harness = Harness::new(under_test);
+    let ends = harness.connect();
+    for calls in
+        [Calls::sized(WHOLE, &[1]), Calls::sized(&[1], &[8192]), Calls::sized(TINY, &[5, 1])]
+    {
+        harness.exchange(&ends, calls, 1000);
+    }
+    // Buffers and length fields usually have their limits at these sizes. No later write pushes the bytes on.
+    let limits = (1..=17).map(|power| 1 << power).chain([125, 1000, 1200, 1400, 1500, 10_000]);
+    for len_bytes in limits.flat_map(|limit| limit - 1..=limit + 1) {
+        harness.exchange(&ends, Calls::sized(WHOLE, &[4096]), len_bytes);
+    }
+    for slices in [1, 2, 64] {
+        for flushes in [0, 1] {
+            harness.exchange(&ends, Calls { slices, flushes, ..MIXED }, 200_000);
+        }
+    }
+    // The longest frame, with room for its header. The stream may take any part of it.
+    let longest = TcpLimits::default().frame_bytes_max + 100;
+    for slices in [1, 2] {
+        for (from, to) in directions(&ends) {
+            let transfer =
+                harness.transfer(Calls { slices, ..Calls::sized(WHOLE, &[256 << 10]) }, longest);
+            transfer.flow.end_after_next_write();
+            transfer.read(to).write(from).finish();
+        }
+    }
+    harness.exchange(&ends, Calls::PLAIN, 10);
 }
 
 pub(super) fn a_write_waits_while_nothing_is_read(under_test: &dyn StreamsUnderTest) {
     let harness = Harness::new(under_test);
-    let (dialled, accepted) = harness.connect();
-    for end in [&dialled, &accepted] {
-        let (writer, bytes) = harness.fill(end);
+    for end in &harness.connect() {
+        // A second wait keeps a short hesitation from passing as a limit.
+        let bytes = harness.fill(end, Calls::PLAIN).stalled().flow.progress();
         assert!(bytes < BUFFERS_BYTES_MAX, "the stream has taken {bytes} bytes");
-        if let Ok(Err(error)) = writer.result.try_recv() {
-            panic!("the write fails instead: {}", with_causes(&error));
+    }
+}
+
+pub(super) fn a_late_reader_gets_all_flushed_bytes(under_test: &dyn StreamsUnderTest) {
+    let harness = Harness::new(under_test);
+    let ends = harness.connect();
+    for (from, to) in directions(&ends) {
+        // Many short messages queue up, and then meet a buffer that ends within one of them.
+        harness
+            .transfer(Calls::sized(TINY, &[50, 1, 8192]), 5000)
+            .write(from)
+            .stalled()
+            .read(to)
+            .finish();
+    }
+    for side in 0..2 {
+        let ends = harness.connect();
+        let (from, to) = directions(&ends)[side];
+        harness.fill(from, Calls::sized(&[3000], &[8192])).read_flushed(to).finish();
+    }
+}
+
+pub(super) fn a_waiting_task_is_woken(under_test: &dyn StreamsUnderTest) {
+    let harness = Harness::new(under_test);
+    let ends = harness.connect();
+    for calls in [Calls::PLAIN, Calls { changes_wakers: true, slices: 3, ..MIXED }] {
+        for (from, to) in directions(&ends) {
+            // A reader and a writer wait at the same end. Each must be woken although the other has polled later.
+            let earlier = harness.transfer(calls, 3).read(from);
+            let full = harness.fill(from, calls);
+            earlier.write(to).finish();
+            let later = harness.transfer(calls, 3).read(from);
+            full.flow.end_after_next_write();
+            full.read(to).finish();
+            later.write(to).finish();
         }
     }
 }
 
+pub(super) fn bytes_arrive_after_a_pause(under_test: &dyn StreamsUnderTest) {
+    let harness = Harness::new(under_test);
+    let idle = harness.connect();
+    let full = harness.connect();
+    let readers =
+        directions(&idle).map(|(from, to)| (harness.transfer(Calls::PLAIN, 3).read(to), from));
+    let writers = directions(&full).map(|(from, to)| (harness.fill(from, Calls::PLAIN), to));
+    std::thread::sleep(TcpLimits::default().keep_alive);
+    readers.into_iter().for_each(|(transfer, from)| transfer.write(from).finish());
+    let resumed = writers.map(|(transfer, to)| {
+        transfer.flow.end_after_next_write();
+        transfer.read(to)
+    });
+    resumed.into_iter().for_each(Transfer::finish);
+}
+
 pub(super) fn a_full_stream_delays_nothing_else(under_test: &dyn StreamsUnderTest) {
     let harness = Harness::new(under_test);
-    let (dialled, accepted) = harness.connect();
-    let _writer = harness.fill(&dialled);
-    harness.carry(&accepted, &dialled, "back");
-    let (other, other_accepted) = harness.connect();
-    harness.carry(&other, &other_accepted, "beside");
+    let older = harness.connect();
+    for side in 0..2 {
+        let ends = harness.connect();
+        let (from, to) = directions(&ends)[side];
+        let _writer = harness.fill(from, Calls::PLAIN);
+        harness.transfer(Calls::PLAIN, 300_000).read(from).write(to).finish();
+        harness.exchange(&older, Calls::PLAIN, 100_000);
+        harness.exchange(&harness.connect(), Calls::PLAIN, 100_000);
+    }
+}
+
+pub(super) fn each_dial_gives_a_stream_of_its_own(under_test: &dyn StreamsUnderTest) {
+    let harness = Harness::new(under_test);
+    let mut streams = harness.connect_many(12);
+    for _ in 0..2 {
+        let transfers =
+            Vec::from_iter(streams.iter().flat_map(|ends| harness.both_ways(ends, MIXED, 90_000)));
+        transfers.into_iter().for_each(Transfer::finish);
+        // A new stream must inherit neither the place of an open stream, nor the unread bytes of a dropped one.
+        for [dialled, accepted] in streams.drain(..4) {
+            let _writer = harness.transfer(Calls::PLAIN, 100).write(&dialled);
+            harness.read_byte(&accepted).value();
+        }
+        streams.extend(harness.connect_many(2));
+    }
+    // A dropped stream must free what it has used, such as its place in a pool.
+    (0..70).for_each(|_| drop(harness.connect()));
+    streams.iter().for_each(|ends| harness.exchange(ends, Calls::PLAIN, 10));
 }
 
 pub(super) fn a_dropped_stream_ends_at_the_other_side(under_test: &dyn StreamsUnderTest) {
     let harness = Harness::new(under_test);
-    let assert_ends = |end: Stream| {
-        let read = harness.read(&end, 1).result("the read at the other side");
-        assert_eq!(read.unwrap_or_default(), "", "no bytes were written");
-    };
-    let (dialled, accepted) = harness.connect();
-    drop(dialled);
-    assert_ends(accepted);
-    let (dialled, accepted) = harness.connect();
-    drop(accepted);
-    assert_ends(dialled);
+    for side in 0..2 {
+        let connect = || {
+            let mut ends = harness.connect();
+            ends.rotate_left(side);
+            ends
+        };
+        let [dropped, other] = connect();
+        drop(dropped);
+        assert_eq!(harness.read_byte(&other).value(), None, "no bytes were written");
+
+        let [dropped, other] = connect();
+        let waiting = harness.read_byte(&other).started();
+        drop(harness.read_byte(&dropped).started());
+        drop(dropped);
+        assert_eq!(waiting.value(), None, "no bytes were written");
+
+        // A full stream has no room for a message that announces its end.
+        let [dropped, other] = connect();
+        drop(harness.fill(&dropped, Calls::PLAIN));
+        drop(dropped);
+        std::thread::sleep(STALL);
+        harness.drain(other).value();
+    }
 }
 
 pub(super) fn a_refusal_arrives_before_the_end(under_test: &dyn StreamsUnderTest) {
     let harness = Harness::new(under_test);
-    let (dialled, accepted) = harness.connect();
-    harness.spawn(async move { write_all(&*accepted, Bytes::from("no")).await }).value("the write");
-    // Pause before reading, so that a faulty stream that discards its buffers on closing has time to do so.
-    std::thread::sleep(STALL);
-    assert_eq!(harness.read(&dialled, 2).value("the read"), "no");
+    for (calls, len_bytes) in
+        [(Calls::PLAIN, 2), (Calls::sized(&[200], TINY), 600), (MIXED, 200_000)]
+    {
+        let [dialled, accepted] = harness.connect();
+        let refusal = harness.transfer(calls, len_bytes).write(&accepted);
+        // The writer now has the only handle, so it drops the stream directly after its last flush.
+        drop(accepted);
+        // Pause before reading, so that a faulty stream that discards its buffers on closing has time to do so.
+        std::thread::sleep(2 * STALL);
+        refusal.read(&dialled).finish();
+        assert_eq!(harness.read_byte(&dialled).value(), None, "no more bytes were written");
+    }
 }
 
 pub(super) fn a_cluster_changes_its_members(under_test: &dyn StreamsUnderTest) {

@@ -39,7 +39,13 @@ const DIAL_PANICKED: &str = "the function that dials has panicked; if it uses to
 /// `compat` from `tokio-util`. The suite [`crate::testing::streams`] checks these rules:
 ///
 /// - A dialled stream reaches `accept` at the dialled address, at the latest with its first bytes.
-/// - Bytes arrive unchanged and in order, in both directions, once the writer has flushed them.
+///   Each dial gives a stream of its own.
+/// - Bytes arrive unchanged and in order, in both directions, once the writer has flushed them. They need no
+///   further call by the writer.
+/// - Reads and writes may have any size, from one byte to a whole frame. A read keeps the bytes that do not fit
+///   into its buffer, and a write returns how many bytes it has taken. A result of 0 means the end.
+/// - A call that returns `Pending` has taken no bytes, and the stream wakes the waker of the latest such call
+///   when it can continue. One task reads while another one writes, so each direction needs its own waker.
 /// - A write waits while the other side reads nothing. This delays neither the opposite direction
 ///   nor other streams.
 /// - The library closes a stream by dropping it. The other side then reads the end or an error. If
