@@ -54,7 +54,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// - There is no item while [`StateMachine::is_ready`](crate::StateMachine::is_ready) returns `false`. With
 ///   the default `is_ready`, the node reruns the query even after unrelated commands, about ten times a
 ///   second under load. To avoid this work, let `is_ready` return `true` only if the answer might have
-///   changed after the index `since`.
+///   changed after the index `since`. If a new subscriber would get the answer, `is_ready` must notice each
+///   such change, or a waiting subscriber keeps an outdated answer.
 /// - Only an entry of the log causes an item. An answer that changes only with the time
 ///   ([`StateMachine::query_with_time`](crate::StateMachine::query_with_time)) does not reach the subscriber
 ///   by itself. To deliver such a change, update the state in

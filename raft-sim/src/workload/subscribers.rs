@@ -5,6 +5,9 @@
 //! - The indexes of a subscriber's items must rise, also when it resumes at another node.
 //! - Within one stream, each answer must differ from the previous one.
 //! - After the faults have ended, each subscriber must get the final answer.
+//! - `is_ready` must hide no changed answer from a subscriber: see `wakeups.rs`.
+
+mod wakeups;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -19,6 +22,7 @@ use raft_rsm::testing::while_in_force;
 use raft_rsm::wire::received_in;
 use raft_rsm::{ClientOptions, StateMachine, Subscription, SubscriptionError, Update};
 
+use self::wakeups::{RULE, Wakeups};
 use crate::cluster::Cluster;
 use crate::event::Digest;
 use crate::executor::WORLD;
@@ -179,10 +183,15 @@ impl<M: StateMachine> Subscribers<M> {
         for number in 0..count {
             while !self.is_up_to_date(number) {
                 if self.cluster.now() >= ends_at {
-                    self.report(number, "lacks the final answer, although all faults have ended");
+                    let what =
+                        format!("lacks the final answer, although all faults have ended ({RULE})");
+                    self.report(number, &what);
                     break;
                 }
                 self.cluster.sleep(MS * 100).await;
+            }
+            if self.progress(number).1.is_none() {
+                self.count("subscribers without any answer");
             }
             self.records().subscribers[number].task.abort();
         }
@@ -196,13 +205,16 @@ impl<M: StateMachine> Subscribers<M> {
         let is_final = |machine: &M| match last {
             None => !machine.is_ready(&query, LogIndex::ZERO),
             Some((index, answer)) => {
-                !machine.is_ready(&query, index) || gives(machine, leader.version, query, answer)
+                let has_answer =
+                    machine.is_ready(&query, LogIndex::ZERO) || machine.is_ready(&query, index);
+                !has_answer || gives(machine, leader.version, query, answer)
             }
         };
         self.cluster.inspect(leader.id, is_final) == Some(true)
     }
 
     /// Applies the log to `copy`, which is in its initial state, and compares all items with its answers.
+    /// Also checks after each entry that a subscriber with an outdated answer would be woken.
     pub(crate) fn check(&self, mut copy: M) -> Result<(), String> {
         let records = self.records();
         records.problem.clone().map_or(Ok(()), Err)?;
@@ -211,18 +223,31 @@ impl<M: StateMachine> Subscribers<M> {
             items.extend(own.iter().map(|(index, answer)| (*index, number, query, *answer)));
         }
         items.sort_by_key(|(index, ..)| *index);
+        let mut wakeups =
+            Vec::from_iter(records.subscribers.iter().map(|it| Wakeups::new(&it.query, &copy)));
         let mut log = self.cluster.log().into_iter().peekable();
         let mut in_force = 1;
-        for (index, number, query, answer) in items {
+        let mut apply_up_to = |copy: &mut M, index| -> Result<u32, String> {
             while let Some((version, told)) = log.next_if(|(_, told)| told.context.index <= index) {
-                advance(&mut copy, &mut in_force, version, &told.context);
+                advance(copy, &mut in_force, version, &told.context);
                 let command = told.command.and_then(|(bytes, _)| postcard::from_bytes(&bytes).ok());
                 while_in_force(version, || command.map(|it| copy.apply(&told.context, it)));
+                for (number, wakeups) in wakeups.iter_mut().enumerate() {
+                    let checked = wakeups.check(copy, told.context.index);
+                    checked.map_err(|problem| format!("subscriber {number} {problem}"))?;
+                }
             }
-            if !postcard::from_bytes(query).is_ok_and(|query| gives(&copy, in_force, query, answer))
+            Ok(in_force)
+        };
+        for (index, number, query, answer) in items {
+            let version = apply_up_to(&mut copy, index)?;
+            if !postcard::from_bytes(query).is_ok_and(|query| gives(&copy, version, query, answer))
             {
                 return Err(format!("subscriber {number} got a wrong answer at index {index}"));
             }
+        }
+        if !records.subscribers.is_empty() {
+            apply_up_to(&mut copy, LogIndex(u64::MAX))?;
         }
         Ok(())
     }
