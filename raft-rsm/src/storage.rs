@@ -26,7 +26,7 @@
 //! | `advice.rs` | adds advice for the operator to an error |
 //! | `env.rs` | the options, the file system and the runtime of a [`FileStorage`] |
 //! | `fs.rs` | the interface to the file system |
-//! | `log_state.rs` | how a [`Write`] changes a log's state; all storages share this code |
+//! | `log_state.rs` | [`check_write`], and how a [`Write`] changes a log's state; all storages share this code |
 //! | `group.rs` | the interface to one group's part of a host's shared log |
 //! | `memory.rs` | [`MemoryStorage`] |
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
@@ -74,6 +74,7 @@ pub use file::{FileStorage, FileStorageOptions};
 pub use group::GroupStorage;
 pub(crate) use incomplete::INCOMPLETE;
 pub use inspection::{DataFile, Inspection};
+pub use log_state::check_write;
 pub use memory::MemoryStorage;
 #[doc(hidden)]
 pub use own::OwnStorage;
@@ -90,6 +91,10 @@ pub use crate::error::StorageError;
 ///
 /// The conformance suite [`crate::testing::storage`] tests each rule in the documentation of this
 /// trait and its methods. Run the suite on your own implementation.
+/// [Your own storage](crate::guide::own_storage) shows one in code.
+///
+/// If the disk reports an error, a call must fail, or still give the right result. It must not treat data that
+/// it cannot read as missing.
 ///
 /// After the first error of `write`, the node stops and retries nothing: after a failed sync, the
 /// contents of the disk are unknown (ATC '20, "Can applications recover from fsync failures?").
@@ -98,6 +103,13 @@ pub trait Storage: Send + Sync + 'static {
     /// Returns the stored state. Its incarnation must never change. The node calls this method or
     /// [`Storage::load_partial`] before all others. With [`crate::ServeOptions::own_storage`], the node loads
     /// the state several times at startup, and again for each backup, perhaps during a write.
+    ///
+    /// The returned state must be durable, because the node acknowledges the loaded entries without writing
+    /// them again. A killed process can leave unsynced data, so sync the files and their folder when you open
+    /// them.
+    ///
+    /// This method must fail if the storage has removed damaged entries. Only the last write can be torn, so an
+    /// invalid record before a later write is damage.
     async fn load(&self) -> Result<Restored, StorageError>;
 
     /// Like [`Storage::load`], but also succeeds if the storage has removed damaged entries. It then also
@@ -111,7 +123,7 @@ pub trait Storage: Send + Sync + 'static {
     }
 
     /// Carries out one change atomically, and returns when the change is durable. The node calls
-    /// this method with one write at a time. A write that does not follow from the stored state,
+    /// this method with one write at a time. A write that breaks a rule of [`check_write`],
     /// such as one that leaves a gap in the log, is an error ([`StorageError::Inconsistent`]).
     /// After any error, every later write is refused ([`StorageError::Stopped`]). Only a restart
     /// shows whether the failed write is stored.
@@ -123,7 +135,8 @@ pub trait Storage: Send + Sync + 'static {
     ///
     /// Returns `None` if the log does not hold the entry at `first`, for example because the entry was
     /// compacted, or truncated by a concurrent `write`. A read may run at the same time as a `write`. The
-    /// read then sees the durable state from either before or after that write.
+    /// read then sees the durable state from either before or after that write. So it returns no entry that a
+    /// crash can undo, even after a failed write.
     async fn read(
         &self,
         first: LogIndex,
@@ -185,15 +198,19 @@ pub trait Storage: Send + Sync + 'static {
 
     /// Opens the newest complete snapshot. The reader keeps working after a newer snapshot has replaced this
     /// snapshot. This method blocks, so the node calls it within [`crate::Runtime::spawn_blocking`].
+    ///
+    /// Each reader has its own position. Do not return `None` for a damaged snapshot.
     fn open_snapshot(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
 }
 
 /// Writes one snapshot. A writer that is dropped before [`SnapshotWriter::finish`] discards its
-/// snapshot.
+/// snapshot. After a crash, the storage discards the snapshots that were unfinished.
 pub trait SnapshotWriter: io::Write + Send {
     /// Makes the snapshot durable. It becomes the newest snapshot, unless the storage has one that ends at a
     /// greater index. Older snapshots are removed. After a crash during this call, the storage must have a
     /// complete snapshot: either the previous one or the new one.
+    ///
+    /// This method may run at the same time as any other call, including another `finish`.
     fn finish(self: Box<Self>) -> Result<(), StorageError>;
 }
 

@@ -1,11 +1,54 @@
 //! A log's metadata: its whole state except the contents of the entries. All storages use
-//! [`LogState::apply`], so a [`Write`] has the same effect on each of them.
+//! [`LogState::apply`], so a [`Write`] has the same effect on each of them. [`check_write`] is its public form.
 
 use raft_core::{
     Configuration, EntryId, HardState, Incarnation, LogIndex, Payload, Restored, SnapshotMeta,
     Term, TermRuns, Write,
 };
 use serde::{Deserialize, Serialize};
+
+use super::StorageError;
+
+/// Checks that `write` follows from the state `stored`, and returns the state after the write.
+///
+/// Call this function in [`Storage::write`](super::Storage::write), before you change anything. Once the write
+/// is durable, keep the result for [`Storage::load`](super::Storage::load) and for the next check.
+/// [`Restored::incarnation`] and [`Restored::snapshot`] are only copied. The function needs none of the stored
+/// entries.
+///
+/// The fields of a [`Write`] take effect in their order, so each rule refers to the log as the earlier fields
+/// have left it. Any `reset` is allowed.
+///
+/// 1. A compaction must end within the log, or at its start.
+/// 2. A compaction must name the term that its last entry has in the log.
+/// 3. Entries must not replace a compacted entry. Index 0 counts as compacted.
+/// 4. Entries must leave no gap, neither after the log nor between each other.
+/// 5. Terms must not decrease along the log.
+/// 6. The commit index must not be beyond the end of the log.
+///
+/// ```
+/// use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Restored, Term, Write, WriteId};
+/// use raft_rsm::storage::check_write;
+///
+/// let append = |index| {
+///     let entries = vec![Entry::command(EntryId::new(Term(1), LogIndex(index)), "x")].into();
+///     Write { id: WriteId(index), reset: None, compact: None, entries, hard_state: None }
+/// };
+/// let stored = check_write(&Restored::first_start(Configuration::default()), &append(1))?;
+/// assert_eq!(stored.terms.last().index, LogIndex(1));
+///
+/// let error = check_write(&stored, &append(3)).unwrap_err();
+/// assert!(error.to_string().ends_with("entries must leave no gap"));
+/// # Ok::<(), raft_rsm::storage::StorageError>(())
+/// ```
+///
+/// # Errors
+/// [`StorageError::Inconsistent`], whose text names the broken rule.
+pub fn check_write(stored: &Restored, write: &Write) -> Result<Restored, StorageError> {
+    let (mut state, snapshot) = LogState::of(stored.clone());
+    state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
+    Ok(state.restored(stored.incarnation, snapshot))
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LogState {
@@ -125,8 +168,12 @@ impl LogState {
     /// Removes the entries that `snapshot` contains.
     pub(crate) fn compact(&mut self, snapshot: &SnapshotMeta) -> Result<(), String> {
         if !self.terms.contains(snapshot.last) {
+            let rule = match self.terms.term(snapshot.last.index) {
+                None => "a compaction must end within the log",
+                Some(_) => "a compaction must name the term that its last entry has in the log",
+            };
             return Err(format!(
-                "it compacts up to entry {}, which is not in the log from {} to {}",
+                "it compacts up to entry {}, which is not in the log from {} to {}; {rule}",
                 snapshot.last,
                 self.start.last,
                 self.terms.last(),
@@ -142,7 +189,8 @@ impl LogState {
     pub(crate) fn truncate(&mut self, first: EntryId) -> Result<(), String> {
         if first.index <= self.start.last.index {
             return Err(format!(
-                "it replaces entry {}, but everything up to {} is compacted",
+                "it replaces entry {}, but everything up to {} is compacted; entries must not \
+                 replace a compacted entry",
                 first, self.start.last,
             ));
         }
@@ -154,7 +202,11 @@ impl LogState {
     pub(crate) fn append(&mut self, entry: EntryId) -> Result<(), String> {
         let last = self.terms.last();
         if entry.index != last.index.next() || !self.terms.push(entry.term) {
-            return Err(format!("it appends entry {} after entry {last}", entry));
+            let rule = match entry.term < last.term {
+                true => "terms must not decrease along the log",
+                false => "entries must leave no gap",
+            };
+            return Err(format!("it appends entry {entry} after entry {last}; {rule}"));
         }
         Ok(())
     }
@@ -163,7 +215,10 @@ impl LogState {
         let last = self.terms.last();
         if hard_state.commit > last.index {
             let commit = hard_state.commit;
-            return Err(format!("it commits entry {commit}, but the log ends at {last}"));
+            return Err(format!(
+                "it commits entry {commit}, but the log ends at {last}; the commit index must not \
+                 be beyond the end of the log"
+            ));
         }
         self.hard_state = hard_state;
         Ok(())
