@@ -13,7 +13,9 @@
 //! - `names.rs`: an operator deletes or replaces files that are open.
 //! - `power_loss.rs`: what survives a power loss.
 //! - `lie.rs`: disks that break their promises, which test the checkers.
+//! - `conformance.rs`: [`Disk::under_test`] runs the conformance suite for storages on this disk.
 
+mod conformance;
 mod counters;
 mod database;
 mod directory;

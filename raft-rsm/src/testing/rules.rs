@@ -1,6 +1,8 @@
 //! Helpers that the conformance suites share. They make a failed check quote its rule, and keep a check from
 //! hanging.
 
+use std::fmt::Display;
+use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -8,6 +10,8 @@ use std::time::{Duration, Instant};
 
 /// The default time after which a check gives up waiting. It is long enough for a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+
+const BROKEN: &str = "this rule is broken:";
 
 /// Defines a public function for each check. The function's doc comment states the rule, and the panic
 /// message of a failed check quotes that comment.
@@ -24,12 +28,29 @@ macro_rules! rules {
 
 pub(super) use rules;
 
-/// Runs `check`. If it panics, panics again with the text of the rule.
+/// Runs `check`. If it panics, panics again with the text of the rule, unless [`broken`] has named a rule.
 pub(super) fn judge(rule: &str, check: impl FnOnce()) {
     let Err(panic) = catch_unwind(AssertUnwindSafe(check)) else { return };
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let found = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
-    panic!("this rule is broken:{rule}\nfound: {found}");
+    if found.starts_with(BROKEN) {
+        resume_unwind(panic);
+    }
+    panic!("{BROKEN}{rule}\nfound: {found}");
+}
+
+/// Fails a check that tests several rules, and quotes the broken one.
+pub(super) fn broken(rule: &str, found: impl Display) -> ! {
+    panic!("{BROKEN} {rule}\nfound: {found}");
+}
+
+/// Tells the user that a check passes without having tested `what`.
+pub(super) fn not_checked(what: &str, remedy: &str) {
+    let thread = thread::current();
+    let test = thread.name().unwrap_or("the conformance suite");
+    // The test harness would hide the output of `println!`, because the test passes.
+    let line = format!("warning: {test} has not checked {what}; {remedy}\n");
+    let _ = io::stdout().write_all(line.as_bytes());
 }
 
 /// Waits until other threads have made `is_so` true. Returns false after `patience`.

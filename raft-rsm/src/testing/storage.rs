@@ -1,13 +1,30 @@
-//! The conformance suite for [`Storage`]. It has a check for each rule in the trait's documentation, except
-//! the rules for two optional features: repairing a damaged log, and reporting free space. A check panics
-//! with the text of its rule if the storage breaks it. [`storage_conformance!`](crate::storage_conformance)
-//! turns each check into a test.
+//! The conformance suite for [`Storage`] and [`StorageFactory`](crate::storage::StorageFactory). It checks
+//! the rules in their documentation, except those for two optional features: repairing a damaged log, and
+//! reporting free space. A check panics with the text of its rule if the storage breaks it.
+//! [`storage_conformance!`](crate::storage_conformance) turns each check into a test.
+//!
+//! How much the suite can check depends on its argument. It prints a warning for each part that it leaves out,
+//! even if the output of the tests is captured.
+//!
+//! | argument | factory, damaged files | missing syncs | crashes inside a call, errors of the disk |
+//! |---|---|---|---|
+//! | `raft_sim::disk::Disk::under_test` | yes | yes | yes |
+//! | [`FactoryUnderTest::new`] | yes | no | no |
+//! | your own [`StorageUnderTest`] | no | if its `crash` loses unsynced data | no |
+//!
+//! [Your own storage](crate::guide::own_storage) shows a storage with its tests.
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 
 mod cluster;
+mod factory;
+mod faults;
 mod log;
+mod model;
+mod sequences;
 mod snapshots;
+mod steps;
+mod under_test;
 
 use std::sync::Arc;
 
@@ -15,13 +32,19 @@ use bytes::Bytes;
 use futures::executor::block_on;
 use raft_core::{
     Configuration, Entries, Entry, EntryId, HardState, Incarnation, LogIndex, Member, NodeId,
-    Payload, Restored, SnapshotMeta, Term, TermRuns, Vote, Write, WriteId,
+    Payload, Restored, SnapshotMeta, Term, Vote, Write, WriteId,
 };
 
+#[doc(hidden)]
+pub use self::faults::SimulatedDisk;
+use self::faults::{Crash, Faults};
+use self::model::Model;
+pub use self::under_test::FactoryUnderTest;
 use super::rules::rules;
 use crate::Storage;
 
-/// Creates and restarts the storage that a check tests.
+/// Creates and restarts the storage that a check tests. If the storage has a factory, use
+/// [`FactoryUnderTest`] instead of implementing this trait.
 pub trait StorageUnderTest {
     /// Returns the storage of a new node, in a cluster with these members. Each check calls this
     /// method once.
@@ -37,10 +60,16 @@ pub trait StorageUnderTest {
     fn remove_data(&mut self) -> bool {
         false
     }
+
+    /// Returns `Some` if the suite can use the factory and its folder.
+    #[doc(hidden)]
+    fn as_factory(&mut self) -> Option<&mut FactoryUnderTest> {
+        None
+    }
 }
 
 /// Turns each check of [`crate::testing::storage`] into a test. The argument is an expression that
-/// creates a [`StorageUnderTest`]. Each test evaluates it once.
+/// creates a [`FactoryUnderTest`], or another [`StorageUnderTest`]. Each test evaluates it once.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -93,6 +122,13 @@ macro_rules! storage_conformance {
             several_snapshots_are_written_at_once
             a_snapshot_stays_readable_while_a_newer_one_replaces_it
             a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was
+            snapshots_are_finished_beside_other_calls
+            old_and_unfinished_snapshots_leave_no_files
+            random_changes_are_there_after_a_crash
+            a_crash_within_a_change_leaves_all_or_nothing
+            an_error_of_the_disk_is_not_hidden
+            a_factory_opens_what_it_has_created
+            damaged_data_is_not_taken_for_missing_data
             a_cluster_changes_its_members
         );
     };
@@ -194,6 +230,31 @@ rules! {
     /// `SnapshotWriter::finish`: does not change the log. Only the `Write::reset` that follows does.
     snapshots::a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was;
 
+    /// `SnapshotWriter::finish`: may run at the same time as any other call, including another `finish`. The
+    /// snapshot that ends at the greatest index becomes the newest one.
+    snapshots::snapshots_are_finished_beside_other_calls;
+
+    /// `SnapshotWriter`: older snapshots are removed. An unfinished snapshot is discarded, also after a crash.
+    factory::old_and_unfinished_snapshots_leave_no_files;
+
+    /// `Storage::write` and `SnapshotWriter::finish`: return when the change is durable.
+    sequences::random_changes_are_there_after_a_crash;
+
+    /// `Storage::write` and `SnapshotWriter::finish`: after a crash, the disk must have either the whole change
+    /// or nothing of it.
+    sequences::a_crash_within_a_change_leaves_all_or_nothing;
+
+    /// `Storage`: if the disk reports an error, a call must fail, or still give the right result.
+    sequences::an_error_of_the_disk_is_not_hidden;
+
+    /// `StorageFactory::create`: creates a storage for the given identity and configuration, and makes it
+    /// durable. `StorageFactory::open` returns it with the identity that was passed to `create`.
+    factory::a_factory_opens_what_it_has_created;
+
+    /// `StorageFactory::open`: returns an error if the data cannot be read. Do not return `None` for damaged
+    /// data.
+    factory::damaged_data_is_not_taken_for_missing_data;
+
     /// A cluster with a node on this storage adds, restarts, wipes and removes a node, and forwards a command.
     cluster::a_cluster_changes_its_members;
 }
@@ -203,10 +264,7 @@ struct Harness<'t> {
     under_test: &'t mut dyn StorageUnderTest,
     /// `None` only during a crash.
     storage: Option<Arc<dyn Storage>>,
-    hard_state: HardState,
-    start: SnapshotMeta,
-    entries: Vec<Entry>,
-    snapshot: Option<SnapshotMeta>,
+    model: Model,
 }
 
 impl Harness<'_> {
@@ -214,15 +272,8 @@ impl Harness<'_> {
         let configuration = Configuration::new([1, 2, 3].map(NodeId), []);
         let storage = under_test.create(configuration.clone());
         // A storage may rely on `load` being its first call.
-        load(&*storage);
-        Harness {
-            storage: Some(storage),
-            under_test,
-            hard_state: HardState::default(),
-            start: SnapshotMeta { last: EntryId::ZERO, configuration },
-            entries: Vec::new(),
-            snapshot: None,
-        }
+        let model = Model::new(load(&*storage).incarnation, configuration);
+        Harness { storage: Some(storage), under_test, model }
     }
 
     fn storage(&self) -> &dyn Storage {
@@ -233,28 +284,23 @@ impl Harness<'_> {
     fn write(&mut self, change: Write) {
         // Like a real node, store the snapshot before the write that compacts or resets the log up to it.
         if let Some(start) = change.compact.as_ref().or(change.reset.as_ref())
-            && self.snapshot.as_ref().is_none_or(|newest| newest.last.index < start.last.index)
+            && self.model.snapshot_index() < start.last.index.0
         {
-            snapshots::take(self.storage(), start, b"a state");
-            self.snapshot = Some(start.clone());
+            self.take_snapshot(start, b"a state");
         }
-        if let Some(snapshot) = &change.reset {
-            self.start = snapshot.clone();
-            self.entries.clear();
-        }
-        if let Some(snapshot) = &change.compact {
-            self.start = snapshot.clone();
-            self.entries.retain(|entry| entry.id.index > snapshot.last.index);
-        }
-        if let Some(first) = change.entries.first() {
-            self.entries.retain(|entry| entry.id.index < first.id.index);
-        }
-        self.entries.extend_from_slice(&change.entries);
-        self.hard_state = change.hard_state.unwrap_or(self.hard_state);
+        self.model.write(&change);
         write(self.storage(), change);
     }
 
+    fn take_snapshot(&mut self, meta: &SnapshotMeta, image: &[u8]) {
+        snapshots::take(self.storage(), meta, image);
+        self.model.finish_snapshot(meta, image);
+    }
+
     fn crash(&mut self) {
+        if let Some(factory) = self.under_test.as_factory() {
+            factory.restart(Crash::Kill, self.storage.take());
+        }
         self.storage = None;
         self.storage = Some(self.under_test.crash());
         load(self.storage());
@@ -262,24 +308,7 @@ impl Harness<'_> {
 
     /// Checks that the storage holds exactly the expected contents, and that all entries can be read.
     fn check(&self) {
-        let mut terms = TermRuns::new(self.start.last);
-        let mut configurations = Vec::new();
-        for entry in &self.entries {
-            assert!(terms.push(entry.id.term), "the check itself is right");
-            if let Payload::Configuration(configuration) = &entry.payload {
-                configurations.push((entry.id.index, configuration.clone()));
-            }
-        }
-        let loaded = load(self.storage());
-        // The storage chooses its own incarnation.
-        let incarnation = loaded.incarnation;
-        let hard_state = self.hard_state;
-        let start = self.start.clone();
-        let snapshot = self.snapshot.clone();
-        let expected = Restored { incarnation, hard_state, start, terms, configurations, snapshot };
-        assert_eq!(loaded, expected);
-        let (Some(first), Some(last)) = (self.entries.first(), self.entries.last()) else { return };
-        assert_eq!(read_all(self.storage(), first.id.index.0, last.id.index.0), self.entries);
+        self.model.compare(self.storage()).unwrap_or_else(|found| panic!("{found}"));
     }
 
     fn check_across_crash(&mut self) {
@@ -287,6 +316,11 @@ impl Harness<'_> {
         self.crash();
         self.check();
     }
+}
+
+/// Returns the faults of the current process, if the storage is on a simulated disk.
+fn faults_of(under_test: &mut dyn StorageUnderTest) -> Option<Arc<Faults>> {
+    under_test.as_factory()?.process.faults.clone()
 }
 
 /// A snapshot that ends with the entry at `index` in `term`. Its configuration depends on `index`, so that a

@@ -2,7 +2,9 @@
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "each place knows only its own faults")]
 
+mod messages;
 mod storage;
+mod storage_files;
 mod streams;
 mod transport;
 

@@ -398,6 +398,18 @@ impl FileSystem for Life {
         end(died)
     }
 
+    fn remove_all(&self, dir: &Path) -> io::Result<()> {
+        let mut state = self.disk.state();
+        let died = state.begin(self.life, "remove_all", dir)?;
+        state.dir(dir)?;
+        state.dirs.retain(|path, _| !path.starts_with(dir));
+        let (parent, name) = split(dir);
+        let parent = state.dir(&parent)?;
+        parent.durable.remove(&name);
+        parent.change(NameChange::Unlink(name));
+        end(died)
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         Ok(self.disk.state().dir(dir)?.now.keys().cloned().collect())
     }

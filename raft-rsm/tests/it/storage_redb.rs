@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use raft_rsm::raft_core::{Configuration, Entry, LogIndex, NodeId};
+use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, SnapshotMeta, Term};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::{RedbStorage, Storage, StorageError};
 use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, block_on, with_causes};
-use redb::TableDefinition;
+use redb::{ReadableDatabase, ReadableTableMetadata, TableDefinition};
 
 use crate::cluster::{Command, Counter};
 use crate::hosts::assert_fails;
@@ -62,6 +62,17 @@ impl StorageUnderTest for Database {
 
 raft_rsm::storage_conformance!(database());
 
+mod factory {
+    use raft_rsm::testing::storage::FactoryUnderTest;
+
+    raft_rsm::storage_conformance!(@tests FactoryUnderTest::new(super::RedbStorage::factory()).with_check();
+        removed_data_is_reported
+        old_and_unfinished_snapshots_leave_no_files
+        a_factory_opens_what_it_has_created
+        damaged_data_is_not_taken_for_missing_data
+    );
+}
+
 /// Runs a node for one command, a snapshot of several chunks, and one more command.
 fn run_node(storage: Arc<dyn Storage>) -> u64 {
     let runtime = Arc::new(ThreadRuntime::new());
@@ -95,6 +106,50 @@ fn node_survives_a_crash_and_notices_damage() {
     fs::write(&database.path, content).unwrap();
     let mut image = open(&database.path, 1).unwrap().open_snapshot().unwrap().unwrap();
     assert!(image.read_to_end(&mut Vec::new()).unwrap_err().to_string().contains("damaged"));
+}
+
+/// Stores a snapshot whose image is `index` as text.
+fn store_snapshot(storage: &RedbStorage, index: u64) {
+    let meta = SnapshotMeta::new(EntryId::new(Term(1), LogIndex(index)), Configuration::default());
+    let mut writer = storage.create_snapshot(meta).unwrap();
+    write!(writer, "{index}").unwrap();
+    writer.finish().unwrap();
+}
+
+#[test]
+fn file_stays_small_while_a_snapshot_is_open() {
+    let Database { _dir, path, .. } = database();
+    let storage = create(&path, Configuration::default()).unwrap();
+    store_snapshot(&storage, 1);
+    let _reader = storage.open_snapshot().unwrap();
+    let before = path.metadata().unwrap().len();
+    (1..=150).for_each(|index| block_on(storage.write(append(index))).unwrap());
+    let after = path.metadata().unwrap().len();
+    assert!(after < before + 500_000, "from {before} to {after} bytes");
+}
+
+#[test]
+fn replaced_image_is_removed_after_its_last_reader() {
+    for restarts in [false, true] {
+        let Database { _dir, path, .. } = database();
+        let storage = create(&path, Configuration::default()).unwrap();
+        store_snapshot(&storage, 1);
+        let readers = [2, 3].map(|next| (next, storage.open_snapshot().unwrap().unwrap()));
+        for (next, reader) in readers {
+            store_snapshot(&storage, next);
+            assert_eq!(io::read_to_string(reader).unwrap(), "1");
+        }
+        if restarts {
+            drop(storage);
+            open(&path, 1).unwrap();
+        } else {
+            store_snapshot(&storage, 4);
+            drop(storage);
+        }
+        let raw = redb::Database::open(&path).unwrap();
+        let chunks = TableDefinition::<(u64, u64), &[u8]>::new("chunks");
+        assert_eq!(raw.begin_read().unwrap().open_table(chunks).unwrap().len().unwrap(), 1);
+    }
 }
 
 #[test]

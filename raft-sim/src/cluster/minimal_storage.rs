@@ -116,3 +116,21 @@ async fn on_disk<T: Send + 'static>(
     runtime.spawn_blocking(name, Box::new(move || drop(sender.send(work.now_or_never()))));
     result.await.ok().flatten().unwrap_or(Err(StorageError::Stopped))
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_rsm::ClusterId;
+
+    use super::*;
+    use crate::disk::Disk;
+
+    /// The segments are short, so that faults also hit the start of a new segment.
+    fn factory(fs: Arc<dyn FileSystem>) -> Factory {
+        let options = FileStorageOptions::new("/", ClusterId(7), NodeId(1));
+        let options =
+            FileStorageOptions { segment_bytes: 4096, preallocate_bytes: 1024, ..options };
+        Factory { options, fs }
+    }
+
+    raft_rsm::storage_conformance!(Disk::under_test(1, factory));
+}

@@ -1,5 +1,6 @@
 //! Runs the shared log on a simulated disk, and compares each group with a [`MemoryStorage`].
 
+mod conformance;
 #[path = "../../../tests/it/storage_disk.rs"]
 #[allow(dead_code, reason = "the other tests of storage use the rest")]
 mod disk;
@@ -8,15 +9,13 @@ mod story;
 use std::io::ErrorKind;
 
 use futures::executor::block_on;
-use raft_core::{Entry, EntryId, LogIndex, NodeId, Term};
+use raft_core::{Entry, EntryId, LogIndex, Term};
 
 use self::disk::TestDisk;
-use self::story::{Host, LABEL, SEGMENT_BYTES, Story, View, Views, identity, members, write_of};
+use self::story::{Host, SEGMENT_BYTES, Story, View, Views, members, write_of};
 use super::*;
 use crate::Storage;
-use crate::runtime::ThreadRuntime;
 use crate::storage::fs::{self, FileSystem};
-use crate::testing::storage::StorageUnderTest;
 
 const LOG_DIR: &str = "/shared/log";
 
@@ -488,46 +487,4 @@ fn removed_file_stops_the_log() {
         host.log.flush(&mut lock(&host.log.writer), true);
         assert!(host.log.problem().unwrap().contains("removed or renamed"), "{path:?}");
     }
-}
-
-/// The storage of one group for the conformance suite. The task of the shared log runs on real threads.
-struct OnThreads(TestDisk, Option<Arc<SharedLog>>);
-
-impl OnThreads {
-    fn start(&mut self) -> ReplicaStorage {
-        let log = SharedLog::open(&story::env(&self.0, Arc::new(ThreadRuntime::new()))).unwrap();
-        log.start();
-        self.1.insert(log).storage(GroupId(1)).unwrap()
-    }
-}
-
-impl Drop for OnThreads {
-    fn drop(&mut self) {
-        self.1.iter().for_each(|log| block_on(log.close()));
-    }
-}
-
-impl StorageUnderTest for OnThreads {
-    fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
-        let storage = self.start();
-        // `ReplicaStorage::create` would also write the configuration as entry 1, but the suite expects an
-        // empty log. So the base is written directly.
-        let state = LogState::first_start(configuration);
-        let log = Log { identity: identity(NodeId(1)), former: Vec::new(), state, lost: None };
-        let sections = Sections::default().with(GroupId(1), base(LABEL, Some(&log)));
-        block_on(storage.log.write(sections, None, IfFull::Wait)).unwrap();
-        Arc::new(storage)
-    }
-
-    fn crash(&mut self) -> Arc<dyn Storage> {
-        self.1.iter().for_each(|log| block_on(log.close()));
-        self.0.crash();
-        let storage = self.start();
-        assert!(storage.verify(None).unwrap().is_none());
-        Arc::new(storage)
-    }
-}
-
-mod conformance {
-    crate::storage_conformance!(super::OnThreads(super::TestDisk::new(0), None));
 }

@@ -8,12 +8,12 @@ use futures::executor::block_on;
 use raft_core::{Entry, EntryId, LogIndex, Payload, Term, Write};
 
 use super::{
-    Harness, StorageUnderTest, append, compact, entries, hard_state, load, meta, nothing, read,
-    read_all, reset, snapshots, write,
+    Harness, StorageUnderTest, append, compact, entries, faults_of, hard_state, load, meta,
+    nothing, read, read_all, reset, snapshots, write,
 };
 use crate::Storage;
 use crate::runtime::random::hash;
-use crate::storage::StorageError;
+use crate::storage::{StorageError, check_write};
 use crate::sync::OnDrop;
 
 pub(super) fn a_first_start_has_an_empty_log_and_the_first_configuration(
@@ -158,7 +158,10 @@ pub(super) fn a_write_that_does_not_fit_is_an_error_and_the_last(
         Write { hard_state: Some(hard_state(2, None, 7)), ..append(entries(2, 6, 6)) },
     ];
     for wrong in wrong {
-        let error = block_on(test.storage().write(wrong.clone())).expect_err("it does not fit");
+        let reason = check_write(&test.model.restored(), &wrong).expect_err("the write is wrong");
+        let Err(error) = block_on(test.storage().write(wrong.clone())) else {
+            panic!("`write` succeeds, although {reason}");
+        };
         assert!(!matches!(error, StorageError::Stopped), "{error} of {wrong:?}");
         let error =
             block_on(test.storage().write(append(entries(2, 6, 6)))).expect_err("it has failed");
@@ -238,7 +241,7 @@ pub(super) fn entries_come_back_byte_for_byte_whatever_their_length(
     test.write(append(all));
     test.check_across_crash();
     // Each entry is read in a separate call, so the storage must find each one by its index.
-    for entry in &test.entries {
+    for entry in &test.model.entries {
         let index = entry.id.index.0;
         assert_eq!(read(test.storage(), index, index, 1), Some(vec![entry.clone()]));
     }
@@ -248,6 +251,7 @@ pub(super) fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
     const WRITES_MIN: u64 = 40;
     const READS_MIN: u64 = 200;
     let test = Harness::new(under_test);
+    faults_of(test.under_test).inspect(|faults| faults.slow_down());
     let storage = test.storage();
     write(storage, append(entries(1, 1, 50)));
     let done = AtomicBool::new(false);
@@ -338,4 +342,10 @@ pub(super) fn the_size_of_the_log_grows_with_entries_and_shrinks_with_a_compacti
     test.write(reset(1, 200));
     let bytes = test.storage().log_bytes();
     assert!(bytes < 10_000, "{bytes} bytes");
+
+    test.write(append((201..=235).map(entry).collect()));
+    test.write(append(entries(2, 201, 202)));
+    test.write(compact(2, 202));
+    let bytes = test.storage().log_bytes();
+    assert!(bytes < 300_000, "{bytes} bytes after all entries were replaced or compacted");
 }

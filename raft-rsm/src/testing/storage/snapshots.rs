@@ -1,10 +1,12 @@
 //! The checks of the snapshots.
 
 use std::io::{Read, Seek, SeekFrom, Write};
+use std::sync::Barrier;
+use std::thread;
 
 use raft_core::SnapshotMeta;
 
-use super::{Harness, StorageUnderTest, append, entries, load, meta, reset};
+use super::{Harness, StorageUnderTest, append, entries, faults_of, load, meta, reset, write};
 use crate::Storage;
 use crate::storage::{SnapshotReader, SnapshotWriter};
 
@@ -15,7 +17,11 @@ fn image(seed: usize, len: usize) -> Vec<u8> {
     (0..len).map(|i| u8::try_from((i * 7 + i / 256 + seed) % 256).unwrap_or(0)).collect()
 }
 
-fn begin(storage: &dyn Storage, meta: &SnapshotMeta, image: &[u8]) -> Box<dyn SnapshotWriter> {
+pub(super) fn begin(
+    storage: &dyn Storage,
+    meta: &SnapshotMeta,
+    image: &[u8],
+) -> Box<dyn SnapshotWriter> {
     let mut writer = storage.create_snapshot(meta.clone()).expect("a snapshot can be started");
     for piece in image.chunks(10_007) {
         writer.write_all(piece).expect("a snapshot can be written");
@@ -133,6 +139,46 @@ pub(super) fn several_snapshots_are_written_at_once(under_test: &mut dyn Storage
     check(&mut test, Some((&late, &late_image)));
 }
 
+pub(super) fn snapshots_are_finished_beside_other_calls(under_test: &mut dyn StorageUnderTest) {
+    let mut test = Harness::new(under_test);
+    let simulated = faults_of(test.under_test).inspect(|faults| faults.slow_down());
+    let rounds = if simulated.is_some() { 24 } else { 4 };
+    test.write(append(entries(1, 1, 100)));
+    test.take_snapshot(&meta(1, 1), &1_u64.to_le_bytes());
+    for round in 1..=rounds {
+        let storage = test.storage();
+        let newest = 3 * round + 2;
+        let change = append(entries(1, 100 + round, 100 + round));
+        let writers = [0, 1, 2].map(|number| {
+            let index = newest - (round + number) % 3;
+            begin(storage, &meta(1, index), &index.to_le_bytes())
+        });
+        let start = &Barrier::new(writers.len() + 1);
+        thread::scope(|scope| {
+            let threads = writers.map(|writer| {
+                scope.spawn(move || {
+                    start.wait();
+                    writer.finish().expect("a snapshot can be finished");
+                })
+            });
+            scope.spawn(|| {
+                start.wait();
+                write(storage, change.clone());
+            });
+            while !threads.iter().all(|thread| thread.is_finished()) {
+                let mut reader = open(storage);
+                let expected = reader.meta().last.index.0.to_le_bytes();
+                assert!(contents(reader.as_mut()) == expected, "the image of another snapshot");
+                thread::yield_now();
+            }
+        });
+        test.model.write(&change);
+        test.model.finish_snapshot(&meta(1, newest), &newest.to_le_bytes());
+        test.check();
+    }
+    test.check_across_crash();
+}
+
 pub(super) fn a_snapshot_stays_readable_while_a_newer_one_replaces_it(
     under_test: &mut dyn StorageUnderTest,
 ) {
@@ -156,8 +202,7 @@ pub(super) fn a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was(
 ) {
     let mut test = Harness::new(under_test);
     test.write(append(entries(1, 1, 5)));
-    take(test.storage(), &meta(2, 40), &image(1, 3000));
-    test.snapshot = Some(meta(2, 40));
+    test.take_snapshot(&meta(2, 40), &image(1, 3000));
     test.crash();
     test.check();
     test.write(reset(2, 40));

@@ -321,5 +321,7 @@ planted! {
     several_snapshots_are_written_at_once: OneWriterAtATime, "at the same time";
     a_snapshot_stays_readable_while_a_newer_one_replaces_it: RemovesOpenSnapshot, "stays readable";
     a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was: SnapshotResetsTheLog, "does not change the log";
+    snapshots_are_finished_beside_other_calls: KeepsTheFirstSnapshot, "the newest";
+    random_changes_are_there_after_a_crash: NeverSyncs, "durable";
     a_cluster_changes_its_members: IgnoresReset, "adds, restarts, wipes";
 }

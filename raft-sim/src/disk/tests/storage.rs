@@ -1,4 +1,4 @@
-//! `FileStorage` on a simulated disk: its contract, and its content after crashes.
+//! The content of a `FileStorage` after crashes. `cluster/minimal_storage.rs` runs the conformance suite on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,6 @@ use raft_rsm::raft_core::{
     Term, Vote, Write, WriteId,
 };
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Storage, StorageError};
-use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::{ClusterId, Runtime};
 
 use super::super::{Disk, DiskCounters, Lie, Operation};
@@ -58,23 +57,6 @@ fn create(
 
 fn open(disk: &Disk, options: &FileStorageOptions) -> Result<FileStorage, StorageError> {
     block_on(FileStorage::open(options.clone(), disk.mount(), Arc::new(Inline)))
-}
-
-struct OnDisk(Disk);
-
-impl StorageUnderTest for OnDisk {
-    fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
-        Arc::new(create(&self.0, &options(), configuration).unwrap())
-    }
-
-    fn crash(&mut self) -> Arc<dyn Storage> {
-        self.0.end_life(Crash::PowerLost);
-        Arc::new(open(&self.0, &options()).unwrap())
-    }
-}
-
-mod contract {
-    raft_rsm::storage_conformance!(super::OnDisk(super::Disk::new(super::Random::new(1))));
 }
 
 /// The expected content of a storage.
