@@ -1,132 +1,257 @@
-//! An implementation of `Storage`, with the conformance tests that check it.
+//! A `Storage` and its `StorageFactory`, with the conformance tests that check them. The guide
+//! `docs/own-storage.md` explains the code.
 //!
-//! This storage is as simple as possible. One small file holds the hard state and the whole log.
-//! `replace` writes this file again for each write: temporary file, sync, rename, sync of the
-//! directory. So each write is atomic, and slow. Replace the file with your database, and run the
-//! conformance suite at the end of this file:
+//! The storage appends each write to the file `log` as one record, and keeps a copy of the entries
+//! in memory. It uses the disk only through `FileSystem`, so that its tests can cut the power.
 //!
 //! ```text
-//! cargo run  -p raft-rsm --example own_storage     # a replica on it
+//! cargo run  -p raft-rsm --example own_storage     # a node on it
 //! cargo test -p raft-rsm --example own_storage     # each sentence of the contract
 //! ```
 
-use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom, Write as _};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use async_trait::async_trait;
 use raft_rsm::raft_core::{
-    Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, Member, NodeId, Payload,
-    Restored, SnapshotMeta, TermRuns, Write,
+    Configuration, Entry, HardState, LogIndex, NodeId, Restored, SnapshotMeta, Write, WriteId,
 };
-use raft_rsm::runtime::{ThreadRuntime, blocking};
-use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
-use raft_rsm::storage::{SnapshotReader, SnapshotWriter, Storage, StorageError};
-use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
+use raft_rsm::runtime::blocking;
+use raft_rsm::storage::fs::{File, FileSystem, StdFileSystem};
+use raft_rsm::storage::{
+    SnapshotReader, SnapshotWriter, Storage, StorageError, StorageFactory, check_write,
+};
 use raft_rsm::{
-    Context, Options, ProposeError, Raft, Runtime, SnapshotView, StateMachine, block_on,
+    Cluster, Context, Identity, Runtime, ServeOptions, SnapshotView, StateMachine, block_on,
 };
 use serde::{Deserialize, Serialize};
 
-/// The hard state and the log. The file `state` holds them.
-#[derive(Clone, Serialize, Deserialize)]
-struct State {
-    /// A random number that identifies this directory. It is drawn when the directory is created,
-    /// and never changes. A node that has lost its disk gets a new number. So its peers do not
-    /// mistake it for the old node, which may have voted.
-    incarnation: Incarnation,
-    hard_state: HardState,
-    /// The log starts after the last entry of this snapshot.
-    start: SnapshotMeta,
-    entries: Vec<Entry>,
-}
-
-/// A directory with the files `state` and `snapshot`. The file `snapshot` starts with its
-/// [`SnapshotMeta`].
-pub struct OwnStorage {
-    dir: PathBuf,
+/// The folder with the files `log` and `snapshot`.
+#[derive(Clone)]
+struct Folder {
+    fs: Arc<dyn FileSystem>,
+    path: PathBuf,
     runtime: Arc<dyn Runtime>,
-    /// `None` after a failed write. The contents of the disk are unknown then, so nothing is
-    /// retried.
-    state: Arc<Mutex<Option<State>>>,
 }
 
-impl OwnStorage {
-    /// Creates the storage of a new node.
-    pub fn create(
-        dir: &Path,
-        configuration: Configuration,
-        runtime: Arc<dyn Runtime>,
-    ) -> io::Result<OwnStorage> {
-        let start = SnapshotMeta::new(EntryId::ZERO, configuration);
-        let state = State {
-            incarnation: Incarnation(runtime.random()),
-            hard_state: HardState::default(),
-            start,
-            entries: Vec::new(),
-        };
-        replace(dir, "state", &encode(&state)?)?;
-        OwnStorage::open(dir, runtime)
+impl Folder {
+    fn open(&self, name: &str) -> io::Result<Option<Arc<dyn File>>> {
+        match self.fs.open(&self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
     }
 
-    /// Opens the storage of a node that ran before.
-    pub fn open(dir: &Path, runtime: Arc<dyn Runtime>) -> io::Result<OwnStorage> {
-        let state: State = decode(&fs::read(dir.join("state"))?)?;
-        // A crash may have left temporary files.
-        for entry in fs::read_dir(dir)? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "tmp") {
-                fs::remove_file(path)?;
-            }
-        }
-        let state = Arc::new(Mutex::new(Some(state)));
-        Ok(OwnStorage { dir: dir.to_owned(), runtime, state })
+    fn create_temporary(&self) -> io::Result<(PathBuf, Tail)> {
+        let path = self.path.join(format!("{:016x}.tmp", self.runtime.random()));
+        let file = self.fs.create(&path)?;
+        Ok((path, Tail { file, end: 0 }))
+    }
+
+    /// Replaces the file `name`. A crash leaves the complete old file or the complete new one.
+    fn replace(&self, name: &str, temporary: &Path, file: &dyn File) -> io::Result<()> {
+        file.sync()?;
+        self.fs.rename(temporary, &self.path.join(name))?;
+        self.fs.sync_dir(&self.path)
+    }
+
+    /// Runs `work` on another thread. In the node's event loop, a sync would delay heartbeats.
+    async fn run<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        work: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let folder = self.clone();
+        let result = blocking(&*self.runtime, action, move || work(&folder)).await;
+        result.map_err(|_| StorageError::Stopped)?.map_err(self.error(action))
     }
 
     fn error(&self, action: &'static str) -> impl FnOnce(io::Error) -> StorageError {
-        let path = self.dir.clone();
-        move |source| StorageError::Io { action, path, source }
+        move |source| StorageError::Io { action, path: self.path.clone(), source }
     }
 }
 
-#[async_trait]
-impl Storage for OwnStorage {
-    async fn load(&self) -> Result<Restored, StorageError> {
-        let state = lock(&self.state).clone().ok_or(StorageError::Stopped)?;
-        let mut terms = TermRuns::new(state.start.last);
-        let mut configurations = Vec::new();
-        for Entry { id, payload } in &state.entries {
-            terms.push(id.term);
-            if let Payload::Configuration(configuration) = payload {
-                configurations.push((id.index, configuration.clone()));
-            }
+/// A header holds the length of the body, the checksum of the body, and its own checksum.
+const HEADER_BYTES: usize = 16;
+
+/// The header's checksum covers `offset`, so a copy of a record inside a command is not valid.
+fn header(offset: u64, len: u64, checksum: u32) -> Vec<u8> {
+    let mut bytes =
+        [&offset.to_le_bytes()[..], &len.to_le_bytes(), &checksum.to_le_bytes()].concat();
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    bytes.split_off(8)
+}
+
+/// Returns the body of the record at `offset`, if the record is complete and intact.
+fn record_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
+    let (found, rest) = bytes.get(offset..)?.split_at_checked(HEADER_BYTES)?;
+    let len = u64::from_le_bytes(*found.first_chunk()?);
+    let body = rest.get(..usize::try_from(len).ok().filter(|len| *len > 0)?)?;
+    let checksum = u32::from_le_bytes(*found[8..].first_chunk()?);
+    (found == header(offset as u64, len, checksum) && crc32fast::hash(body) == checksum)
+        .then_some(body)
+}
+
+/// The end of a file that is being written.
+struct Tail {
+    file: Arc<dyn File>,
+    end: u64,
+}
+
+impl Tail {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_at(bytes, self.end)?;
+        self.end += bytes.len() as u64;
+        Ok(())
+    }
+
+    fn append_record(&mut self, value: &impl Serialize) -> io::Result<()> {
+        let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
+        self.append(&[header(self.end, body.len() as u64, crc32fast::hash(&body)), body].concat())
+    }
+}
+
+/// Reads the start of a file. One call of `read_at` may return fewer bytes than the file has.
+fn read_start(file: &dyn File, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let len = usize::try_from(file.len_bytes()?.min(bytes_max)).map_err(io::Error::other)?;
+    let mut bytes = vec![0; len];
+    let mut done = 0;
+    while done < len {
+        match file.read_at(&mut bytes[done..], done as u64)? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            read => done += read,
         }
-        let snapshot = match open_snapshot(&self.dir).map_err(self.error("open"))? {
-            Some(snapshot) => Some(snapshot.meta),
-            None => None,
+    }
+    Ok(bytes)
+}
+
+fn decode<T: for<'de> Deserialize<'de>>(body: &[u8]) -> io::Result<T> {
+    postcard::from_bytes(body).map_err(io::Error::other)
+}
+
+fn damaged(name: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the file `{name}` is damaged"))
+}
+
+/// The durable contents of the file `log`.
+#[derive(Clone)]
+struct Log {
+    identity: Identity,
+    state: Restored,
+    entries: Vec<Entry>,
+    entries_bytes: u64,
+}
+
+impl Log {
+    fn new(identity: Identity, configuration: Configuration) -> Log {
+        let incarnation = identity.incarnation;
+        let state = Restored { incarnation, ..Restored::first_start(configuration) };
+        Log { identity, state, entries: Vec::new(), entries_bytes: 0 }
+    }
+
+    /// `state` is the result of `check_write` for this write.
+    fn apply(&mut self, write: &Write, state: Restored) {
+        let bytes =
+            |entries: &[Entry]| entries.iter().map(|it| it.cost_bytes() as u64).sum::<u64>();
+        let replaced = match (&write.reset, write.entries.first()) {
+            (Some(_), _) => 0,
+            (None, Some(first)) => self.position(first.id.index),
+            (None, None) => self.entries.len(),
         };
-        let State { incarnation, hard_state, start, .. } = state;
-        Ok(Restored { incarnation, hard_state, start, terms, configurations, snapshot })
+        self.entries_bytes -= bytes(self.entries.drain(replaced..).as_slice());
+        let compacted = self.position(state.start.last.index.next());
+        self.entries_bytes -= bytes(self.entries.drain(..compacted).as_slice());
+        self.entries_bytes += bytes(&write.entries);
+        self.entries.extend_from_slice(&write.entries);
+        self.state = state;
+    }
+
+    fn position(&self, index: LogIndex) -> usize {
+        self.entries.partition_point(|entry| entry.id.index < index)
+    }
+
+    /// Writes a new file, whose first record holds the whole log.
+    fn rewrite(&self, folder: &Folder) -> io::Result<Tail> {
+        let Restored { start, hard_state, .. } = &self.state;
+        let (temporary, mut tail) = folder.create_temporary()?;
+        tail.append_record(&(self.identity, start, (&self.entries, Some(hard_state))))?;
+        folder.replace("log", &temporary, &*tail.file)?;
+        Ok(tail)
+    }
+
+    fn recover(file: Arc<dyn File>) -> io::Result<(Log, Tail)> {
+        let bytes = read_start(&*file, u64::MAX)?;
+        let first = record_at(&bytes, 0).ok_or_else(|| damaged("log"))?;
+        let (identity, start, change) = decode(first)?;
+        let mut log = Log::new(identity, Configuration::default());
+        log.replay(Some(start), change)?;
+        let mut end = HEADER_BYTES + first.len();
+        while let Some(body) = record_at(&bytes, end) {
+            log.replay(None, decode(body)?)?;
+            end += HEADER_BYTES + body.len();
+        }
+        // A crash can tear only the last record.
+        if (end..bytes.len()).any(|offset| record_at(&bytes, offset).is_some()) {
+            return Err(damaged("log"));
+        }
+        file.set_len(end as u64)?;
+        // A killed process may have written the last record without syncing it.
+        file.sync()?;
+        Ok((log, Tail { file, end: end as u64 }))
+    }
+
+    fn replay(
+        &mut self,
+        reset: Option<SnapshotMeta>,
+        (entries, hard_state): (Vec<Entry>, Option<HardState>),
+    ) -> io::Result<()> {
+        let write =
+            Write { id: WriteId(0), reset, compact: None, entries: entries.into(), hard_state };
+        let state = check_write(&self.state, &write).map_err(io::Error::other)?;
+        self.apply(&write, state);
+        Ok(())
+    }
+}
+
+struct LogStorage {
+    folder: Folder,
+    log: Arc<Mutex<Log>>,
+    /// A write takes the value, and puts it back only on success. So an error stops all later writes.
+    tail: Mutex<Option<Tail>>,
+    /// Held while the file `snapshot` is opened or replaced.
+    snapshot_turn: Arc<Mutex<()>>,
+}
+
+#[async_trait]
+impl Storage for LogStorage {
+    async fn load(&self) -> Result<Restored, StorageError> {
+        let state = lock(&self.log).state.clone();
+        let turn = Arc::clone(&self.snapshot_turn);
+        let newest = self.folder.run("read", move |folder| Reader::open(folder, &lock(&turn)));
+        Ok(Restored { snapshot: newest.await?.map(|reader| reader.meta), ..state })
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        let dir = self.dir.clone();
-        let shared = Arc::clone(&self.state);
-        let work = move || {
-            let mut guard = lock(&shared);
-            // The state is taken out here, and put back only after the write has succeeded. So all
-            // reads and writes after a failed write return an error.
-            let mut state = guard.take().ok_or(StorageError::Stopped)?;
-            state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
-            let written = encode(&state).and_then(|bytes| replace(&dir, "state", &bytes));
-            written.map_err(|source| StorageError::Io { action: "write", path: dir, source })?;
-            *guard = Some(state);
-            Ok(())
+        let mut tail = lock(&self.tail).take().ok_or(StorageError::Stopped)?;
+        let state = check_write(&lock(&self.log).state, &write)?;
+        let log = Arc::clone(&self.log);
+        let work = move |folder: &Folder| {
+            if write.reset.is_some() || write.compact.is_some() {
+                let mut shorter = lock(&log).clone();
+                shorter.apply(&write, state.clone());
+                tail = shorter.rewrite(folder)?;
+            } else {
+                tail.append_record(&(&write.entries[..], write.hard_state))?;
+                tail.file.sync()?;
+            }
+            // Reads may see the write only now that it is durable.
+            lock(&log).apply(&write, state);
+            Ok(tail)
         };
-        // A sync may take long. On the thread of the node's event loop, it would delay heartbeats.
-        blocking(&*self.runtime, "write", work).await.map_err(|_| StorageError::Stopped)?
+        let tail = self.folder.run("write", work).await?;
+        *lock(&self.tail) = Some(tail);
+        Ok(())
     }
 
     async fn read(
@@ -135,174 +260,122 @@ impl Storage for OwnStorage {
         last: LogIndex,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
-        let guard = lock(&self.state);
-        let state = guard.as_ref().ok_or(StorageError::Stopped)?;
-        let mut found = Vec::new();
-        let mut bytes = 0;
-        for entry in state.entries.iter().filter(|entry| (first..=last).contains(&entry.id.index)) {
-            bytes += entry.cost_bytes();
-            if found.is_empty() && entry.id.index != first || !found.is_empty() && bytes > bytes_max
-            {
-                break;
-            }
-            found.push(entry.clone());
+        let log = lock(&self.log);
+        let entries = &log.entries[log.position(first)..];
+        if entries.first().is_none_or(|entry| entry.id.index != first) {
+            return Ok(None);
         }
-        Ok((!found.is_empty()).then_some(found))
+        let mut bytes = 0;
+        let wanted = entries.iter().take_while(|entry| {
+            bytes += entry.cost_bytes();
+            entry.id.index == first || (entry.id.index <= last && bytes <= bytes_max)
+        });
+        Ok(Some(wanted.cloned().collect()))
     }
 
     fn log_bytes(&self) -> u64 {
-        let guard = lock(&self.state);
-        guard.iter().flat_map(|state| &state.entries).map(|e| e.cost_bytes() as u64).sum()
+        lock(&self.log).entries_bytes
     }
 
     fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        let name = format!("{:016x}.tmp", self.runtime.random());
-        let temporary = self.dir.join(name);
-        let begin = || {
-            let mut file = File::create(&temporary)?;
-            let head = encode(&meta)?;
-            file.write_all(&(head.len() as u64).to_le_bytes())?;
-            file.write_all(&head)?;
-            Ok(file)
-        };
-        let file = begin().map_err(self.error("create"))?;
-        let dir = self.dir.clone();
-        let turn = Arc::clone(&self.state);
-        Ok(Box::new(OwnSnapshotWriter { dir, temporary, file, meta, turn }))
+        let folder = self.folder.clone();
+        let (temporary, tail) = folder.create_temporary().map_err(folder.error("write"))?;
+        let turn = Arc::clone(&self.snapshot_turn);
+        let mut writer = Writer { folder, temporary, tail, index: meta.last.index, turn };
+        writer.tail.append_record(&meta).map_err(self.folder.error("write"))?;
+        Ok(Box::new(writer))
     }
 
     fn open_snapshot(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        let opened = open_snapshot(&self.dir).map_err(self.error("open"))?;
-        Ok(opened.map(|reader| Box::new(reader) as _))
+        let newest = Reader::open(&self.folder, &lock(&self.snapshot_turn));
+        Ok(newest.map_err(self.folder.error("read"))?.map(|reader| Box::new(reader) as _))
     }
 }
 
-impl State {
-    /// Applies a [`Write`] in the order of its fields.
-    fn apply(&mut self, write: Write) -> Result<(), String> {
-        let Write { id: _, reset, compact, entries, hard_state } = write;
-        if let Some(snapshot) = reset {
-            self.start = snapshot;
-            self.entries.clear();
-        }
-        if let Some(snapshot) = compact {
-            let held = |entry: &Entry| entry.id == snapshot.last;
-            if snapshot.last != self.start.last && !self.entries.iter().any(held) {
-                return Err(format!("there is no entry {} to compact up to", snapshot.last));
-            }
-            self.entries.retain(|entry| entry.id.index > snapshot.last.index);
-            self.start = snapshot;
-        }
-        if let Some(first) = entries.first() {
-            self.entries.retain(|entry| entry.id.index < first.id.index);
-        }
-        for entry in &entries {
-            let last = self.last();
-            if entry.id.index != last.index.next() || entry.id.term < last.term {
-                return Err(format!("entry {} does not follow upon {last}", entry.id));
-            }
-            self.entries.push(entry.clone());
-        }
-        self.hard_state = hard_state.unwrap_or(self.hard_state);
-        if self.hard_state.commit > self.last().index {
-            return Err(format!("the log ends before {}", self.hard_state.commit));
-        }
-        Ok(())
-    }
-
-    fn last(&self) -> EntryId {
-        self.entries.last().map_or(self.start.last, |entry| entry.id)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct OwnSnapshotWriter {
-    dir: PathBuf,
+struct Writer {
+    folder: Folder,
     temporary: PathBuf,
-    file: File,
-    meta: SnapshotMeta,
-    /// The lock of `OwnStorage::state`. `finish` holds it, so that only one snapshot is finished at
-    /// a time.
-    turn: Arc<Mutex<Option<State>>>,
+    tail: Tail,
+    index: LogIndex,
+    turn: Arc<Mutex<()>>,
 }
 
-impl io::Write for OwnSnapshotWriter {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.file.write(data)
+impl io::Write for Writer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.tail.append(bytes).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
+        Ok(())
     }
 }
 
-impl SnapshotWriter for OwnSnapshotWriter {
+impl SnapshotWriter for Writer {
     fn finish(self: Box<Self>) -> Result<(), StorageError> {
-        let turn = Arc::clone(&self.turn);
-        let _turn = lock(&turn);
-        let finish = || {
-            self.file.sync_all()?;
-            let newest = open_snapshot(&self.dir)?;
-            if newest.is_none_or(|newest| newest.meta.last.index <= self.meta.last.index) {
-                fs::rename(&self.temporary, self.dir.join("snapshot"))?;
-            }
-            StdFileSystem.sync_dir(&self.dir)
-        };
-        let path = self.temporary.clone();
-        finish().map_err(|source| StorageError::Io { action: "finish", path, source })
+        let Writer { folder, temporary, tail, index, turn } = &*self;
+        let turn = lock(turn);
+        let newest = Reader::open(folder, &turn).map_err(folder.error("read"))?;
+        if newest.is_some_and(|newest| newest.meta.last.index > *index) {
+            return Ok(());
+        }
+        folder.replace("snapshot", temporary, &*tail.file).map_err(folder.error("write"))
     }
 }
 
-impl Drop for OwnSnapshotWriter {
-    /// Removes the temporary file of an unfinished snapshot. A finished snapshot has another name.
+impl Drop for Writer {
+    /// Removes the file, unless `finish` has renamed it. After an error, the next start removes it.
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.temporary);
+        let _ = self.folder.fs.remove(&self.temporary);
     }
 }
 
-struct OwnSnapshotReader {
-    file: File,
+struct Reader {
+    /// An open file stays readable after another file has replaced it.
+    file: Arc<dyn File>,
     meta: SnapshotMeta,
-    /// The offset of the image in the file, in bytes. `image_bytes` is the length of the image.
-    head_bytes: u64,
+    /// The offset of the image in the file.
+    start: u64,
     image_bytes: u64,
+    position: u64,
 }
 
-fn open_snapshot(dir: &Path) -> io::Result<Option<OwnSnapshotReader>> {
-    let mut file = match File::open(dir.join("snapshot")) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let mut len = [0; 8];
-    file.read_exact(&mut len)?;
-    let mut head = Vec::new();
-    Read::by_ref(&mut file).take(u64::from_le_bytes(len)).read_to_end(&mut head)?;
-    let head_bytes = 8 + head.len() as u64;
-    let image_bytes = file.metadata()?.len() - head_bytes;
-    Ok(Some(OwnSnapshotReader { file, meta: decode(&head)?, head_bytes, image_bytes }))
+impl Reader {
+    fn open(folder: &Folder, _turn: &MutexGuard<'_, ()>) -> io::Result<Option<Reader>> {
+        let Some(file) = folder.open("snapshot")? else { return Ok(None) };
+        let len = read_start(&*file, 8)?.try_into().map_err(|_| damaged("snapshot"))?;
+        let start = u64::from_le_bytes(len).saturating_add(HEADER_BYTES as u64);
+        let record = read_start(&*file, start)?;
+        let meta = decode(record_at(&record, 0).ok_or_else(|| damaged("snapshot"))?)?;
+        let image_bytes = file.len_bytes()?.saturating_sub(start);
+        Ok(Some(Reader { file, meta, start, image_bytes, position: 0 }))
+    }
 }
 
-impl Read for OwnSnapshotReader {
+impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read(buffer)
+        let read = self.file.read_at(buffer, self.start.saturating_add(self.position))?;
+        self.position += read as u64;
+        Ok(read)
     }
 }
 
-impl Seek for OwnSnapshotReader {
+impl Seek for Reader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let position = self.file.stream_position()? - self.head_bytes;
-        let to = match to {
-            SeekFrom::Start(offset) => Some(offset),
+        let position = match to {
+            SeekFrom::Start(position) => Some(position),
             SeekFrom::End(by) => self.image_bytes.checked_add_signed(by),
-            SeekFrom::Current(by) => position.checked_add_signed(by),
+            SeekFrom::Current(by) => self.position.checked_add_signed(by),
         };
-        let to = to.ok_or_else(|| io::Error::other("a position before the start of the image"))?;
-        self.file.seek(SeekFrom::Start(self.head_bytes.saturating_add(to)))?;
-        Ok(to)
+        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position)
     }
 }
 
-impl SnapshotReader for OwnSnapshotReader {
+impl SnapshotReader for Reader {
     fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
@@ -312,62 +385,66 @@ impl SnapshotReader for OwnSnapshotReader {
     }
 }
 
-/// Replaces a file atomically and syncs it. A crash leaves the complete old file or the complete
-/// new one.
-fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
-    let temporary = dir.join(format!("{name}.tmp"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(name))?;
-    StdFileSystem.sync_dir(dir)
+struct Factory {
+    fs: Arc<dyn FileSystem>,
 }
 
-fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(io::Error::other)
-}
-
-fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(bytes).map_err(io::Error::other)
-}
-
-fn lock(state: &Mutex<Option<State>>) -> MutexGuard<'_, Option<State>> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Starts a replica three times on the same directory.
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let dir = std::env::temp_dir().join(format!("own-storage-{}", std::process::id()));
-    let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
-    // The configuration names no incarnation. The first leader adds the incarnation of each member
-    // that it hears from.
-    let alone = Configuration::of_members([Member::new(NodeId(1), "")], [], []);
-    for life in 1..=3 {
-        let storage = match life {
-            1 => OwnStorage::create(&dir, alone.clone(), Arc::clone(&runtime))?,
-            _ => OwnStorage::open(&dir, Arc::clone(&runtime))?,
-        };
-        let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
-        let storage = Arc::new(storage);
-        let transport = network.transport(NodeId(1));
-        let options = Options::new(NodeId(1));
-        let machine = Counter(0);
-        let raft = Raft::start(options, machine, storage, transport, Arc::clone(&runtime));
-        let raft = block_on(raft)?;
-        // The replica leads as soon as its own vote is durable.
-        let count = loop {
-            match block_on(raft.propose(1)) {
-                Err(ProposeError::NotLeader { .. }) => {
-                    block_on(runtime.sleep(Duration::from_millis(10)));
-                }
-                answered => break answered?,
+#[async_trait]
+impl StorageFactory for Factory {
+    async fn open(
+        &self,
+        folder: &Path,
+        _node: NodeId,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Option<(Identity, Arc<dyn Storage>)>, StorageError> {
+        let open = |folder: &Folder| {
+            let Some(file) = folder.open("log")? else { return Ok(None) };
+            let (log, tail) = Log::recover(file)?;
+            for name in folder.fs.list(&folder.path)?.iter().filter(|it| it.ends_with(".tmp")) {
+                folder.fs.remove(&folder.path.join(name))?;
             }
+            // A killed process may have renamed a file without syncing the folder.
+            folder.fs.sync_dir(&folder.path)?;
+            Ok(Some((log.identity, storage(folder, log, tail))))
         };
-        println!("life {life}: the counter is {count}");
-        block_on(raft.shutdown());
+        let folder = Folder { fs: Arc::clone(&self.fs), path: folder.to_owned(), runtime };
+        folder.run("open", open).await
     }
-    fs::remove_dir_all(&dir)?;
+
+    async fn create(
+        &self,
+        folder: &Path,
+        identity: Identity,
+        configuration: Configuration,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Arc<dyn Storage>, StorageError> {
+        let log = Log::new(identity, configuration);
+        let create = |folder: &Folder| log.rewrite(folder).map(|tail| storage(folder, log, tail));
+        let folder = Folder { fs: Arc::clone(&self.fs), path: folder.to_owned(), runtime };
+        folder.run("create", create).await
+    }
+}
+
+fn storage(folder: &Folder, log: Log, tail: Tail) -> Arc<dyn Storage> {
+    Arc::new(LogStorage {
+        folder: folder.clone(),
+        log: Arc::new(Mutex::new(log)),
+        tail: Mutex::new(Some(tail)),
+        snapshot_turn: Arc::default(),
+    })
+}
+
+/// Starts a node three times on the same directory.
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let dir = tempfile::tempdir()?;
+    let cluster = Cluster::new([(NodeId(1), "127.0.0.1:0")])?;
+    for life in 1..=3 {
+        let factory = Factory { fs: Arc::new(StdFileSystem) };
+        let options = ServeOptions::auto(&cluster, NodeId(1), dir.path()).own_storage(factory);
+        let node = block_on(options.serve(Counter(0)))?;
+        println!("life {life}: the counter is {}", block_on(node.forwarding().propose(1))?);
+        block_on(node.shutdown());
+    }
     Ok(())
 }
 
@@ -393,7 +470,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.0)
+        raft_rsm::checked_snapshot_of(&self.0)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
@@ -403,28 +480,11 @@ impl StateMachine for Counter {
 
 #[cfg(test)]
 mod tests {
-    use raft_rsm::testing::storage::StorageUnderTest;
+    use raft_sim::disk::Disk;
 
     use super::*;
 
-    /// The data directory of a process that crashes. The machine keeps running, so data that was
-    /// not synced survives. To test the loss of such data, run your storage on the simulated disk
-    /// of `raft-sim`.
-    struct Directory(tempfile::TempDir);
-
-    impl StorageUnderTest for Directory {
-        fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
-            let runtime = Arc::new(ThreadRuntime::new());
-            Arc::new(OwnStorage::create(self.0.path(), configuration, runtime).unwrap())
-        }
-
-        fn crash(&mut self) -> Arc<dyn Storage> {
-            let runtime = Arc::new(ThreadRuntime::new());
-            Arc::new(OwnStorage::open(self.0.path(), runtime).unwrap())
-        }
-    }
-
-    raft_rsm::storage_conformance!(Directory(tempfile::tempdir().unwrap()));
+    raft_rsm::storage_conformance!(Disk::under_test(1, |fs| Factory { fs }));
 
     #[test]
     fn the_example_runs() {

@@ -45,6 +45,7 @@ mod storage_crash;
 mod storage_damage;
 mod storage_disk;
 mod storage_file;
+mod storage_guide;
 mod storage_identity;
 mod storage_memory;
 mod storage_recovery;
@@ -64,6 +65,7 @@ mod transport_tcp;
 mod transport_tokio;
 mod traps;
 mod traps_table;
+mod trial_restore;
 
 use raft_rsm::storage::fs;
 // `fakes.rs` is also a module of the library, and names these items by their paths there.
