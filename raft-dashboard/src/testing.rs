@@ -29,3 +29,9 @@ pub(crate) fn status_of_leader() -> Status {
     block_on(raft.shutdown());
     status
 }
+
+pub(crate) fn snapshot_refusal() -> raft_rsm::SnapshotRefusal {
+    let fields =
+        serde_json::json!({"state_type": "Stock", "problem": "wrap it", "room_bytes": 3 << 20});
+    serde_json::from_value(fields).unwrap()
+}

@@ -270,7 +270,7 @@ impl<M: StateMachine> Client<M> {
     ) -> impl Future<Output = Result<M::Response, ClientError>> + Send + use<'c, M> {
         // The command is encoded outside the future, so that the future does not borrow it. The
         // future is therefore `Send` for every type of command.
-        let request = encode_for::<M>(Kind::Propose, command);
+        let request = encode_for::<M>(Kind::Propose, (), command);
         self.run(request, self.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp))
     }
 
@@ -287,7 +287,7 @@ impl<M: StateMachine> Client<M> {
         &'c self,
         command: &M::Command,
     ) -> impl Future<Output = Result<Answered<M::Response>, ClientError>> + Send + use<'c, M> {
-        let request = encode_for::<M>(Kind::Propose, command);
+        let request = encode_for::<M>(Kind::Propose, (), command);
         let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain);
         async move {
             let Answered { response, resent } = self.router.execute(request?, plan).await?;
@@ -314,7 +314,7 @@ impl<M: StateMachine> Client<M> {
     ) -> impl Future<Output = Result<M::Response, ClientError>> + Send + use<'c, M> {
         let request = check_name(name)
             .map_err(refused)
-            .and_then(|()| encode_for::<M>(Kind::ProposeOnce, &(name, command)));
+            .and_then(|()| encode_for::<M>(Kind::ProposeOnce, name, command));
         self.run(request, self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain))
     }
 
@@ -351,7 +351,7 @@ impl<M: StateMachine> Client<M> {
         query: &M::Query,
         consistency: Consistency,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
-        let request = encode_for::<M>(Kind::Query(consistency), query);
+        let request = encode_for::<M>(Kind::Query(consistency), (), query);
         let required = match consistency {
             Consistency::Linearizable => RequiredNode::AnyMember,
             Consistency::Stale => RequiredNode::AnyNode,
@@ -374,7 +374,7 @@ impl<M: StateMachine> Client<M> {
         query: &M::Query,
         wait: Duration,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
-        let request = encode_for::<M>(Kind::QueryWhenReady, &(wait, query));
+        let request = encode_for::<M>(Kind::QueryWhenReady, wait, query);
         let mut plan = self.router.plan(RequiredNode::AnyMember, AfterMaybe::SendAgain);
         plan.deadline = plan.deadline.saturating_add(wait);
         plan.call_timeout = plan.call_timeout.saturating_add(wait);
@@ -391,7 +391,7 @@ impl<M: StateMachine> Client<M> {
         node: NodeId,
         query: &M::Query,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
-        let request = encode_for::<M>(Kind::Query(Consistency::Stale), query);
+        let request = encode_for::<M>(Kind::Query(Consistency::Stale), (), query);
         async move { self.router.ask_node(node, request?, self.router.options.call_timeout).await }
     }
 

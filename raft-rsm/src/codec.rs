@@ -10,6 +10,8 @@
 //! | [`packet_codec`] | the bytes of these packets |
 //! | [`encode`] | serializes a value of any type, and appends it to a buffer |
 //! | [`budget`] | limits the nesting and the memory of a decoded value |
+//! | [`check`] | finds the values that postcard would read as other values |
+//! | [`self_describing`] | the wrapper for types that postcard cannot carry |
 //! | [`fingerprint`] | a checksum of a command that ignores the order within its maps |
 //! | [`protocol`] | the clients' requests and the nodes' answers |
 //! | [`refusal`] | the error texts that affect behaviour, and the functions that classify them |
@@ -17,6 +19,7 @@
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
 pub(crate) mod budget;
+pub(crate) mod check;
 pub(crate) mod configuration_codec;
 pub(crate) mod encode;
 pub(crate) mod entry_codec;
@@ -29,5 +32,6 @@ pub(crate) mod protocol;
 pub(crate) mod refusal;
 #[cfg(test)]
 pub(crate) mod released;
+pub(crate) mod self_describing;
 pub(crate) mod state;
 pub mod wire;

@@ -38,9 +38,8 @@ pub enum ProposeError {
         /// The limit in bytes.
         max: usize,
     },
-    /// *Definitely not*, and a retry fails again: the command cannot be serialized, or cannot be
-    /// deserialized again. Commands are serialized by postcard, which is not self-describing. So
-    /// `#[serde(skip_serializing_if)]` and similar attributes do not work.
+    /// *Definitely not*, and a retry fails again: the command cannot be serialized, or would not be
+    /// deserialized as it was sent. [`crate::SelfDescribing`] carries the types that postcard cannot carry.
     #[error("the command cannot be serialized: {problem}")]
     Serialize {
         /// The reason.
@@ -91,8 +90,8 @@ pub enum ProposeError {
     /// ([`crate::Status::disk_full`]). The cluster accepts commands again as soon as there is room.
     #[error("{DISK_FULL}")]
     DiskFull,
-    /// *Applied*: the [forwarded](crate::Forwarding) command took effect, but the leader cannot send its
-    /// response, because the response cannot be serialized or exceeds a limit. A retry fails again.
+    /// *Applied*: the command took effect, but postcard cannot carry its response, or the response exceeds a
+    /// limit. This concerns [forwarded](crate::Forwarding) and repeated commands. A retry fails again.
     #[error("the command was applied, but {problem}")]
     #[non_exhaustive]
     NoResponse {
@@ -109,6 +108,9 @@ pub(crate) const DISK_FULL: &str =
 /// The text of [`SnapshotError::DiskFull`]. Like [`DISK_FULL`], it must never change.
 pub(crate) const SNAPSHOT_DISK_FULL: &str =
     "the disk has no room for the snapshot; free some space";
+
+/// The beginning of the text of [`SnapshotError::Refused`]. Like [`DISK_FULL`], it must never change.
+pub(crate) const SNAPSHOT_REFUSED: &str = "the node has refused the snapshot, and keeps its log: ";
 
 /// The reason why it is not known whether an operation takes effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -393,6 +395,13 @@ pub enum SnapshotError {
     /// The snapshot does not fit on the disk.
     #[error("{SNAPSHOT_DISK_FULL}")]
     DiskFull,
+    /// The state could not be restored from the snapshot: see [`crate::Status::snapshot_refusal`].
+    #[error("{SNAPSHOT_REFUSED}{problem}")]
+    #[non_exhaustive]
+    Refused {
+        /// The type of the state, the cause and the remedy.
+        problem: String,
+    },
 }
 
 /// The reason why a node could not start. After this error, no part of the node is running.

@@ -18,6 +18,10 @@
 pub mod state_machine {}
 
 #[doc = include_str!("guide/links.txt")]
+#[doc = include_str!("guide/types")]
+pub mod types {}
+
+#[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/client-and-errors")]
 pub mod client_and_errors {}
 
@@ -40,3 +44,7 @@ pub mod hosts {}
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/embedding")]
 pub mod embedding {}
+
+#[doc = include_str!("guide/links.txt")]
+#[doc = include_str!("guide/own-storage")]
+pub mod own_storage {}

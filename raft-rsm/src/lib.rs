@@ -31,7 +31,7 @@
 //!         self.0
 //!     }
 //!     fn snapshot(&self) -> Box<dyn SnapshotView> {
-//!         raft_rsm::snapshot_of(&self.0)
+//!         raft_rsm::checked_snapshot_of(&self.0)
 //!     }
 //!     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
 //!         raft_rsm::restore_into(&mut self.0, image)
@@ -76,7 +76,7 @@
 //!
 //! **Write a state machine.** Implement [`StateMachine`]. Each command comes with a [`Context`], which holds
 //! its index and its time. The node writes each snapshot from a [`SnapshotView`]. If your state implements
-//! serde's `Serialize` and `Deserialize`, [`snapshot_of`] creates this view, and [`restore_into`] reads the
+//! serde's `Serialize` and `Deserialize`, [`checked_snapshot_of`] creates this view, and [`restore_into`] reads the
 //! snapshot back.
 //!
 //! **Start a node** with [`ServeOptions::auto`] and [`ServeOptions::serve`]. A [`Cluster`] lists the
@@ -95,7 +95,8 @@
 //!
 //! | Task | Items |
 //! |---|---|
-//! | Write a state machine | [`StateMachine`], [`snapshot_of`], [`restore_into`], [`guide::state_machine`] |
+//! | Write a state machine | [`StateMachine`], [`checked_snapshot_of`], [`restore_into`], [`guide::state_machine`] |
+//! | Use JSON values, decimals, or tagged enums | [`SelfDescribing`], [`guide::types`] |
 //! | Keep a large state in a database | the crate `raft-sqlite`, [`Database`], [`guide::databases`] |
 //! | Run a node | [`ServeOptions::auto`]; [`ServeOptions::new`] with [`Begin`] if your program decides whether to found, to restart or to join |
 //! | Use the node in its own process | [`Raft::propose`], [`Raft::query`], [`Raft::status`], [`Raft::shutdown`] |
@@ -185,7 +186,8 @@ mod versions;
 
 // The names that most programs need. Only these have their documentation at the root.
 pub use client::{Client, Session};
-pub use codec::state::{restore_into, snapshot_of};
+pub use codec::self_describing::SelfDescribing;
+pub use codec::state::{checked_snapshot_of, restore_into, snapshot_of};
 pub use identity::Cluster;
 pub use raft_core::NodeId;
 pub use replica::raft::Raft;
@@ -251,7 +253,8 @@ pub mod node {
     pub use crate::start::serve::serve;
     #[doc(inline)]
     pub use crate::status::{
-        CatchUp, Divergence, FollowerStatus, Refused, Remembered, Status, TableStatus, TlsStatus,
+        CatchUp, Divergence, FollowerStatus, Refused, Remembered, SnapshotRefusal, Status,
+        TableStatus, TlsStatus,
     };
 }
 

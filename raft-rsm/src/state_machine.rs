@@ -45,7 +45,8 @@ pub trait StateMachine: Send + 'static {
     /// The command result: the value that [`StateMachine::apply`] returns.
     ///
     /// The nodes compare serialized responses ([`crate::Options::divergence_check_entries`]), so the bytes
-    /// must be the same on all nodes. A response must not contain a `HashMap`. Nodes that serialize the
+    /// must be the same on all nodes. So a `HashMap` in a response must be within a
+    /// [`SelfDescribing`](crate::SelfDescribing), which sorts it. Nodes that serialize the
     /// response to the same command differently count as diverged. Fields that are marked with
     /// [`Since`](crate::Since) are compared only after their version has come into force.
     #[doc(alias = "command result")]
@@ -71,7 +72,7 @@ pub trait StateMachine: Send + 'static {
     /// Returns a frozen view of the state.
     ///
     /// Commands wait until this method returns, so it must be cheap: use a persistent map or reference
-    /// counts. The node writes the view to disk while it applies further commands. [`crate::snapshot_of`] and
+    /// counts. The node writes the view to disk while it applies further commands. [`crate::checked_snapshot_of`] and
     /// [`crate::restore_into`] do the work of this method and of [`StateMachine::restore`], if the state
     /// implements the `serde` traits.
     fn snapshot(&self) -> Box<dyn SnapshotView>;

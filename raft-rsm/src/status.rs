@@ -1,6 +1,7 @@
 //! The state of a node and its cluster, for monitoring.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use raft_core::{
@@ -134,6 +135,34 @@ pub struct Status {
     /// Releases up to 0.1.2 send `false`.
     #[serde(default, with = "crate::Since::<4>")]
     pub machine_hangs: bool,
+    /// Why the node has refused its latest snapshot, and so cannot shorten its log. The field becomes `None`
+    /// when a snapshot succeeds. Releases up to 0.1.3 send `None`.
+    #[serde(default, with = "crate::Since::<5>")]
+    pub snapshot_refusal: Option<Box<SnapshotRefusal>>,
+}
+
+/// Why a node has [refused a snapshot](crate::guide::types#a-refused-snapshot) of its own state. The `Display`
+/// text has all fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotRefusal {
+    /// The name of the state's Rust type.
+    pub state_type: String,
+    /// The cause and the remedy, as a text for people.
+    pub problem: String,
+    /// By how many bytes the log can still grow, or `None` if the storage does not know its free space.
+    pub room_bytes: Option<u64>,
+}
+
+impl fmt::Display for SnapshotRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a snapshot of `{}` would be unreadable: {}; ", self.state_type, self.problem)?;
+        f.write_str("docs/types.md shows how to keep the stored data readable; ")?;
+        match self.room_bytes {
+            Some(bytes) => write!(f, "the log has room for {} MiB more", bytes >> 20),
+            None => f.write_str("the room that is left for the log is not known"),
+        }
+    }
 }
 
 /// The leader's view of one other member, a voter or a learner: see [`crate::Raft::followers`].

@@ -27,6 +27,8 @@ pub enum Trouble {
     Diverged,
     /// The replica's disk is full, but the replica has stored all entries that it knows to be committed.
     DiskFull,
+    /// See [`Status::snapshot_refusal`].
+    RefusesSnapshots,
 }
 
 impl Trouble {
@@ -42,6 +44,7 @@ impl Trouble {
             status.machine_hangs.then_some(Trouble::MachineHangs),
             status.leader.is_none().then_some(Trouble::NoLeader),
             status.diverged.map(|_| Trouble::Diverged),
+            status.snapshot_refusal.as_ref().map(|_| Trouble::RefusesSnapshots),
             (status.disk_full && !lacks_entries).then_some(Trouble::DiskFull),
         ];
         all.into_iter().flatten()
@@ -59,7 +62,7 @@ impl Trouble {
             Trouble::CannotStore => Some("disk-full"),
             Trouble::MachineHangs => Some("does-not-apply"),
             Trouble::NoLeader => Some("no-leader"),
-            Trouble::Diverged | Trouble::DiskFull => None,
+            Trouble::Diverged | Trouble::DiskFull | Trouble::RefusesSnapshots => None,
         }
     }
 }
@@ -82,6 +85,7 @@ impl fmt::Display for Trouble {
                 "has a state that differs from that of another replica; see its log"
             }
             Trouble::DiskFull => "has a full disk; free some space",
+            Trouble::RefusesSnapshots => "refuses its snapshots, so its log keeps growing",
         })
     }
 }

@@ -39,6 +39,10 @@ pub(crate) const LIBRARY_WITH_DATES: u32 = 2;
 /// the beginning of 2025, in nanoseconds since 1970.
 const TEST_DATE_NANOS: u64 = 1_735_689_600_000_000_000;
 
+/// The name of the unit struct that stands for a field of a later version. It has no bytes, either in postcard
+/// or within a [`SelfDescribing`](crate::SelfDescribing).
+pub(crate) const ABSENT: &str = "raft_rsm::Since";
+
 /// The library's own replicated settings, which apply while the node calls the state machine. They are the
 /// same on every node at the same entry.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -118,6 +122,11 @@ pub(crate) fn write_in<T>(version: u32, write: impl FnOnce() -> T) -> (T, u32) {
     let _restore = Restore(&FORM, FORM.replace(form));
     let written = write();
     (written, FORM.get().needed)
+}
+
+/// Returns the version in which this thread writes values.
+pub(crate) fn written() -> u32 {
+    FORM.get().written
 }
 
 /// Calls `read`, which deserializes values that were written in the form of `version`.
@@ -241,7 +250,8 @@ pub(crate) fn active() -> u32 {
 ///
 /// The field can be at any place in a command, response, query, answer or image. Values of earlier
 /// versions do not contain the field, and it gets its default value when they are read. Programs of
-/// earlier versions get values without the field.
+/// earlier versions get values without the field. Within a [`SelfDescribing`](crate::SelfDescribing), the
+/// field also needs `#[serde(default)]`.
 ///
 /// When [`crate::StateMachine::snapshot`] or [`crate::SnapshotView::write_to`] serializes a value, the
 /// image's version decides whether the field is present. The same holds when [`crate::StateMachine::restore`]
@@ -276,8 +286,7 @@ impl<const VERSION: u32> Since<VERSION> {
         if *value != T::default() {
             FORM.set(Form { needed: form.needed.max(VERSION), ..form });
         }
-        // A unit has no bytes in postcard.
-        serializer.serialize_unit()
+        serializer.serialize_unit_struct(ABSENT)
     }
 
     /// Deserializes the field. `#[serde(with = ...)]` calls this function.

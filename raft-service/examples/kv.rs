@@ -142,7 +142,7 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(self)
+        raft_rsm::checked_snapshot_of(self)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {

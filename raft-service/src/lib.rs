@@ -30,7 +30,7 @@
 //!         self.0
 //!     }
 //!     fn snapshot(&self) -> Box<dyn SnapshotView> {
-//!         raft_rsm::snapshot_of(&self.0)
+//!         raft_rsm::checked_snapshot_of(&self.0)
 //!     }
 //!     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
 //!         raft_rsm::restore_into(&mut self.0, image)
@@ -72,8 +72,9 @@
 //!
 //! The last four rows are the operator's commands. The program `raftctl` of this crate has them
 //! too. They work on any service and any version of its state machine, because they treat commands
-//! and snapshots as bytes. So they cannot tell whether a program can read a restored backup, and
-//! they do not touch a database that a state machine has opened outside of the data directory.
+//! and snapshots as bytes. So they do not touch a database that a state machine has opened outside of
+//! the data directory, and "intact" means only that the checksums match. To learn whether your state
+//! machine can read a backup, run `inspect --try-restore` with your own program.
 //!
 //! The exit code is 1 if the cluster refuses a request, and 2 after any other error. `--json` prints
 //! the result as JSON. With [`Service`], a command that fails without a result then prints
@@ -130,10 +131,10 @@
 //!     Operator(OperatorCommand),
 //! }
 //!
-//! # async fn run(machine: impl StateMachine) -> ExitCode {
+//! # async fn run<Counter: StateMachine + Default>() -> ExitCode {
 //! let outcome = match raft_service::parse(std::env::args_os()) {
-//!     Ok(Cli::Serve(args)) => Node::new(machine).run(args).await,
-//!     Ok(Cli::Operator(command)) => command.run().await,
+//!     Ok(Cli::Serve(args)) => Node::new(Counter::default()).run(args).await,
+//!     Ok(Cli::Operator(command)) => command.trial_machine(Counter::default).run().await,
 //!     Err(code) => return code,
 //! };
 //! outcome.map_or_else(Failure::report, |()| ExitCode::SUCCESS)

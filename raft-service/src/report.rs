@@ -20,6 +20,10 @@ pub fn warnings(status: &Status) -> Vec<String> {
         Trouble::MachineHangs | Trouble::Repairing | Trouble::Diverged => {
             Some(format!("node {id} {trouble}"))
         }
+        Trouble::RefusesSnapshots => {
+            let refusal = status.snapshot_refusal.as_ref()?.to_string();
+            Some(format!("node {id} {trouble}: {}", one_line(&refusal)))
+        }
         // These troubles need no warning, because the role and the leader in the status already show them.
         Trouble::Stopped | Trouble::Removed | Trouble::Waits | Trouble::NoLeader => None,
     };
@@ -53,6 +57,7 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "forgetful": status.forgetful.iter().map(|id| id.0).collect::<Vec<_>>(),
         "disk_full": status.disk_full,
         "machine_hangs": status.machine_hangs,
+        "snapshot_refusal": status.snapshot_refusal,
         "catching_up": Value::from_iter(status.catching_up.iter().map(catch_up_json)),
         "tls": status.tls,
         "log_bytes": status.log_bytes,

@@ -119,7 +119,7 @@ impl StateMachine for Controller {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(self)
+        raft_rsm::checked_snapshot_of(self)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

@@ -2,28 +2,12 @@
 
 use std::io::{self, Read};
 
-use raft_rsm::{Context, NodeId, ServeOptions, SnapshotView, StateMachine, block_on};
-use serde::de::{DeserializeOwned, Error as _};
-use serde::ser::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use raft_rsm::{
+    Context, NodeId, SelfDescribing, ServeOptions, SnapshotView, StateMachine, block_on,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-
-/// Stores a value as JSON text, for types that need a self-describing format.
-#[derive(Clone, Debug, PartialEq)]
-struct Json<T>(T);
-
-impl<T: Serialize> Serialize for Json<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde_json::to_string(&self.0).map_err(S::Error::custom)?.serialize(serializer)
-    }
-}
-
-impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        serde_json::from_str(&text).map(Json).map_err(D::Error::custom)
-    }
-}
 
 /// Stores a message of prost as its bytes.
 #[cfg(feature = "tonic")]
@@ -32,6 +16,11 @@ struct Proto<T>(T);
 
 #[cfg(feature = "tonic")]
 mod proto {
+    use std::collections::BTreeMap;
+
+    use serde::de::Error as _;
+    use serde::{Deserializer, Serializer};
+
     use super::*;
 
     impl<T: prost::Message> Serialize for Proto<T> {
@@ -50,11 +39,14 @@ mod proto {
     struct Put {
         #[prost(string, tag = "1")]
         key: String,
+        #[prost(btree_map = "uint32, uint32", tag = "2")]
+        labels: BTreeMap<u32, u32>,
     }
 
     #[test]
     fn prost_message_is_a_command() {
-        let command = Proto(Put { key: "a".to_owned() });
+        let command =
+            Proto(Put { key: "a".to_owned(), labels: (0..20).map(|key| (key, key)).collect() });
         assert_eq!(round_trip(command.clone()), command);
     }
 }
@@ -86,7 +78,7 @@ impl<C: Serialize + DeserializeOwned + Send + Sync + 'static> StateMachine for E
     fn query(&self, (): ()) {}
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&())
+        raft_rsm::checked_snapshot_of(&())
     }
 
     fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
@@ -94,7 +86,7 @@ impl<C: Serialize + DeserializeOwned + Send + Sync + 'static> StateMachine for E
     }
 }
 
-/// Returns the response of a node on tokio.
+/// Sends the command to a node on tokio, repeats it with a decoded copy, and returns the response.
 fn round_trip<C: Serialize + DeserializeOwned + Send + Sync + 'static>(command: C) -> C {
     let tokio = tokio::runtime::Runtime::new().unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -103,7 +95,8 @@ fn round_trip<C: Serialize + DeserializeOwned + Send + Sync + 'static>(command: 
     let options = ServeOptions::auto(&cluster, NodeId(1), dir.path()).tokio(tokio.handle().clone());
     let raft = block_on(options.serve(machine)).unwrap();
     test_support::eventually("a leader", || raft.leadership());
-    let response = block_on(raft.propose(command)).unwrap();
+    let copy = block_on(raft.propose_once(b"name", command)).unwrap();
+    let response = block_on(raft.propose_once(b"name", copy)).unwrap();
     block_on(raft.shutdown());
     response
 }
@@ -117,7 +110,7 @@ enum Untagged {
 
 #[test]
 fn untagged_enum_is_a_command_with_async_apply() {
-    for command in [Untagged::Number(7), Untagged::Text("7".to_owned())].map(Json) {
+    for command in [Untagged::Number(7), Untagged::Text("7".to_owned())].map(SelfDescribing::new) {
         assert_eq!(round_trip(command.clone()), command);
     }
 }

@@ -69,6 +69,9 @@ fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&st
         matches!(it, CannotStore | DiskFull | MachineHangs | Repairing)
     };
     Trouble::all(status).filter(is_plain).for_each(|trouble| warn(&format!("{trouble}.")));
+    if let Some(refusal) = &status.snapshot_refusal {
+        warn(&format!("{}: {refusal}.", Trouble::RefusesSnapshots));
+    }
     if let Some(Divergence { peer, index, .. }) = status.diverged {
         warn(&format!(
             "and node {peer} have different states at index {index}. See docs/troubleshooting.md."
@@ -97,7 +100,7 @@ mod tests {
     use raft_rsm::{Configuration, Incarnation};
 
     use super::*;
-    use crate::testing::{stalled_follower, status_of_leader};
+    use crate::testing::{snapshot_refusal, stalled_follower, status_of_leader};
 
     /// Returns the warnings of node 1. The members in `down` do not answer, and the others are
     /// reachable but have sent no status.
@@ -172,6 +175,9 @@ mod tests {
         warns("This node waits for room.", |own| own.waits_for = Some("room".to_owned()));
         warns("Node 1 has a full disk", |own| own.disk_full = true);
         warns("Node 1 has a state machine that hangs", |own| own.machine_hangs = true);
+        for text in ["Node 1 refuses its snapshots", "`Stock`", "wrap it", "3 MiB"] {
+            warns(text, |own| own.snapshot_refusal = Some(Box::new(snapshot_refusal())));
+        }
         warns("Node 1 has lost entries", |own| own.lost = Some(own.last));
         warns("node 2 ran on an old copy", |own| own.forgetful.push(NodeId(2)));
         warns("Upgrade or start node 2", |own| own.version_waits_for.push(NodeId(2)));

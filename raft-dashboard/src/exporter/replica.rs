@@ -1,7 +1,9 @@
 //! The metrics of a replica. `docs/metrics.md` explains them.
 
 use raft_rsm::transport::TransportCounters;
-use raft_rsm::{CatchUp, Metrics, Raft, StateMachine, Status, TableStatus, TlsStatus};
+use raft_rsm::{
+    CatchUp, Metrics, Raft, SnapshotRefusal, StateMachine, Status, TableStatus, TlsStatus,
+};
 
 use super::{Exporter, NO_LABELS};
 use crate::labels::{ROLES, refused, role};
@@ -14,6 +16,7 @@ impl Exporter {
         let status = raft.status();
         let metrics = raft.metrics();
         of_status(&mut text, &status);
+        of_snapshot_refusal(&mut text, status.snapshot_refusal.as_deref());
         of_catch_up(&mut text, &status.catching_up);
         of_tables(&mut text, &status);
         of_refusals(&mut text, &status);
@@ -92,6 +95,17 @@ fn of_status(text: &mut Exporter, status: &Status) {
     ] {
         text.single(name, "gauge", help, value);
     }
+}
+
+fn of_snapshot_refusal(text: &mut Exporter, refusal: Option<&SnapshotRefusal>) {
+    let help = "Whether the node has refused its latest snapshot, so that its log keeps growing.";
+    text.single("raft_snapshot_refused", "gauge", help, refusal.is_some().into());
+    let info = refusal.map(|it| ([("state_type", &it.state_type), ("problem", &it.problem)], 1));
+    let help = "The type of the refused state, the cause and the remedy.";
+    text.family("raft_snapshot_refused_info", "gauge", help, info);
+    let room = refusal.and_then(|it| Some((NO_LABELS, it.room_bytes?)));
+    let help = "Bytes by which the log can still grow while snapshots are refused.";
+    text.family("raft_snapshot_refused_room_bytes", "gauge", help, room);
 }
 
 /// Adds the progress metrics for each member that is catching up. The other members do not appear in these
@@ -257,5 +271,17 @@ mod tests {
         of_transport(&mut text, Some(counters));
         let fields = format!("{counters:?}").matches(": 0").count();
         assert_eq!(text.to_string().matches("} 0\n").count(), fields, "{text}");
+    }
+
+    #[test]
+    fn refused_snapshot_shows_its_type_remedy_and_room() {
+        let mut exporter = Exporter::default();
+        of_snapshot_refusal(&mut exporter, Some(&crate::testing::snapshot_refusal()));
+        let samples = Vec::from_iter(exporter.text.lines().filter(|line| !line.starts_with('#')));
+        let info = r#"raft_snapshot_refused_info{state_type="Stock",problem="wrap it"} 1"#;
+        assert_eq!(
+            samples,
+            ["raft_snapshot_refused 1", info, "raft_snapshot_refused_room_bytes 3145728"]
+        );
     }
 }

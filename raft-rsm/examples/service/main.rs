@@ -3,7 +3,7 @@
 
 use std::error::Error;
 use std::fmt::Display;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -46,13 +46,12 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.0.to_le_bytes();
-        Box::new(move |to: &mut dyn Write| to.write_all(&image))
+        raft_rsm::checked_snapshot_of(&self.0.to_le_bytes())
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         let mut value = [0; 8];
-        image.read_exact(&mut value)?;
+        raft_rsm::restore_into(&mut value, image)?;
         self.0 = u64::from_le_bytes(value);
         Ok(())
     }

@@ -53,7 +53,7 @@ impl StateMachine for Queue {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(self)
+        raft_rsm::checked_snapshot_of(self)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {

@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{ClientError, OTHER_SERVICE};
+use crate::codec::check::check_request;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::codec::refusal::{CANNOT_READ, IS_BUSY, NotAdmitted, NotSent};
 use crate::error::{ProposeError, SnapshotError};
@@ -189,6 +190,10 @@ fn failed(node: NodeId, failure: Failure) -> Outcome {
             NotAdmitted::SnapshotDiskFull => {
                 Outcome::Fatal(ClientError::Snapshot(SnapshotError::DiskFull))
             }
+            NotAdmitted::SnapshotRefused { problem } => {
+                let problem = problem.to_owned();
+                Outcome::Fatal(ClientError::Snapshot(SnapshotError::Refused { problem }))
+            }
             NotAdmitted::Other => Outcome::Fatal(ClientError::NotAdmitted { reason: problem }),
         },
         Failure::Unreadable { problem } => Outcome::Fatal(ClientError::Refused { reason: problem }),
@@ -230,16 +235,18 @@ pub(super) fn encode<T: Serialize>(kind: Kind, body: &T) -> Result<Bytes, Client
     protocol::encode_request(kind, Some(body)).map_err(refused)
 }
 
-/// Encodes a request whose body contains a command or query of the state machine `M`.
+/// Encodes a request whose body consists of `before` and a command or query of the state machine `M`.
 pub(super) fn encode_for<M: StateMachine>(
     kind: Kind,
-    body: &impl Serialize,
+    before: impl Serialize,
+    value: &(impl Serialize + DeserializeOwned + 'static),
 ) -> Result<Bytes, ClientError> {
+    check_request(value).map_err(refused)?;
     // The name of the service is added here, so that `ServiceCalls` need not copy the request to add it. A poll
     // of a subscription is the exception: the name must be at the end of the request, and the poll's position
     // is appended only later.
     let service = M::service_name().filter(|_| kind != Kind::Subscribe);
-    protocol::encode_service_request(service, kind, M::version(), body).map_err(refused)
+    protocol::encode_service_request(service, kind, M::version(), &(before, value)).map_err(refused)
 }
 
 fn unreadable(error: &ProtocolError) -> ClientError {

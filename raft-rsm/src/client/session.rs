@@ -18,6 +18,7 @@ use super::call::{decode, encode, refused, without_effect};
 use super::leader_cache::RequiredNode;
 use super::router::{AfterMaybe, Plan, Router};
 use super::{Client, ClientError};
+use crate::codec::check::check_request;
 use crate::codec::protocol::{Kind, SessionCommand};
 use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest};
 use crate::runtime::within;
@@ -163,7 +164,9 @@ impl<M: StateMachine> Session<M> {
     ) -> impl Future<Output = Result<M::Response, ClientError>> + Send + use<'s, M> {
         // The command is encoded outside the future, so that the future does not borrow it. The
         // future is therefore `Send` for every type of command.
-        let command = SessionCommand::new(M::version(), command).map_err(refused);
+        let command = check_request(command)
+            .map_err(refused)
+            .and_then(|()| SessionCommand::new(M::version(), command).map_err(refused));
         async move { decode(&self.commands.propose(&command?).await?) }
     }
 

@@ -35,12 +35,11 @@ impl<M: StateMachine> Client<M> {
     #[doc(alias = "watch")]
     pub fn subscribe(&self, query: &M::Query) -> Subscription<M::Answer> {
         let router = Arc::clone(&self.router);
-        let requests = encode_for::<M>(Kind::Subscribe, query).and_then(|poll| {
-            let body = (router.ready_wait(), query);
+        let requests = encode_for::<M>(Kind::Subscribe, (), query).and_then(|poll| {
             Ok(Arc::new(Requests {
                 poll,
-                when_ready: encode_for::<M>(Kind::QueryWhenReady, &body)?,
-                at_once: encode_for::<M>(Kind::QueryWhenReady, &(Duration::ZERO, query))?,
+                when_ready: encode_for::<M>(Kind::QueryWhenReady, router.ready_wait(), query)?,
+                at_once: encode_for::<M>(Kind::QueryWhenReady, Duration::ZERO, query)?,
             }))
         });
         Subscription::new(Arc::clone(&router.runtime), router.options.deadline, move |seen| {

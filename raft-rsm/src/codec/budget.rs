@@ -7,15 +7,17 @@
 //! [`Budget::limit`] wraps a deserializer. The wrapper in turn wraps every visitor and every accessor (such as
 //! a `SeqAccess`), so the limits apply at each level of the value.
 
-use std::cell::{Cell, OnceCell, RefCell};
-use std::fmt;
+mod limited;
+
+use std::cell::{Cell, RefCell};
 use std::sync::{Mutex, MutexGuard};
 
-use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
-};
+use serde::de::{Deserializer, Error};
 
-use crate::sync::lock;
+use self::limited::Limited;
+use super::check::Probe;
+use super::encode::SerdeError;
+use crate::sync::{OnDrop, lock};
 
 const MIB: usize = 1024 * 1024;
 
@@ -25,6 +27,12 @@ const DEPTH_MAX: usize = 1024;
 /// The maximum stack space that decoding may use: half of a thread's default stack. In a debug build, a large
 /// type reaches this limit before [`DEPTH_MAX`].
 const STACK_BYTES_MAX: usize = MIB;
+const IMAGE_STACK_BYTES_MAX: usize = 3 * MIB / 2;
+
+/// The maximum nesting depth within a [`SelfDescribing`](crate::SelfDescribing). It is lower than [`DEPTH_MAX`],
+/// because serde decodes a tagged enum a second time, and no budget sees the stack of that pass.
+const WRAPPED_DEPTH_MAX: usize = 256;
+const LEVELS_PER_COPY: usize = 8;
 
 /// The memory limit for a decoded request is its encoded length plus this many bytes.
 const VALUE_BYTES_MAX: usize = 32 * MIB;
@@ -37,25 +45,22 @@ static TURN: Mutex<()> = Mutex::new(());
 /// The minimum size of a heap allocation.
 const ALLOCATION_BYTES: usize = 16;
 
-/// How many items fit into the first allocation of a `Vec`, and into that of a `BTreeMap`.
-const SEQUENCE_ITEMS_MIN: u8 = 4;
-const MAP_ITEMS_MIN: u8 = 11;
-
 /// How many names of ignored fields a budget records, and the maximum length of each name in bytes.
 const IGNORED_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 200;
 
-/// Collections that are nested deeper than this get no `size_hint`. A collection reserves memory for as many
-/// items as the hint announces. With hints at every depth, each level of a nested value could reserve memory
-/// for the whole input again.
-const HINTS_DEPTH_MAX: usize = 8;
+thread_local! {
+    /// The rest of a budget, while a [`SelfDescribing`](crate::SelfDescribing) is decoded. The wrapper has its
+    /// own deserializer, and serde has no other way to pass the budget to it.
+    static LENT: Cell<Option<Budget>> = const { Cell::new(None) };
+}
 
 /// The limit that a value has exceeded.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exceeded {
     /// The value is nested too deeply.
     #[error(
-        "the value is nested too deeply; the limits are {DEPTH_MAX} levels, and {STACK_BYTES_MAX} bytes of the stack"
+        "the value is nested too deeply; the limits are {DEPTH_MAX} levels, {WRAPPED_DEPTH_MAX} within a `SelfDescribing`, and {STACK_BYTES_MAX} bytes of the stack"
     )]
     Depth,
     /// The value needs more than this many bytes.
@@ -70,12 +75,16 @@ pub enum Exceeded {
 /// that lock forever.
 #[derive(Debug)]
 pub struct Budget {
+    depth_max: usize,
+    stack_bytes_max: usize,
+    /// Whether this budget is for the content of a [`SelfDescribing`](crate::SelfDescribing).
+    is_lent: bool,
     bytes_max: usize,
     /// The estimated memory use of the value so far. A string adds only [`ALLOCATION_BYTES`], and not its
     /// length, because the input's length already limits that.
     bytes: Cell<usize>,
     /// Holds the lock on [`TURN`] once the value has exceeded [`LARGE_BYTES`].
-    turn: OnceCell<MutexGuard<'static, ()>>,
+    turn: RefCell<Option<MutexGuard<'static, ()>>>,
     depth: Cell<usize>,
     /// The `size_of` the type of the field or item that is being decoded. A larger value cannot be stored
     /// inline there. So if the decoder produces a larger value, that value must be on the heap, for example
@@ -88,6 +97,13 @@ pub struct Budget {
     field: RefCell<String>,
     ignored: RefCell<Vec<String>>,
     has_map: Cell<bool>,
+    /// The type of the field or item whose decoding has begun last.
+    place_type: Cell<Option<&'static str>>,
+    /// Whether the next bytes are the content of a [`SelfDescribing`](crate::SelfDescribing).
+    is_in_wrapper: Cell<bool>,
+    /// The error within a [`SelfDescribing`](crate::SelfDescribing), whose message postcard discards.
+    wrapped_error: RefCell<Option<String>>,
+    probe: Option<Box<Probe>>,
 }
 
 impl Budget {
@@ -103,11 +119,35 @@ impl Budget {
         Budget::new(VALUE_BYTES_MAX.saturating_add(bytes.saturating_mul(64)))
     }
 
+    /// Returns a budget for stored values, which must be read whatever their size.
+    fn unlimited() -> Budget {
+        Budget { depth_max: usize::MAX, stack_bytes_max: usize::MAX, ..Budget::new(usize::MAX) }
+    }
+
+    /// Returns the limits for reading back an image: it must not overflow the stack of a later restore.
+    pub(super) fn for_read_back() -> Budget {
+        Budget { stack_bytes_max: IMAGE_STACK_BYTES_MAX, ..Budget::unlimited() }
+    }
+
+    fn limits_size(&self) -> bool {
+        self.bytes_max < usize::MAX
+    }
+
+    /// Returns how often an item at the current depth is charged. serde copies the content of an untagged enum
+    /// once for each level of such enums, where no budget sees it.
+    #[inline]
+    fn copies(&self) -> usize {
+        if self.is_lent { 1 + self.depth.get() / LEVELS_PER_COPY } else { 1 }
+    }
+
     fn new(bytes_max: usize) -> Budget {
         Budget {
+            depth_max: DEPTH_MAX,
+            stack_bytes_max: STACK_BYTES_MAX,
+            is_lent: false,
             bytes_max,
             bytes: Cell::new(0),
-            turn: OnceCell::new(),
+            turn: RefCell::new(None),
             depth: Cell::new(0),
             place_bytes: Cell::new(usize::MAX),
             stack_start: stack_position(),
@@ -115,6 +155,10 @@ impl Budget {
             field: RefCell::default(),
             ignored: RefCell::default(),
             has_map: Cell::new(false),
+            place_type: Cell::new(None),
+            is_in_wrapper: Cell::new(false),
+            wrapped_error: RefCell::new(None),
+            probe: None,
         }
     }
 
@@ -152,6 +196,76 @@ impl Budget {
         self.ignored.into_inner()
     }
 
+    /// Lets `probe` see the enums of the value. It uses the budget's deserializer, so that a user's type is not
+    /// compiled for one more deserializer.
+    pub(super) fn with_probe(self, probe: Option<Probe>) -> Budget {
+        Budget { probe: probe.map(Box::new), ..self }
+    }
+
+    pub(super) fn into_probe(self) -> Option<Probe> {
+        self.probe.map(|probe| *probe)
+    }
+
+    /// Describes why a value of the type `whole` could not be decoded.
+    #[cold]
+    pub(super) fn explain(&self, error: &postcard::Error, whole: &str) -> String {
+        if *error == postcard::Error::WontImplement {
+            let place = self.place_type.get().unwrap_or(whole);
+            // The user will wrap the named type. Wrapping an option would change the bytes of a stored `None`.
+            let content =
+                place.strip_prefix("core::option::Option<").and_then(|it| it.strip_suffix('>'));
+            let place = content.unwrap_or(place);
+            return format!("`{place}` needs a self-describing format");
+        }
+        self.wrapped_error.take().unwrap_or_else(|| error.to_string())
+    }
+
+    /// Charges for a string of bytes. If the bytes hold a wrapped value, also lends the budget.
+    #[inline]
+    fn take_bytes<E: Error>(&self) -> Result<Option<impl Sized + use<'_, E>>, E> {
+        self.take(ALLOCATION_BYTES)?;
+        Ok(self.is_in_wrapper.take().then(|| self.lend()))
+    }
+
+    /// Offers the rest of this budget to [`Budget::with_lent`], until the returned guard is dropped.
+    #[cold]
+    fn lend(&self) -> impl Sized {
+        let rest = Budget {
+            depth_max: match self.limits_size() {
+                true => self.depth_max.min(self.depth.get() + WRAPPED_DEPTH_MAX),
+                false => self.depth_max,
+            },
+            stack_bytes_max: self.stack_bytes_max,
+            is_lent: true,
+            depth: self.depth.clone(),
+            stack_start: self.stack_start,
+            ..Budget::new(self.bytes_max)
+        };
+        rest.continue_from(self);
+        LENT.set(Some(rest));
+        OnDrop(|| LENT.take().iter().for_each(|rest| self.continue_from(rest)))
+    }
+
+    fn continue_from(&self, other: &Budget) {
+        self.bytes.set(other.bytes.get());
+        self.exceeded.set(other.exceeded.get());
+        self.turn.swap(&other.turn);
+        self.wrapped_error.swap(&other.wrapped_error);
+    }
+
+    /// Calls `decode` with the budget of the surrounding value, or without limits if that value has none.
+    pub(super) fn with_lent<T>(
+        decode: impl FnOnce(&Budget) -> Result<T, SerdeError>,
+    ) -> Result<T, SerdeError> {
+        let Some(budget) = LENT.take() else { return decode(&Budget::unlimited()) };
+        let decoded = decode(&budget);
+        budget.wrapped_error.replace(decoded.as_ref().err().map(|error| {
+            format!("the wrapped `{}` cannot be read: {error}", std::any::type_name::<T>())
+        }));
+        LENT.set(Some(budget));
+        decoded
+    }
+
     fn ignore_field(&self) {
         let mut ignored = self.ignored.borrow_mut();
         if ignored.len() < IGNORED_MAX {
@@ -182,10 +296,10 @@ impl Budget {
     #[inline]
     fn take<E: Error>(&self, bytes: usize) -> Result<(), E> {
         self.bytes.set(self.bytes.get().saturating_add(bytes));
-        if self.bytes.get() <= LARGE_BYTES {
+        if self.bytes.get() <= LARGE_BYTES || !self.limits_size() {
             return Ok(());
         }
-        self.turn.get_or_init(|| lock(&TURN));
+        self.turn.borrow_mut().get_or_insert_with(|| lock(&TURN));
         match self.bytes.get() > self.bytes_max {
             true => Err(self.fail(Exceeded::Memory(self.bytes_max))),
             false => Ok(()),
@@ -196,7 +310,7 @@ impl Budget {
     #[inline]
     fn enter<E: Error>(&self, value_bytes: usize) -> Result<(), E> {
         let stack_bytes = self.stack_start.abs_diff(stack_position());
-        if self.depth.get() >= DEPTH_MAX || stack_bytes > STACK_BYTES_MAX {
+        if self.depth.get() >= self.depth_max || stack_bytes > self.stack_bytes_max {
             return Err(self.fail(Exceeded::Depth));
         }
         self.depth.set(self.depth.get() + 1);
@@ -231,267 +345,6 @@ enum Items {
     First(u8),
     /// Nowhere: the value is the name of a field.
     Name,
-}
-
-/// Wraps a deserializer, a visitor, a seed or an accessor, and enforces a budget on it.
-struct Limited<'b, T> {
-    inner: T,
-    budget: &'b Budget,
-    items: Items,
-}
-
-/// Defines methods that wrap their visitor in [`Limited`], and then call the same method on `inner`.
-macro_rules! with_limited_visitor {
-    ($items:ident: $($method:ident($($argument:ident: $type:ty),*))*) => {
-        $(
-            #[inline]
-            fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, Self::Error> {
-                self.inner.$method($($argument,)* self.budget.wrap(visitor, Items::$items))
-            }
-        )*
-    };
-}
-
-/// Defines the methods for scalar values, whose visitor needs no wrapper.
-macro_rules! with_same_visitor {
-    ($($method:ident)*) => {
-        $(
-            #[inline]
-            fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
-                self.inner.$method(visitor)
-            }
-        )*
-    };
-}
-
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
-    type Error = D::Error;
-
-    with_same_visitor! {
-        deserialize_bool deserialize_char deserialize_f32 deserialize_f64 deserialize_unit
-        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
-        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
-    }
-
-    with_limited_visitor! { Collected:
-        deserialize_any() deserialize_seq() deserialize_map()
-        deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
-    }
-
-    with_limited_visitor! { Inline:
-        deserialize_option()
-        deserialize_unit_struct(name: &'static str)
-        deserialize_newtype_struct(name: &'static str)
-        deserialize_tuple(len: usize)
-        deserialize_tuple_struct(name: &'static str, len: usize)
-        deserialize_struct(name: &'static str, fields: &'static [&'static str])
-        deserialize_enum(name: &'static str, variants: &'static [&'static str])
-    }
-
-    with_limited_visitor! { Name: deserialize_identifier() }
-
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.budget.ignore_field();
-        self.inner.deserialize_ignored_any(self.budget.wrap(visitor, Items::Inline))
-    }
-
-    fn is_human_readable(&self) -> bool {
-        self.inner.is_human_readable()
-    }
-}
-
-/// Defines the visitor methods for values that contain no other values. Each call charges `$bytes` to the
-/// budget.
-macro_rules! visit_plain {
-    ($bytes:expr; $($method:ident($($value:ident: $type:ty)?))*) => {
-        $(
-            #[inline]
-            fn $method<E: Error>(self $(, $value: $type)?) -> Result<V::Value, E> {
-                self.budget.take($bytes)?;
-                self.inner.$method($($value)?)
-            }
-        )*
-    };
-}
-
-/// Defines the visitor methods for values that contain other values.
-macro_rules! visit_nested {
-    ($($method:ident: $access:ident, $items_min:expr;)*) => {
-        $(
-            #[inline]
-            fn $method<A: $access<'de>>(self, access: A) -> Result<V::Value, A::Error> {
-                let Limited { inner, budget, items } = self;
-                let items = if items == Items::Collected { Items::First($items_min) } else { items };
-                budget.enter(size_of::<V::Value>())?;
-                let value = inner.$method(budget.wrap(access, items));
-                budget.leave();
-                value
-            }
-        )*
-    };
-}
-
-impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<'_, V> {
-    type Value = V::Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.inner.expecting(f)
-    }
-
-    visit_plain! { 0;
-        visit_none() visit_unit() visit_bool(value: bool) visit_char(value: char)
-        visit_f32(value: f32) visit_f64(value: f64)
-        visit_i64(value: i64) visit_i128(value: i128) visit_u64(value: u64) visit_u128(value: u128)
-    }
-
-    visit_plain! { ALLOCATION_BYTES;
-        visit_string(value: String)
-        visit_bytes(value: &[u8]) visit_borrowed_bytes(value: &'de [u8]) visit_byte_buf(value: Vec<u8>)
-    }
-
-    #[inline]
-    fn visit_str<E: Error>(self, value: &str) -> Result<V::Value, E> {
-        self.budget.take_text(value, self.items)?;
-        self.inner.visit_str(value)
-    }
-
-    #[inline]
-    fn visit_borrowed_str<E: Error>(self, value: &'de str) -> Result<V::Value, E> {
-        self.budget.take_text(value, self.items)?;
-        self.inner.visit_borrowed_str(value)
-    }
-
-    visit_nested! {
-        visit_some: Deserializer, 1;
-        visit_newtype_struct: Deserializer, 1;
-        visit_enum: EnumAccess, 1;
-        visit_seq: SeqAccess, SEQUENCE_ITEMS_MIN;
-        visit_map: MapAccess, MAP_ITEMS_MIN;
-    }
-}
-
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
-    type Value = S::Value;
-
-    #[inline]
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
-        self.budget.place_bytes.set(size_of::<S::Value>());
-        // A zero-sized item counts as one byte. Otherwise the input could announce 2^64 such items at no cost.
-        let bytes = size_of::<S::Value>().max(1);
-        match self.items {
-            Items::First(count) => self.budget.take(bytes.saturating_mul(count.into()))?,
-            Items::Collected => self.budget.take(bytes)?,
-            Items::Inline | Items::Name => {}
-        }
-        self.inner.deserialize(self.budget.wrap(deserializer, Items::Inline))
-    }
-}
-
-impl<T> Limited<'_, T> {
-    /// Returns how the next item is charged to the budget, and advances to the item after it.
-    #[inline]
-    fn next_item(&mut self) -> Items {
-        match self.items {
-            Items::First(_) => std::mem::replace(&mut self.items, Items::Collected),
-            items @ (Items::Inline | Items::Collected | Items::Name) => items,
-        }
-    }
-
-    /// Fails at once if the `count` remaining items of a collection would exceed the budget, so that no time
-    /// is spent on decoding them. The check runs only once the value has exceeded [`LARGE_BYTES`]. The
-    /// estimate assumes that all items have the type `Item`.
-    #[inline]
-    fn check_rest<Item, E: Error>(&self, count: impl FnOnce() -> Option<usize>) -> Result<(), E> {
-        let Budget { bytes, bytes_max, .. } = self.budget;
-        if bytes.get() <= LARGE_BYTES || self.items != Items::Collected {
-            return Ok(());
-        }
-        let rest_bytes = count().unwrap_or(0).saturating_mul(size_of::<Item>());
-        match bytes.get().saturating_add(rest_bytes) > *bytes_max {
-            true => Err(self.budget.fail(Exceeded::Memory(*bytes_max))),
-            false => Ok(()),
-        }
-    }
-
-    fn hint(&self, len: Option<usize>) -> Option<usize> {
-        len.filter(|_| self.budget.depth.get() <= HINTS_DEPTH_MAX)
-    }
-}
-
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<'_, A> {
-    type Error = A::Error;
-
-    #[inline]
-    fn next_element_seed<S: DeserializeSeed<'de>>(
-        &mut self,
-        seed: S,
-    ) -> Result<Option<S::Value>, A::Error> {
-        self.check_rest::<S::Value, _>(|| self.inner.size_hint())?;
-        let items = self.next_item();
-        self.inner.next_element_seed(self.budget.wrap(seed, items))
-    }
-
-    fn size_hint(&self) -> Option<usize> {
-        self.hint(self.inner.size_hint())
-    }
-}
-
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<'_, A> {
-    type Error = A::Error;
-
-    #[inline]
-    fn next_key_seed<S: DeserializeSeed<'de>>(
-        &mut self,
-        seed: S,
-    ) -> Result<Option<S::Value>, A::Error> {
-        self.check_rest::<S::Value, _>(|| self.inner.size_hint())?;
-        self.inner.next_key_seed(self.budget.wrap(seed, self.items))
-    }
-
-    #[inline]
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.check_rest::<S::Value, _>(|| self.inner.size_hint())?;
-        let items = self.next_item();
-        if items == Items::Collected {
-            self.budget.has_map.set(true);
-        }
-        self.inner.next_value_seed(self.budget.wrap(seed, items))
-    }
-
-    fn size_hint(&self) -> Option<usize> {
-        self.hint(self.inner.size_hint())
-    }
-}
-
-impl<'b, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Limited<'b, A> {
-    type Error = A::Error;
-    type Variant = Limited<'b, A::Variant>;
-
-    #[inline]
-    fn variant_seed<S: DeserializeSeed<'de>>(
-        self,
-        seed: S,
-    ) -> Result<(S::Value, Self::Variant), A::Error> {
-        let (name, variant) = self.inner.variant_seed(seed)?;
-        Ok((name, self.budget.wrap(variant, Items::Inline)))
-    }
-}
-
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<'_, A> {
-    type Error = A::Error;
-
-    fn unit_variant(self) -> Result<(), A::Error> {
-        self.inner.unit_variant()
-    }
-
-    #[inline]
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.inner.newtype_variant_seed(self.budget.wrap(seed, Items::Inline))
-    }
-
-    with_limited_visitor! { Inline:
-        tuple_variant(len: usize) struct_variant(fields: &'static [&'static str])
-    }
 }
 
 #[cfg(test)]

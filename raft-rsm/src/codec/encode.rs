@@ -1,5 +1,6 @@
 //! Serializes values by appending them to a buffer.
 
+use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::BufMut;
@@ -18,6 +19,30 @@ impl<T: Serialize> Encode for T {
     fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()> {
         let serialize = || postcard::serialize_with_flavor(self, Append(buffer));
         catch_unwind(AssertUnwindSafe(serialize)).unwrap_or(Err(postcard::Error::SerdeSerCustom))
+    }
+}
+
+/// The error of our own serializers and deserializers. Unlike postcard's error, it keeps its message.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct SerdeError(Box<str>);
+
+impl SerdeError {
+    #[cold]
+    pub(crate) fn new(message: impl Display) -> SerdeError {
+        SerdeError(message.to_string().into())
+    }
+}
+
+impl serde::ser::Error for SerdeError {
+    fn custom<T: Display>(message: T) -> SerdeError {
+        SerdeError::new(message)
+    }
+}
+
+impl serde::de::Error for SerdeError {
+    fn custom<T: Display>(message: T) -> SerdeError {
+        SerdeError::new(message)
     }
 }
 

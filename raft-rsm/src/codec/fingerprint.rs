@@ -28,6 +28,12 @@ pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
     is_unordered.then(|| hasher.finalize())
 }
 
+/// Serde serializes a set in the same way as a list, so only the type name tells them apart. A hash set whose
+/// type name does not end in `HashSet` is treated as a list.
+pub(super) fn is_hash_set<I>() -> bool {
+    type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"))
+}
+
 /// A serializer that only computes a checksum.
 #[derive(Default)]
 struct Sum {
@@ -174,12 +180,8 @@ impl<'s> Serializer for &'s mut Sum {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
-        // Serde serializes a set in the same way as a list, so only the type name tells them apart. A hash set
-        // whose type name does not end in `HashSet` is treated as a list.
-        let is_set =
-            type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"));
         let mut items = items.into_iter();
-        if is_set {
+        if is_hash_set::<I>() {
             let mut set = self.unordered();
             items.try_for_each(|item| set.end_item(&item))?;
             set.finish();

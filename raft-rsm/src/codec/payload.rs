@@ -38,6 +38,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::sharing::UnusedBytes;
 use crate::codec::budget::{Budget, Exceeded};
+use crate::codec::check::REMEDY;
 use crate::codec::encode::Append;
 use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits, nanos};
 use crate::versions;
@@ -340,6 +341,16 @@ pub(crate) enum PayloadError {
     Exceeded(Exceeded),
 }
 
+impl PayloadError {
+    /// Returns the text of this error for a value of the user's types.
+    pub(crate) fn with_remedy(&self) -> String {
+        match matches!(self, PayloadError::Command(_)) {
+            true => format!("{self}; {REMEDY}"),
+            false => self.to_string(),
+        }
+    }
+}
+
 impl<'a> Payload<'a> {
     #[inline(always)]
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Payload<'a>, PayloadError> {
@@ -430,10 +441,12 @@ pub(crate) fn decode_limited<C: DeserializeOwned>(
 ) -> Result<C, PayloadError> {
     let mut postcard = postcard::Deserializer::from_bytes(body);
     let value = versions::read_in(version, || C::deserialize(budget.limit(&mut postcard)));
-    match budget.exceeded() {
-        Some(exceeded) => Err(PayloadError::Exceeded(exceeded)),
-        None => whole(value.and_then(|value| Ok((value, postcard.finalize()?)))),
+    if let Some(exceeded) = budget.exceeded() {
+        return Err(PayloadError::Exceeded(exceeded));
     }
+    let explain = |error| PayloadError::Command(budget.explain(&error, std::any::type_name::<C>()));
+    let value = value.map_err(explain)?;
+    whole(postcard.finalize().map(|rest| (value, rest)))
 }
 
 /// Decodes a command, query or response that was encoded in `version`. The value must use all bytes of `body`.

@@ -65,7 +65,7 @@ pub(crate) struct RequestVersions {
 /// The latest version of the [`crate::Status`] format. A client sends it with each status request, so that
 /// the answer includes the newer fields, which are marked with `Since`. The node answers in the latest
 /// version that both sides know. This number is unrelated to the version of the state machine.
-pub(crate) const STATUS_WITH_VERSIONS: u32 = 4;
+pub(crate) const STATUS_WITH_VERSIONS: u32 = 5;
 
 /// A copy notice: the incarnation and the address of a node that starts on a copied data directory. That node
 /// sends the notice to the original node, as the body of a status request. Earlier releases ignore the body.
@@ -286,8 +286,10 @@ impl From<SnapshotError> for Failure {
         match error {
             SnapshotError::Busy => Failure::Busy,
             SnapshotError::Stopped => Failure::Stopped,
-            // The error is sent as a text, because clients of 0.1.0 cannot decode `SnapshotError::DiskFull`.
-            SnapshotError::DiskFull => Failure::NotAdmitted { problem: error.to_string() },
+            // These errors are sent as texts, because clients of earlier releases cannot decode them.
+            SnapshotError::DiskFull | SnapshotError::Refused { .. } => {
+                Failure::NotAdmitted { problem: error.to_string() }
+            }
             SnapshotError::NothingApplied | SnapshotError::TimedOut => Failure::Snapshot(error),
         }
     }
@@ -526,7 +528,7 @@ pub(crate) fn read_answer<T: DeserializeOwned>(
     body: &[u8],
 ) -> Result<T, ProtocolError> {
     let value = decode_limited(version, body, &Budget::for_answer(body.len()));
-    value.map_err(|error| ProtocolError::Body(error.to_string()))
+    value.map_err(|error| ProtocolError::Body(error.with_remedy()))
 }
 
 /// The version that a successful answer is encoded in, and the answer's body.

@@ -15,12 +15,12 @@
 //! - Public errors such as [`CallError`](crate::transport::CallError) have only a text field for their cause.
 //!   Users construct these errors in their own connectors, so a new field would break their programs.
 //!
-//! The two texts for a full disk are defined in `error.rs`, because the errors that print them lie in a
-//! lower layer than this file.
+//! The texts for a full disk and a refused snapshot are defined in `error.rs`, because the errors that print
+//! them lie in a lower layer than this file.
 
 use raft_core::NodeId;
 
-use crate::error::{DISK_FULL, SNAPSHOT_DISK_FULL};
+use crate::error::{DISK_FULL, SNAPSHOT_DISK_FULL, SNAPSHOT_REFUSED};
 
 // A connector writes the following texts into the reason of a `CallError` or an `IdentifyError`.
 
@@ -112,17 +112,22 @@ impl<'r> NotSent<'r> {
 
 /// The error that a node has sent as a `Failure::NotAdmitted`.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NotAdmitted {
+pub(crate) enum NotAdmitted<'p> {
     /// [`crate::ProposeError::DiskFull`].
     DiskFull,
     /// [`crate::SnapshotError::DiskFull`].
     SnapshotDiskFull,
+    /// [`crate::SnapshotError::Refused`].
+    SnapshotRefused { problem: &'p str },
     /// Any other refusal, for example by the state machine.
     Other,
 }
 
-impl NotAdmitted {
-    pub(crate) fn of(problem: &str) -> NotAdmitted {
+impl NotAdmitted<'_> {
+    pub(crate) fn of(problem: &str) -> NotAdmitted<'_> {
+        if let Some(problem) = problem.strip_prefix(SNAPSHOT_REFUSED) {
+            return NotAdmitted::SnapshotRefused { problem };
+        }
         match problem {
             DISK_FULL => NotAdmitted::DiskFull,
             SNAPSHOT_DISK_FULL => NotAdmitted::SnapshotDiskFull,

@@ -257,6 +257,7 @@ fn status() -> Status {
         silent: Vec::new(),
         knows_removal: false,
         machine_hangs: false,
+        snapshot_refusal: None,
         waits_for: None,
         catching_up: Vec::new(),
         priority: 0,
@@ -417,4 +418,37 @@ fn messages_have_the_same_bytes_as_in_release_0_1_2() {
         ("the version between hosts, and the header of a group's frame", between_hosts),
     ];
     assert_same_bytes(include_str!("released/0.1.2.txt"), &sections);
+}
+
+#[test]
+fn messages_have_the_same_bytes_as_in_release_0_1_3() {
+    let time = Duration::from_nanos(27);
+    let limits = TableLimits { age_max_nanos: 23, count_max: 24, bytes_max: 25 };
+    let named = Draft::command(Deduplicated::ByName(b"name", limits), &26_u8).unwrap();
+    let mut named = named.with_fingerprint(Some(76));
+    named.write_fingerprint();
+    let payloads = vec![
+        named.stamp(time),
+        Draft::activate_versions(77, 78).stamp(time),
+        Draft::command(Deduplicated::Not, &26_u8)
+            .unwrap()
+            .stamp_with_date(time, Duration::from_nanos(79)),
+    ];
+    let status = Status {
+        library_version: 80,
+        library_version_known: 81,
+        machine_hangs: true,
+        ..third_status()
+    };
+    let responses = vec![
+        encode_response_in(4, Ok(&status)),
+        encode_response::<()>(Err(Failure::NoResponse { problem: "problem".to_owned() })),
+    ];
+    let header = frame::header(FrameKind::GroupPacket, 74, 2, &[&[1, 2]]);
+    let sections = [
+        ("payloads of entries", payloads),
+        ("responses", responses),
+        ("the header of a frame", vec![Bytes::copy_from_slice(&header)]),
+    ];
+    assert_same_bytes(include_str!("released/0.1.3.txt"), &sections);
 }

@@ -1,36 +1,44 @@
 //! Writes and reads the snapshot image of a state that implements `Serialize` and `Deserialize`.
 
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+mod flavors;
+mod pipe;
 
-use postcard::{de_flavors, ser_flavors};
+use std::any::type_name;
+use std::error::Error;
+use std::io::{self, BufReader, Read, Write};
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::SnapshotView;
-
-/// The `size_hint` that [`Reader`] gives to postcard. A sequence preallocates memory for its items only if
-/// its length is at most this number, so a damaged length cannot cause a huge allocation.
-const RESERVED_ITEMS_MAX: usize = 4096;
-
-/// The minimum size of a [`Block`], in bytes.
-const BLOCK_BYTES: usize = 64 * 1024;
+use self::flavors::{Blocks, Reader, Writer};
+use self::pipe::read_while_writing;
+use super::budget::Budget;
+use super::check::{RoundTrip, Survey, Unfit, check_with};
+use super::self_describing::keeping_order;
+use crate::panics::catch;
+use crate::{SnapshotView, versions};
 
 /// Implements [`StateMachine::snapshot`](crate::StateMachine::snapshot): clones `state`, and returns a
-/// view that writes the clone with `postcard`. [`restore_into`] reads the image.
+/// view that writes the clone with `postcard` and reads it back. [`restore_into`] reads the image.
 ///
 /// No command is applied while the state is being cloned. So a large state should be cheap to clone: use a
 /// persistent collection, or an `Arc` that `apply` changes through `Arc::make_mut`. The image is streamed, and
 /// is never in memory as a whole.
 ///
-/// The state must follow the same rules as a command. Attributes such as `flatten`, `untagged` and
-/// `skip_serializing_if` do not work, and a field that is added in a later version of the state machine must
-/// be marked with [`Since`](crate::Since).
+/// postcard can write some types that it cannot read, such as `serde_json::Value`. So the view decodes the
+/// image while it writes it, which needs memory for one more copy of the state. If the image cannot be
+/// decoded, has leftover bytes or changes a variant, the node [refuses the snapshot][refused] and keeps its
+/// log. Wrap such a type in [`SelfDescribing`](crate::SelfDescribing).
+///
+/// A field that is added in a later version of the state machine must be marked with [`Since`](crate::Since).
+///
+/// [refused]: crate::guide::types#a-refused-snapshot
 ///
 /// ```
 /// # use std::collections::BTreeMap;
 /// let stock = BTreeMap::from([("bolt".to_owned(), 7_u64)]);
 /// let mut image = Vec::new();
-/// raft_rsm::snapshot_of(&stock).write_to(&mut image)?;
+/// raft_rsm::checked_snapshot_of(&stock).write_to(&mut image)?;
 ///
 /// let mut restored = BTreeMap::new();
 /// raft_rsm::restore_into(&mut restored, &mut image.as_slice())?;
@@ -38,21 +46,50 @@ const BLOCK_BYTES: usize = 64 * 1024;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 #[must_use]
+pub fn checked_snapshot_of<T>(state: &T) -> Box<dyn SnapshotView>
+where
+    T: Serialize + DeserializeOwned + Clone + Send + 'static,
+{
+    let state = state.clone();
+    Box::new(move |image: &mut dyn Write| {
+        let version = versions::written();
+        let trial = |probe| {
+            let tried = write_and_read(&state, &mut io::sink(), |image| {
+                let budget = Budget::for_read_back().with_probe(probe);
+                RoundTrip::new(version, read_back::<T>(image, &budget).ok(), budget)
+            });
+            tried.map_err(|error| {
+                UnfitState::cause_of(&error)
+                    .map_or_else(|| Unfit::Failed(error.to_string()), |it| it.problem)
+            })
+        };
+        check_with(&state, &trial).map_err(refusal::<T>)?;
+        let read = |image: &mut dyn Read| read_back::<T>(image, &Budget::for_read_back()).map(drop);
+        write_and_read(&state, image, read)?.map_err(refusal::<T>)
+    })
+}
+
+/// Like [`checked_snapshot_of`], and with the same image, but without reading the image back.
+///
+/// **This function can lose your data.** If the state contains a type that postcard writes but cannot read,
+/// such as `serde_json::Value` or `rust_decimal::Decimal`, the snapshot replaces the log, and no node can start
+/// from it. A variant after one with `#[serde(skip)]` is restored as another variant. The view refuses only
+/// what it notices while it writes: `flatten`, and a field that `skip_serializing_if` has left out.
+///
+/// So use [`checked_snapshot_of`], unless `T` cannot implement `Deserialize`, or the node has no memory for
+/// another copy of the state.
+#[must_use]
 pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn SnapshotView> {
     let state = state.clone();
     Box::new(move |image: &mut dyn Write| {
-        let mut writer = Writer { image: BufWriter::new(image), error: None };
-        match postcard::serialize_with_flavor(&state, &mut writer) {
-            Ok(()) => writer.image.flush(),
-            Err(error) => Err(writer.error.unwrap_or_else(|| {
-                io::Error::other(format!("postcard cannot serialize the state: {error}"))
-            })),
-        }
+        Survey::check_unread(&state).map_err(refusal::<T>)?;
+        write(&state, image)
     })
 }
 
 /// Implements [`StateMachine::restore`](crate::StateMachine::restore): replaces `state` with the state
-/// in an image of [`snapshot_of`]. A field with `#[serde(skip)]` gets its default value.
+/// in an image of [`checked_snapshot_of`] or [`snapshot_of`]. A field with `#[serde(skip)]` gets its default
+/// value.
 ///
 /// The image is streamed. But some types, such as a UUID, deserialize from borrowed bytes, and those bytes stay
 /// in memory until this function returns. The old state is dropped after the new one is complete.
@@ -60,138 +97,91 @@ pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn 
 /// # Errors
 /// The image cannot be read, or does not contain exactly one `T`. `state` is unchanged then.
 pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) -> io::Result<()> {
-    let invalid = |problem: String| {
-        let text = format!("the image does not hold a `{}`: {problem}", std::any::type_name::<T>());
+    let decoded =
+        read(image, |postcard| T::deserialize(postcard).map_err(|error| error.to_string()))?;
+    *state = decoded.map_err(|problem| {
+        let text = format!("the image does not hold a `{}`: {problem}", type_name::<T>());
         io::Error::new(io::ErrorKind::InvalidData, text)
-    };
-    let mut image = BufReader::new(image);
-    let mut failed = None;
-    let mut blocks = Blocks(None);
-    let reader = Reader {
-        image: &mut image,
-        error: &mut failed,
-        value: Vec::new(),
-        free: &mut [],
-        next_block: Some(&mut blocks),
-    };
-    let read = T::deserialize(&mut postcard::Deserializer::from_flavor(reader));
-    let read = read.map_err(|error| failed.unwrap_or_else(|| invalid(error.to_string())))?;
-    if image.bytes().next().transpose()?.is_some() {
-        return Err(invalid("more bytes follow the state".to_owned()));
-    }
-    *state = read;
+    })?;
     Ok(())
 }
 
-struct Writer<'w> {
-    image: BufWriter<&'w mut dyn Write>,
-    /// The I/O error that made writing fail. It is kept here because a `postcard` error cannot carry a cause.
-    error: Option<io::Error>,
+/// The error with which a view refuses its state. Unlike other errors of a view, it does not stop the node.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("a snapshot of `{state_type}` would be unreadable: {problem}")]
+pub(crate) struct UnfitState {
+    pub(crate) state_type: &'static str,
+    pub(crate) problem: Unfit,
 }
 
-impl ser_flavors::Flavor for &mut Writer<'_> {
-    type Output = ();
-
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.try_extend(&[byte])
-    }
-
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.image.write_all(bytes).map_err(|error| {
-            self.error = Some(error);
-            postcard::Error::SerializeBufferFull
-        })
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
-}
-
-/// Lets postcard read from an image. `postcard::from_io` cannot be used, because it needs one buffer for all
-/// strings of the state, and their total size is not known in advance.
-struct Reader<'de> {
-    image: &'de mut dyn BufRead,
-    /// The I/O error that made reading fail. It stays `None` if the image merely ends too early.
-    error: &'de mut Option<io::Error>,
-    /// A scratch buffer for the string or number that was read last.
-    value: Vec<u8>,
-    /// The unused part of the newest [`Block`].
-    free: &'de mut [u8],
-    next_block: Option<&'de mut Blocks>,
-}
-
-/// A linked list of blocks. Unlike a `Vec`, it can grow while the earlier blocks are borrowed.
-struct Blocks(Option<Box<Block>>);
-
-/// Owns bytes that were copied from the image, so that deserialized values can borrow from them.
-struct Block {
-    bytes: Vec<u8>,
-    rest: Blocks,
-}
-
-impl Drop for Blocks {
-    /// Frees the blocks in a loop. The default drop is recursive, and would overflow the stack on a long list.
-    fn drop(&mut self) {
-        while let Some(mut block) = self.0.take() {
-            self.0 = block.rest.0.take();
+impl UnfitState {
+    /// Finds a refusal among the causes of `error`, because a user's view may wrap ours.
+    pub(crate) fn cause_of(error: &io::Error) -> Option<UnfitState> {
+        let mut cause: &(dyn Error + 'static) = error;
+        while !cause.is::<UnfitState>() {
+            // The `source` of an `io::Error` would skip the error that it contains.
+            cause = match cause.downcast_ref::<io::Error>() {
+                Some(error) => error.get_ref()?,
+                None => cause.source()?,
+            };
         }
+        cause.downcast_ref().cloned()
     }
 }
 
-impl Reader<'_> {
-    fn fail(&mut self, error: io::Error) -> postcard::Error {
-        *self.error = Some(error).filter(|error| error.kind() != io::ErrorKind::UnexpectedEof);
-        postcard::Error::DeserializeUnexpectedEnd
-    }
+fn refusal<T>(problem: Unfit) -> io::Error {
+    io::Error::other(UnfitState { state_type: type_name::<T>(), problem })
 }
 
-impl<'de> de_flavors::Flavor<'de> for Reader<'de> {
-    type Remainder = ();
-    type Source = ();
+fn write<T: Serialize>(state: &T, image: &mut dyn Write) -> io::Result<()> {
+    let mut writer = Writer::new(image);
+    let serialized = keeping_order(|| postcard::serialize_with_flavor(state, &mut writer));
+    writer.finish()?;
+    serialized.map_err(|error| refusal::<T>(Unfit::Failed(error.to_string())))
+}
 
-    fn pop(&mut self) -> postcard::Result<u8> {
-        let mut byte = [0];
-        self.image.read_exact(&mut byte).map_err(|error| self.fail(error))?;
-        Ok(byte[0])
-    }
+/// Writes `state` to `image`, and returns the result that `read` computes from the same bytes.
+fn write_and_read<T: Serialize, R: Send>(
+    state: &T,
+    image: &mut dyn Write,
+    read: impl FnOnce(&mut dyn Read) -> R + Send,
+) -> io::Result<R> {
+    let version = versions::written();
+    let mut result = Err(Unfit::NoThread);
+    let read = Box::new(|image: &mut dyn Read| {
+        let read = || versions::read_in(version, || read(image));
+        result = catch("`Deserialize`", read).map_err(Unfit::Failed);
+    });
+    read_while_writing(image, &|image| write(state, image), read)?;
+    result.map_err(refusal::<T>)
+}
 
-    fn size_hint(&self) -> Option<usize> {
-        Some(RESERVED_ITEMS_MAX)
+fn read_back<T: DeserializeOwned>(image: &mut dyn Read, budget: &Budget) -> Result<T, Unfit> {
+    let explain = |error| budget.explain(&error, type_name::<T>());
+    let decoded = read(image, |postcard| T::deserialize(budget.limit(postcard)).map_err(explain));
+    if budget.exceeded().is_some() {
+        return Err(Unfit::TooDeep);
     }
+    decoded.unwrap_or_else(|error| Err(error.to_string())).map_err(Unfit::Failed)
+}
 
-    /// Grows the buffer only as bytes are read. Allocating `len` bytes up front could exhaust the memory,
-    /// because `len` comes from the image and may be damaged.
-    fn try_take_n_temp<'a>(&'a mut self, len: usize) -> postcard::Result<&'a [u8]>
-    where
-        'de: 'a,
-    {
-        self.value.clear();
-        match (&mut self.image).take(len as u64).read_to_end(&mut self.value) {
-            Ok(read) if read == len => Ok(&self.value),
-            Ok(_) => Err(postcard::Error::DeserializeUnexpectedEnd),
-            Err(error) => Err(self.fail(error)),
-        }
+/// Decodes a whole image. The outer error comes from `image` itself, and the inner error from its content.
+fn read<T>(
+    image: &mut dyn Read,
+    decode: impl for<'de> FnOnce(&mut postcard::Deserializer<'de, Reader<'de>>) -> Result<T, String>,
+) -> io::Result<Result<T, String>> {
+    let mut image = BufReader::new(image);
+    let mut failed = None;
+    let mut blocks = Blocks::default();
+    let decoded = decode(&mut postcard::Deserializer::from_flavor(Reader::new(
+        &mut image,
+        &mut failed,
+        &mut blocks,
+    )));
+    if decoded.is_ok() && image.bytes().next().transpose()?.is_some() {
+        return Ok(Err("more bytes follow the state".to_owned()));
     }
-
-    fn try_take_n(&mut self, len: usize) -> postcard::Result<&'de [u8]> {
-        self.try_take_n_temp(len)?;
-        if self.free.len() < len
-            && let Some(Blocks(next)) = self.next_block.take()
-        {
-            let block = Block { bytes: vec![0; len.max(BLOCK_BYTES)], rest: Blocks(None) };
-            let Block { bytes, rest } = &mut **next.insert(Box::new(block));
-            self.free = bytes;
-            self.next_block = Some(rest);
-        }
-        let taken = self.free.split_off_mut(..len).ok_or(postcard::Error::WontImplement)?;
-        taken.copy_from_slice(&self.value);
-        Ok(taken)
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
+    failed.map_or(Ok(decoded), Err)
 }
 
 #[cfg(test)]
@@ -200,6 +190,7 @@ mod tests {
 
     use serde::{Deserialize, Deserializer};
 
+    use super::flavors::BLOCK_BYTES;
     use super::*;
     use crate::versions::{read_in, write_in};
 
@@ -228,7 +219,10 @@ mod tests {
 
     fn image_of(state: &State) -> Vec<u8> {
         let mut image = Vec::new();
-        snapshot_of(state).write_to(&mut image).unwrap();
+        checked_snapshot_of(state).write_to(&mut image).unwrap();
+        let mut unchecked = Vec::new();
+        snapshot_of(state).write_to(&mut unchecked).unwrap();
+        assert_eq!(image, unchecked);
         image
     }
 
@@ -246,9 +240,9 @@ mod tests {
 
     #[test]
     fn image_of_earlier_version_lacks_later_fields() {
-        let (image, _) = write_in(1, || image_of(&state(&[1])));
-        assert_eq!(image.len() + 1, image_of(&state(&[1])).len());
-        assert_eq!(read_in(1, || restored(&image)).unwrap(), state(&[1]));
+        let (image, _) = write_in(1, || image_of(&state(&[BLOCK_BYTES])));
+        assert_eq!(image.len() + 1, image_of(&state(&[BLOCK_BYTES])).len());
+        assert_eq!(read_in(1, || restored(&image)).unwrap(), state(&[BLOCK_BYTES]));
     }
 
     #[test]
@@ -281,8 +275,10 @@ mod tests {
         let error = restore_into(&mut State::default(), &mut Broken).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
         for len in [1, BLOCK_BYTES] {
-            let error = snapshot_of(&state(&[len])).write_to(&mut &mut [0; 4][..]).unwrap_err();
-            assert_eq!(error.kind(), io::ErrorKind::WriteZero);
+            for view in [snapshot_of(&state(&[len])), checked_snapshot_of(&state(&[len]))] {
+                let error = view.write_to(&mut &mut vec![0; len][..]).unwrap_err();
+                assert_eq!(error.kind(), io::ErrorKind::WriteZero);
+            }
         }
     }
 

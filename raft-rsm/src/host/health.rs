@@ -74,6 +74,7 @@ impl Health {
                 | Trouble::CannotStore
                 | Trouble::MachineHangs
                 | Trouble::Diverged
+                | Trouble::RefusesSnapshots
                 | Trouble::DiskFull => own_trouble = own_trouble.or(Some(trouble)),
             }
         }
@@ -118,6 +119,18 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
     } else {
         let stalls = stalled.map(|it| Warning::FollowerStalls(it.id));
         stalls.or_else(|| lagging.next().map(Warning::VoterLags))
+    }
+}
+
+impl Warning {
+    /// Returns the warning's text, with the details that only the replica's `status` has.
+    pub(super) fn describe(self, status: &Status) -> String {
+        match &status.snapshot_refusal {
+            Some(refusal) if self == Warning::Trouble(Trouble::RefusesSnapshots) => {
+                format!("{self}: {refusal}")
+            }
+            Some(_) | None => self.to_string(),
+        }
     }
 }
 

@@ -343,7 +343,7 @@ impl Replica {
             let waits_for = it.waits_for.as_ref().map(|text| format!("it waits for {text}"));
             let stops = (!it.running).then(|| "it is stopping".to_owned());
             status.problem = status.problem.take().or(stops).or(waits_for);
-            status.warning = self.judge(it, &state).warning.map(|it| it.to_string());
+            status.warning = self.judge(it, &state).warning.map(|warning| warning.describe(it));
             status.is_voter = health::is_voter(it);
             status.term = it.term;
             status.last = it.last;

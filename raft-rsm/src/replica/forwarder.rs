@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::future::{Either, select};
 use raft_core::{NodeId, Term};
@@ -137,6 +138,8 @@ pub(crate) struct Forward<'f, T> {
     /// Whether a second copy does no harm, even if the first one has taken effect.
     pub(crate) is_repeatable: bool,
     pub(crate) proposer: fn(Responder<T, ProposeError>) -> Proposer,
+    /// Encodes the answer that a leader would send, in the format of the given state machine version.
+    pub(crate) encode: fn(&T, u32) -> Result<Bytes, String>,
     /// Decodes the body of the leader's answer, which is in the format of the given state machine version.
     pub(crate) decode: fn(u32, &[u8]) -> Result<T, String>,
 }
@@ -272,10 +275,34 @@ impl<T> Forward<'_, T> {
         let respond = (self.proposer)(Responder::Local(sender));
         self.handle.intake.request(Request::Propose { draft: self.draft.clone(), respond });
         match within(runtime, timeout, result).await {
-            Some(Ok(result)) => Ok(result?),
+            Some(Ok(result)) => self.check_as_follower(result?),
             Some(Err(oneshot::Canceled)) => Err(maybe(Uncertain::Stopped)),
             None => Err(maybe(Uncertain::TimedOut)),
         }
+    }
+
+    /// Fails if a follower could not have received `result`. Otherwise a response that postcard cannot carry
+    /// would work or fail, depending on the node that a client happens to call.
+    fn check_as_follower(&self, result: T) -> Result<T, Miss> {
+        let (active, is_alone) = self.handle.published.read(|status| {
+            let members = &status.configuration;
+            (status.version, members.voters().len() + members.learners().len() == 1)
+        });
+        if !is_alone {
+            let answer = (self.encode)(&result, self.version.min(active));
+            let answer = answer.map_err(|problem| ProposeError::NoResponse { problem })?;
+            if let Ok(Ok((version, body))) = protocol::decode_response(&answer) {
+                self.read_result(version, body)?;
+            }
+        }
+        Ok(result)
+    }
+
+    fn read_result(&self, version: u32, body: &[u8]) -> Result<T, Miss> {
+        (self.decode)(version, body).map_err(|cause| {
+            let problem = format!("this node cannot read the result: {cause}");
+            Miss::Failed(ProposeError::NoResponse { problem })
+        })
     }
 
     /// Sends the proposal once to the `leader` of `term`.
@@ -320,10 +347,7 @@ impl<T> Forward<'_, T> {
             Either::Right((why, _)) => return Err(maybe(why)),
         };
         match protocol::decode_response(&answer) {
-            Ok(Ok((version, body))) => (self.decode)(version, body).map_err(|cause| {
-                let problem = format!("this node cannot read the result: {cause}");
-                Miss::Failed(ProposeError::NoResponse { problem })
-            }),
+            Ok(Ok((version, body))) => self.read_result(version, body),
             // The leader's release or its transport does not support forwarding.
             Ok(Err(Failure::Unreadable { .. })) => Err(not_leader()),
             Ok(Err(failure)) => Err(error_of(failure).into()),

@@ -17,6 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codec::budget::Budget;
+use crate::codec::check::{Unfit, check};
 use crate::codec::encode::Encode;
 use crate::codec::fingerprint::fingerprint;
 use crate::codec::payload::{
@@ -24,7 +25,7 @@ use crate::codec::payload::{
 };
 use crate::codec::protocol::{ProtocolError, RequestVersions};
 use crate::panics::catch;
-use crate::versions::FIRST;
+use crate::versions::{self, FIRST};
 use crate::{Admission, Authorization, Context, Principal, SnapshotView, StateMachine};
 
 /// The names of the user's functions, for the error after a panic in one of them.
@@ -32,16 +33,29 @@ pub(crate) const ADMISSION: &str = "the admission";
 pub(crate) const AUTHORIZATION: &str = "the authorization";
 pub(crate) const DECODING: &str = "decoding the request";
 
-trait Object: Encode + Any + Send {}
+/// The content of a [`Value`].
+pub(crate) trait Object: Encode + Any + Send {
+    /// Fails if a reader of the state machine version `version` would decode another value.
+    fn check_in(&self, version: u32) -> Result<(), Unfit>;
+}
 
-impl<T: Encode + Any + Send> Object for T {}
+impl<T: Serialize + DeserializeOwned + Any + Send> Object for T {
+    fn check_in(&self, version: u32) -> Result<(), Unfit> {
+        let check = || versions::write_in(version, || check(self)).0;
+        catch("`Serialize`", check).map_err(Unfit::Failed)?
+    }
+}
 
 /// A query, a response or an answer whose type is erased, so that the replica need not be generic.
 pub(crate) struct Value(Box<dyn Object>);
 
 impl Value {
-    pub(crate) fn new<T: Encode + Send + 'static>(value: T) -> Value {
+    pub(crate) fn new<T: Object>(value: T) -> Value {
         Value(Box::new(value))
+    }
+
+    pub(crate) fn check_in(&self, version: u32) -> Result<(), Unfit> {
+        self.0.check_in(version)
     }
 
     /// Returns the value if it is a `T`.
@@ -370,7 +384,7 @@ impl<M: StateMachine> MachineGate<M> {
                 // A command or query that a newer version has added is an unknown variant here.
                 ProtocolError::TooNew { own }.into()
             } else {
-                ProtocolError::Body(error.to_string()).into()
+                ProtocolError::Body(error.with_remedy()).into()
             }
         })
     }

@@ -15,6 +15,7 @@ use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role};
 
 pub use self::forwarding::Forwarding;
 pub(crate) use self::start::Starting;
+use crate::codec::check::check_request;
 use crate::codec::payload::{Deduplicated, Draft, PayloadError};
 use crate::consistency::Consistency;
 use crate::deduplication::{SessionId, SessionRequest, check_name};
@@ -487,6 +488,8 @@ fn encode<M: StateMachine>(
     command: M::Command,
     handle: &Handle,
 ) -> Result<Draft, ProposeError> {
+    check_request(&command)
+        .map_err(|unfit| ProposeError::Serialize { problem: unfit.to_string() })?;
     let draft = Draft::command(known, &command)
         .map_err(|error| ProposeError::Serialize { problem: error.to_string() })?;
     handle.forwarder.check_size(&draft)?;
@@ -499,7 +502,7 @@ fn encode<M: StateMachine>(
             Err(ProposeError::NotAdmitted { problem: limit.to_string() })
         }
         Err(error) => Err(ProposeError::Serialize {
-            problem: format!("the serialized command cannot be decoded: {error}"),
+            problem: format!("the serialized command cannot be decoded: {}", error.with_remedy()),
         }),
     }
 }
@@ -546,6 +549,7 @@ pub(crate) fn first_status(
         silent: Vec::new(),
         knows_removal: false,
         machine_hangs: false,
+        snapshot_refusal: None,
     }
 }
 

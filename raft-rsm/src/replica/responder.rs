@@ -53,14 +53,21 @@ impl Form {
     /// `active`, the version in force.
     ///
     /// # Errors
-    /// The value cannot be serialized.
+    /// The value cannot be serialized, or would be read as another value.
     pub(crate) fn output(self, value: Value, active: u32) -> Result<Output, String> {
         let Form::Encoded(version) = self else { return Ok(Output::Value(value)) };
-        let encoded = protocol::try_encode_response(version.min(active), Ok(&value));
-        encoded
-            .map(Output::Encoded)
-            .map_err(|error| format!("the result cannot be serialized: {error}"))
+        encode_result(&value, version.min(active)).map(Output::Encoded)
     }
+}
+
+/// Encodes the answer that carries a result of the state machine to another process.
+pub(crate) fn encode_result(value: &Value, version: u32) -> Result<Bytes, String> {
+    value.check_in(version).map_err(not_serialized)?;
+    protocol::try_encode_response(version, Ok(value)).map_err(not_serialized)
+}
+
+pub(crate) fn not_serialized(cause: impl std::fmt::Display) -> String {
+    format!("the result cannot be serialized: {cause}")
 }
 
 impl<T, E> Responder<T, E> {

@@ -64,7 +64,8 @@ use crate::{ClusterId, Identity, Runtime};
 #[async_trait]
 pub trait StorageFactory: Send + Sync + 'static {
     /// Opens the storage of `node`, and returns it with the identity that was passed to
-    /// [`StorageFactory::create`]. Returns `None` if there is no storage yet.
+    /// [`StorageFactory::create`]. Returns `None` if there is no storage yet, and then leaves
+    /// `folder` empty.
     ///
     /// # Errors
     /// The data cannot be read. Do not return `None` for damaged data.

@@ -36,6 +36,9 @@ const CHECK_EACH: Duration = Duration::from_millis(2);
 /// The nodes run on their own threads and in real time. The methods block the calling thread, and also work
 /// inside an async test on any executor. A method that waits too long panics, and reports the state of each
 /// node. Dropping the cluster stops its nodes. For random faults in simulated time, use `raft-sim`.
+///
+/// Once a node has [refused a snapshot](crate::guide::types#a-refused-snapshot), the next method that waits or
+/// returns a node panics, and so does the drop. Call [`Raft::snapshot`] in a test to check your state's types.
 pub struct TestCluster<M: StateMachine> {
     runtime: Arc<dyn Runtime>,
     network: MemoryNetwork,
@@ -120,6 +123,7 @@ impl<M: StateMachine> TestCluster<M> {
     #[must_use]
     #[track_caller]
     pub fn node(&self, id: NodeId) -> Raft<M> {
+        self.check_snapshots();
         let Some(raft) = self.existing(id).raft.clone() else { panic!("node {id} is stopped") };
         raft
     }
@@ -246,7 +250,9 @@ impl<M: StateMachine> TestCluster<M> {
     fn wait<T>(&self, what: &str, mut check: impl FnMut() -> Option<T>) -> T {
         let began_at = Instant::now();
         loop {
-            if let Some(result) = check() {
+            let result = check();
+            self.check_snapshots();
+            if let Some(result) = result {
                 return result;
             }
             let wait_max = self.wait_max;
@@ -255,6 +261,17 @@ impl<M: StateMachine> TestCluster<M> {
                 "waited {wait_max:?} in vain for {what}: {self:#?}"
             );
             thread::park_timeout(CHECK_EACH);
+        }
+    }
+
+    #[track_caller]
+    fn check_snapshots(&self) {
+        for (id, node) in &self.nodes {
+            if let Some(refusal) =
+                node.raft.as_ref().and_then(|raft| raft.status().snapshot_refusal)
+            {
+                panic!("node {id} has refused a snapshot: {refusal}");
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{Context, SnapshotView, StateMachine, restore_into, snapshot_of};
+use crate::{Context, SnapshotView, StateMachine, checked_snapshot_of, restore_into};
 
 /// Adds each command to a sum, and answers with the sum.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        snapshot_of(&self.0)
+        checked_snapshot_of(&self.0)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

@@ -6,4 +6,5 @@ mod panics;
 mod second_wipe;
 mod site;
 mod stops;
+mod types;
 mod values;

@@ -19,7 +19,7 @@ use crate::error::{ProposeError, StopReason, Uncertain};
 use crate::panics::catch;
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::{Serialized, Value};
-use crate::replica::responder::{Form, Output};
+use crate::replica::responder::{Form, Output, not_serialized};
 use crate::replica::sessions::{self, AnswerKey, SessionRefusal, Turn};
 use crate::{Context, versions};
 
@@ -302,7 +302,14 @@ impl Applier {
             Outcome::Again(answer) => {
                 let decode = || self.machine.decode_response(answer.version, &answer.bytes);
                 match catch("decoding the response", decode) {
-                    Ok(Ok(response)) => output(response),
+                    // The table stores responses unchecked, because all releases must store the same bytes.
+                    // But if a variant was read as its successor, this successor usually fails the check too.
+                    Ok(Ok(response)) => match response.check_in(answer.version) {
+                        Ok(()) => output(response),
+                        Err(unfit) => {
+                            Err(ProposeError::NoResponse { problem: not_serialized(unfit) })
+                        }
+                    },
                     Ok(Err(_)) | Err(_) => Err(SessionRefusal::Forgotten.into()),
                 }
             }

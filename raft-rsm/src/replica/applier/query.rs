@@ -14,9 +14,10 @@ use std::{io, mem};
 use raft_core::LogIndex;
 
 use super::{Answer, Applier, Query, QueryId, Queue, report_panic};
+use crate::codec::check::Unfit;
 use crate::codec::encode::Encode;
 use crate::panics::{Panic, describe};
-use crate::replica::machine::{Reader, Value};
+use crate::replica::machine::{Object, Reader, Value};
 use crate::replica::responder::Form;
 use crate::runtime::Job;
 use crate::subscription::{Position, digest};
@@ -26,6 +27,12 @@ use crate::versions;
 pub(crate) struct PollResult {
     pub(crate) position: Position,
     pub(crate) answer: Option<Value>,
+}
+
+impl Object for PollResult {
+    fn check_in(&self, version: u32) -> Result<(), Unfit> {
+        self.answer.as_ref().map_or(Ok(()), |answer| answer.check_in(version))
+    }
 }
 
 impl Encode for PollResult {

@@ -12,6 +12,7 @@ use futures::channel::oneshot;
 use raft_core::{Applies, Entries, EntryId, LogIndex, SnapshotMeta};
 
 use super::{Applier, Frozen};
+use crate::codec::state::UnfitState;
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
 use crate::replica::checksum::ChecksumPoint;
@@ -101,6 +102,8 @@ pub(crate) enum Report {
     /// The snapshot did not fit on the disk, and was discarded. `written_bytes` is the free space that the
     /// driver should wait for before its next attempt: see `write_image` in `snapshot.rs`.
     SnapshotDoesNotFit { written_bytes: u64 },
+    /// The snapshot was discarded, because the state could not be restored from it.
+    SnapshotRefused(Box<UnfitState>),
     /// The [`crate::Database`] has found the disk full, or has room again.
     DatabaseFull(bool),
     /// The node must stop.

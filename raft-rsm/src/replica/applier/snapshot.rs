@@ -9,6 +9,7 @@ use raft_core::{LogIndex, SnapshotMeta};
 
 use super::{Applier, Report, report_panic};
 use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
+use crate::codec::state::UnfitState;
 use crate::error::{StopReason, with_causes};
 use crate::replica::bookmark::read_state;
 use crate::replica::sessions::FrozenSessions;
@@ -221,7 +222,12 @@ fn write_image(
     match written {
         Ok(checked) => checked?,
         Err(error) if is_at_limit => return failed(&error, true, bytes_max),
-        Err(error) => return failed(&error, is_full, image_bytes),
+        Err(error) => {
+            return match UnfitState::cause_of(&error) {
+                Some(unfit) => Ok(Report::SnapshotRefused(Box::new(unfit))),
+                None => failed(&error, is_full, image_bytes),
+            };
+        }
     }
     match inner.finish() {
         Ok(()) => Ok(Report::SnapshotTaken { meta, image_bytes }),

@@ -250,6 +250,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         Report::SnapshotSkipped => 0,
         other @ (Report::SnapshotTaken { .. }
         | Report::SnapshotDoesNotFit { .. }
+        | Report::SnapshotRefused(_)
         | Report::Checksum(_)
         | Report::DatabaseFull(_)
         | Report::WaitsForLog(_)

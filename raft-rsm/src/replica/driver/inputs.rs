@@ -128,6 +128,9 @@ impl Driver {
             Report::SnapshotDoesNotFit { written_bytes } => {
                 duties.snapshots.does_not_fit(written_bytes, state, &mut self.callers);
             }
+            Report::SnapshotRefused(unfit) => {
+                duties.snapshots.refused(&unfit, &duties.disk_space, state, &mut self.callers);
+            }
             Report::DatabaseFull(is_full) => {
                 if let Some(commits) = &mut self.applying.commits {
                     commits.is_full = is_full;
@@ -171,6 +174,9 @@ impl Driver {
             }
             Completion::SnapshotSent { to, transfer, result } => {
                 let result = result?;
+                if let Some(answers) = duties.transfers.answers_of(to, transfer) {
+                    duties.snapshots.transfer_ended(answers, &duties.disk_space, state);
+                }
                 if let Some(received_bytes) = duties.transfers.ended(to, transfer, result, state) {
                     duties.catch_ups.transfer_ended(to, result, received_bytes);
                 }

@@ -8,7 +8,7 @@ use crate::error::{ProposeError, Uncertain};
 use crate::panics::catch;
 use crate::replica::forwarder::Forward;
 use crate::replica::machine::{AUTHORIZATION, Value};
-use crate::replica::responder::Proposer;
+use crate::replica::responder::{Proposer, encode_result};
 use crate::versions::FIRST;
 use crate::{Principal, StateMachine};
 
@@ -24,6 +24,8 @@ use crate::{Principal, StateMachine};
 ///   [`crate::Options::name_age_max`] is at least twice the request timeout.
 /// - The leader has applied the command when the call returns, but this node perhaps has not. So a
 ///   [stale](crate::Consistency::Stale) query at this node may not reflect the command yet.
+/// - A response that postcard cannot carry gives [`ProposeError::NoResponse`] at every node, also at the
+///   leader, unless the leader is the only member.
 /// - [`ProposeError::NotLeader`] means that no leader was reached in time. It is returned at once
 ///   if the leader runs release 0.1.1 or older, if one of the two nodes refuses the other's
 ///   certificate, or if this node cannot call other nodes ([`crate::Transport::connector`]).
@@ -150,6 +152,7 @@ impl<M: StateMachine> Forwarding<M> {
             version: FIRST,
             is_repeatable: true,
             proposer: Proposer::Session,
+            encode: |id, _| Ok(protocol::encode_response(Ok(id))),
             decode: |version, body| {
                 protocol::read(version, body).map_err(|error| error.to_string())
             },
@@ -171,6 +174,7 @@ impl<M: StateMachine> Forwarding<M> {
             version: M::version(),
             is_repeatable: raft.handle.forwarder.may_repeat(known),
             proposer: Proposer::Command,
+            encode: encode_result,
             decode: |version, body| {
                 let read =
                     catch("`Deserialize`", || protocol::read_answer::<M::Response>(version, body))?;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::Raft;
 use crate::codec::budget::Budget;
+use crate::codec::check::check;
 use crate::codec::encode::Encode;
 use crate::codec::payload::decode_limited;
 use crate::consistency::Consistency;
@@ -29,7 +30,11 @@ impl<M: StateMachine> Raft<M> {
     pub fn subscribe(&self, query: &M::Query) -> Subscription<M::Answer> {
         // Each poll needs a copy of the query, whose type need not implement `Clone`.
         let mut bytes = Vec::new();
-        let query = query.append_to(&mut bytes).map(|()| Bytes::from(bytes));
+        let query = catch("`Serialize`", || {
+            check(query).map_err(|unfit| unfit.to_string())?;
+            query.append_to(&mut bytes).map_err(|error| error.to_string())
+        });
+        let query = query.flatten().map(|()| Bytes::from(bytes));
         // A node that has stopped may have no runtime. Its stream ends at the first poll.
         let runtime = self.handle.runtime().unwrap_or_else(|| Arc::new(ThreadRuntime::new()));
         let raft = self.clone();
@@ -45,7 +50,7 @@ impl<M: StateMachine> Raft<M> {
         // `NoQuery` is not the machine's query type, so the machine gives no answer, and a plain query would
         // have no result. The request is therefore sent as the poll of a subscription (`seen`), which has a
         // result even without an answer.
-        #[derive(serde::Serialize)]
+        #[derive(serde::Serialize, serde::Deserialize)]
         struct NoQuery;
         let request = |respond| Request::Query {
             query: Value::new(NoQuery),
@@ -60,7 +65,7 @@ impl<M: StateMachine> Raft<M> {
 
     async fn poll(
         self,
-        query: postcard::Result<Bytes>,
+        query: Result<Bytes, String>,
         seen: Position,
     ) -> Result<Polled<M::Answer>, SubscriptionError> {
         let failed = |problem: &dyn Display| SubscriptionError::Failed {
@@ -74,7 +79,7 @@ impl<M: StateMachine> Raft<M> {
         };
         let query =
             catch(DECODING, read).map_err(|problem| failed(&self.handle.failed(problem)))?;
-        let (query, len_bytes) = query.map_err(|error| failed(&error))?;
+        let (query, len_bytes) = query.map_err(|error| failed(&error.with_remedy()))?;
         let request = |respond| Request::Query {
             query: Value::new(query),
             consistency: Consistency::Linearizable,

@@ -12,7 +12,7 @@ use std::future::poll_fn;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use raft_core::{EntryId, NodeId, SnapshotMeta};
 use self::stream::Stream;
 use self::window::{Lost, Window};
 use crate::codec::image::STUB_BYTES;
+use crate::codec::state::UnfitState;
 use crate::error::{StopReason, with_causes};
 use crate::replica::applier::Frozen;
 use crate::runtime::{Job, blocking, within};
@@ -55,6 +56,8 @@ pub(crate) struct Answers {
     is_cancelled: AtomicBool,
     /// The size of the image in bytes, if the image is streamed from a read view. 0 until the size is known.
     streamed_bytes: AtomicU64,
+    /// Set if the view of the database has refused to write its image.
+    pub(crate) refusal: OnceLock<UnfitState>,
 }
 
 impl Answers {
@@ -177,6 +180,10 @@ impl Sending {
         let began_at = self.runtime.now();
         let open = Job::OpenSnapshot.run(&*self.runtime, move || Stream::open(frozen, &answers));
         let opened = open.await.map_err(io::Error::other).and_then(|opened| opened);
+        if let Some(unfit) = opened.as_ref().err().and_then(UnfitState::cause_of) {
+            self.answers.refusal.get_or_init(|| unfit);
+            return Ok(TransferResult::Failed);
+        }
         let Some(stream) = opened.map_err(failed)?? else { return Ok(TransferResult::Failed) };
         let counting_took = self.runtime.now().saturating_sub(began_at);
         self.answers.streamed_bytes.store(stream.image_bytes, Ordering::Relaxed);

@@ -9,6 +9,7 @@
 
 mod compaction;
 mod database;
+mod refusal;
 
 use std::time::Duration;
 
@@ -16,15 +17,18 @@ use raft_core::{Entries, EntryId, Input, LogIndex, SnapshotMeta};
 
 use self::compaction::{Compaction, LogExtent};
 use self::database::{Database, Situation};
+use self::refusal::Refusal;
 use super::NEVER;
 use super::disk_space::DiskSpace;
 use super::transfers::Transfers;
 use crate::codec::image::STUB_BYTES;
+use crate::codec::state::UnfitState;
 use crate::error::SnapshotError;
 use crate::replica::applier::Work;
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::driver::{Home, Stored};
+use crate::replica::snapshot_transfer::sending::Answers;
 use crate::status::Status;
 
 /// The pause after a snapshot that did not fit on the disk.
@@ -59,6 +63,8 @@ pub(crate) struct Snapshots {
     /// From this time on, the node attempts a snapshot even if it seems too large, because the state may have
     /// shrunk.
     try_at: Duration,
+    /// Set from a refused snapshot until the node has written an image.
+    refusal: Option<Box<Refusal>>,
     /// The last entry of the snapshot that the applier must restore, and when the restore was requested.
     restoring: Option<(EntryId, Duration)>,
     /// Whether a snapshot or a save has become due while the state was ahead of the disk, and the disk
@@ -88,6 +94,7 @@ impl Snapshots {
             database,
             unfit_bytes: 0,
             try_at: Duration::ZERO,
+            refusal: None,
             restoring: None,
             waits_for_disk: false,
             has_plans: false,
@@ -104,6 +111,9 @@ impl Snapshots {
         transfers: &Transfers,
     ) -> Duration {
         self.waits_for_disk &= state.is_ahead_of_disk();
+        if let Some(refusal) = &mut self.refusal {
+            refusal.report.room_bytes = disk.known_free_bytes();
+        }
         let mut work = self.begin(state, callers, disk, transfers);
         let wants_save = self.database.as_ref().is_some_and(Database::wants_save);
         if work.is_none() && wants_save && self.may_store(state) {
@@ -180,9 +190,11 @@ impl Snapshots {
             Some(database) => (database.wants_whole(&node), LogIndex::ZERO),
             None => (node.has_grown, log.snapshot),
         };
+        // Only another attempt can show that the cause of a refusal is gone.
+        let wants_whole = wants_whole || self.refusal.is_some();
         self.has_plans =
             wants_whole || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
-        let mut is_due = wants_whole && now >= self.paused_until;
+        let mut is_due = wants_whole && now >= self.paused_until.max(self.refuses_until());
         let is_requested = callers.wait_for_next_snapshot();
         let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
         if is_due && !is_requested && !may_fit && now < self.try_at {
@@ -243,6 +255,7 @@ impl Snapshots {
         } else {
             tracing::info!(%node, %last, image_bytes, ?took, "took a snapshot");
             self.unfit_bytes = 0;
+            self.refusal = None;
             if let Some(database) = &mut self.database {
                 database.keep(state.after(took), was_requested);
             }
@@ -260,6 +273,9 @@ impl Snapshots {
             // known to be committed. An immediate second attempt would be skipped too, so the node pauses.
             self.paused_until = state.after(SKIP_PAUSE);
             database.pause(self.paused_until);
+        } else {
+            // The leader's snapshot has replaced any state that was refused.
+            self.refusal = None;
         }
         let whole = self.newest.filter(|_| !self.lacks_state());
         callers.snapshot_ended(&whole.ok_or(SnapshotError::NothingApplied));
@@ -279,6 +295,43 @@ impl Snapshots {
         // The node spends at most a tenth of its time on attempts that fail.
         self.try_at = self.try_at.saturating_add(took.saturating_mul(10));
         callers.snapshot_ended(&Err(SnapshotError::DiskFull));
+    }
+
+    /// Records that the snapshot in progress was discarded, because the state could not be restored from it.
+    pub(crate) fn refused(
+        &mut self,
+        unfit: &UnfitState,
+        disk: &DiskSpace,
+        state: &State,
+        callers: &mut Callers,
+    ) {
+        self.compaction.skipped();
+        callers.snapshot_ended(&Err(self.image_refused(unfit, disk, state)));
+    }
+
+    /// Records that the view has refused an image, for the storage or for a follower.
+    fn image_refused(
+        &mut self,
+        unfit: &UnfitState,
+        disk: &DiskSpace,
+        state: &State,
+    ) -> SnapshotError {
+        let refusal = Refusal::new(self.refusal.as_deref(), unfit, disk.known_free_bytes(), state);
+        self.refusal.insert(Box::new(refusal)).error()
+    }
+
+    /// If the transfer was to stream its image from the database, records whether the view has written it.
+    pub(crate) fn transfer_ended(&mut self, answers: &Answers, disk: &DiskSpace, state: &State) {
+        if let Some(unfit) = answers.refusal.get() {
+            self.image_refused(unfit, disk, state);
+        } else if answers.streamed_bytes().is_some() {
+            self.refusal = None;
+        }
+    }
+
+    /// Returns the end of the pause after a refused image.
+    pub(super) fn refuses_until(&self) -> Duration {
+        self.refusal.as_ref().map_or(Duration::ZERO, |refusal| refusal.retry_at)
     }
 
     /// Records that the snapshot up to `last` is durable. `image_bytes` is 0 if it is not known.
@@ -350,6 +403,7 @@ impl Snapshots {
     pub(super) fn publish(&self, status: &mut Status) {
         status.snapshot = self.newest;
         status.snapshot_bytes = self.image_bytes;
+        status.snapshot_refusal = self.refusal.as_ref().map(|it| Box::new(it.report.clone()));
     }
 }
 
@@ -374,6 +428,29 @@ mod tests {
             snapshots.run(&mut state, &mut Callers::default(), &disk, &Transfers::new(0));
             assert_eq!(state.actions.len(), begun);
         }
+    }
+
+    #[test]
+    fn refused_snapshot_is_tried_less_and_less_often() {
+        let mut state = leader();
+        let mut callers = Callers::default();
+        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
+        let disk = DiskSpace::new(None);
+        let unfit =
+            UnfitState { state_type: "State", problem: crate::codec::check::Unfit::NoThread };
+        state.applied = state.node.last().index;
+        state.log_bytes = 1 << 40;
+        let mut attempts = Vec::new();
+        for second in 0..12_000 {
+            snapshots.run(&mut state, &mut callers, &disk, &Transfers::new(0));
+            if state.actions.pop().is_some() {
+                attempts.push(second);
+                snapshots.refused(&unfit, &disk, &state, &mut callers);
+            }
+            state.now += SECOND;
+        }
+        assert_eq!(attempts[..5], [0, 1, 3, 7, 15]);
+        assert_eq!(attempts[12..], [4095, 7695, 11_295]);
     }
 
     #[test]

@@ -106,6 +106,11 @@ impl Transfers {
         running.answers.put(response.status);
     }
 
+    /// Returns the values that the task of a running transfer shares with the driver.
+    pub(crate) fn answers_of(&self, to: NodeId, transfer: u64) -> Option<&Answers> {
+        self.running.get(&to).filter(|running| running.id == transfer).map(|it| &*it.answers)
+    }
+
     /// Tells the core how a transfer has ended, and returns the number of bytes that the follower has
     /// confirmed. Returns `None` if a later transfer has replaced this one.
     pub(crate) fn ended(
@@ -174,6 +179,10 @@ impl Transfers {
                 return false;
             }
             if is_silent || snapshots.has_nothing_to_send() {
+                return true;
+            }
+            if is_streamed && state.now < snapshots.refuses_until() {
+                deadline = deadline.min(snapshots.refuses_until());
                 return true;
             }
             if let Some(until) = self.refusals.holds_back(to, offer, state.now) {
