@@ -73,18 +73,12 @@ impl StateMachine for Inventory {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let items = self.items.clone();
-        Box::new(move |image: &mut dyn io::Write| {
-            let bytes = postcard::to_allocvec(&items).map_err(io::Error::other)?;
-            image.write_all(&bytes)
-        })
+        raft_rsm::checked_snapshot_of(&self.items)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        image.read_to_end(&mut bytes)?;
-        let items: BTreeMap<String, u64> =
-            postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+        let mut items = BTreeMap::<String, u64>::new();
+        raft_rsm::restore_into(&mut items, image)?;
         if self.bug != Some(Bug::Merge) {
             self.items.clear();
         }

@@ -124,6 +124,9 @@ struct Shared<M: StateMachine> {
     machine: Arc<dyn Fn() -> M + Send + Sync>,
     random: Random,
     ledger: Arc<Ledger>,
+    /// Whether all nodes refuse their snapshots, as an injected fault.
+    refuses_snapshots: Arc<AtomicBool>,
+    real_refusal: OnceLock<String>,
     /// The greatest version of the state machine that a node has reported as being in force.
     in_force: AtomicU32,
     bits_rot: AtomicBool,
@@ -217,6 +220,8 @@ impl<M: StateMachine> Cluster<M> {
         let in_force = AtomicU32::new(0);
         let bits_rot = AtomicBool::new(false);
         let shared = Shared {
+            refuses_snapshots: Arc::default(),
+            real_refusal: OnceLock::new(),
             executor,
             network,
             listener,

@@ -14,7 +14,7 @@
 //! its tests can set `default-features = false`, and then builds neither `clap` nor `indicatif`.
 //!
 //! ```
-//! use std::io::{self, Read, Write};
+//! use std::io::{self, Read};
 //!
 //! use raft_rsm::{Context, SnapshotView, StateMachine};
 //! use raft_sim::{Faults, Operation, Requests, Simulation};
@@ -36,14 +36,10 @@
 //!         self.0
 //!     }
 //!     fn snapshot(&self) -> Box<dyn SnapshotView> {
-//!         let image = self.0.to_le_bytes();
-//!         Box::new(move |to: &mut dyn Write| to.write_all(&image))
+//!         raft_rsm::checked_snapshot_of(&self.0)
 //!     }
 //!     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-//!         let mut value = [0; 8];
-//!         image.read_exact(&mut value)?;
-//!         self.0 = u64::from_le_bytes(value);
-//!         Ok(())
+//!         raft_rsm::restore_into(&mut self.0, image)
 //!     }
 //! }
 //!

@@ -24,6 +24,7 @@ mod founding;
 mod invalid_changes;
 mod old_copies;
 mod operator;
+mod refusals;
 mod slow_leaders;
 mod slow_links;
 

@@ -3,6 +3,7 @@
 //!
 //! - `machine.rs`, `storage.rs`: the wrappers.
 //! - `ledger.rs`: the log entries that the state machines have received.
+//! - `refusals.rs`: injects refused snapshots, and reports real ones.
 //! - `database.rs`: keeps the saved state of a state machine on the simulated disk.
 //! - `folder.rs`: the same for a state machine that makes database commits, in the folder that its node
 //!   provides.
@@ -11,6 +12,7 @@ mod database;
 mod folder;
 mod ledger;
 mod machine;
+mod refusals;
 mod storage;
 
 pub(crate) use self::database::{DATABASE_FAILED, Database};
@@ -18,6 +20,7 @@ pub(crate) use self::folder::{FOLDER_FILE, Features, Folder, last_in_file};
 pub(crate) use self::ledger::Ledger;
 pub use self::ledger::Told;
 pub use self::machine::ObservedMachine;
+pub(crate) use self::refusals::{REFUSED_SNAPSHOTS, real_refusal};
 pub use self::storage::ObservedStorage;
 
 use std::sync::{Arc, Mutex, PoisonError};

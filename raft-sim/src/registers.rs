@@ -100,7 +100,7 @@ impl StateMachine for Registers {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.registers)
+        raft_rsm::checked_snapshot_of(&self.registers)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

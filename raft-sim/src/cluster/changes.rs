@@ -6,6 +6,7 @@ use raft_rsm::{StateMachine, Status};
 use super::{Cluster, Replica};
 use crate::event::Event;
 use crate::executor::ProcessId;
+use crate::observed::real_refusal;
 
 /// The part of a node's status that was last reported to the listener.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -91,6 +92,9 @@ impl<M: StateMachine> Cluster<M> {
         }
         drop(nodes);
         self.saw_version(&status);
+        if let Some(refusal) = real_refusal(&status) {
+            self.shared.real_refusal.get_or_init(|| refusal);
+        }
         before.changes(&status, |event| self.emit(event));
         if is_configured {
             self.emit_configuration(id, &status);
@@ -99,6 +103,11 @@ impl<M: StateMachine> Cluster<M> {
             self.emit_transfer(&status, to, was_asked);
         }
         Some((replica, status.running))
+    }
+
+    /// Describes the first snapshot that a node has refused without an injected fault.
+    pub(crate) fn real_refusal(&self) -> Option<String> {
+        self.shared.real_refusal.get().cloned()
     }
 
     fn emit_configuration(&self, node: NodeId, status: &Status) {

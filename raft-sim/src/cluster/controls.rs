@@ -1,5 +1,6 @@
 //! Controls that the scenarios of several crates of this workspace use.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -11,6 +12,10 @@ use super::Cluster;
 use crate::executor::{ProcessId, WORLD};
 
 impl<M: StateMachine> Cluster<M> {
+    pub(crate) fn set_refuses_snapshots(&self, refuses: bool) {
+        self.shared.refuses_snapshots.store(refuses, Ordering::Relaxed);
+    }
+
     /// Waits until there is a leader, and returns it.
     #[doc(hidden)]
     pub async fn wait_for_leader(&self) -> NodeId {

@@ -87,6 +87,7 @@ impl Start {
             .machine_to_start(observer, &self.setup.options, &self.disk, storage.log_bytes() > 0)
             .map_err(|error| format!("cannot open the database: {error}"))?;
         let observed = observed.draw_inline(is_quick, cluster.random_of(id, "inline"));
+        let observed = observed.refusing_snapshots_while(&shared.refuses_snapshots);
         let transport = cluster.transport_of(identity, self.process);
         let options = self.setup.options;
         let runtime = self.runtime;

@@ -66,7 +66,7 @@ impl StateMachine for Chain {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&(self.state, " ".repeat(self.padding_bytes)))
+        raft_rsm::checked_snapshot_of(&(self.state, " ".repeat(self.padding_bytes)))
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

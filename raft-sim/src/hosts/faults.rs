@@ -14,6 +14,7 @@ use crate::disk::{Operation, Speed};
 use crate::event::{Crash, Site};
 use crate::names::DELIVERY_TASK;
 use crate::network::{Conditions, SlowLink};
+use crate::observed::REFUSED_SNAPSHOTS;
 
 /// The name of a fault, and the function that injects it at a host.
 type Fault = (&'static str, fn(&World, NodeId, &mut Random));
@@ -22,7 +23,7 @@ type Fault = (&'static str, fn(&World, NodeId, &mut Random));
 /// others connected.
 const OUTAGES: usize = 5;
 
-pub(super) const FAULTS: [Fault; 23] = [
+pub(super) const FAULTS: [Fault; 24] = [
     ("crash", |world, id, random| world.crash(id, any_crash(random))),
     ("shutdown", |world, id, _| world.shut_down(id)),
     ("pause", |world, id, _| _ = world.life(id).map(|it| world.executor.pause(it.process))),
@@ -98,6 +99,7 @@ pub(super) const FAULTS: [Fault; 23] = [
         lock(&world.watch.panicking).insert(id);
         lock(&world.restarts).insert(id);
     }),
+    (REFUSED_SNAPSHOTS, |world, _, _| world.watch.refuses_snapshots.store(true, Ordering::Relaxed)),
     ("new address", |world, id, random| {
         world.crash(id, any_crash(random));
         let address = format!("host{id}:{}", random.within(2..60_000));
@@ -196,6 +198,7 @@ impl World {
         self.watch.healed();
         lock(&self.directory).lift_limits();
         lock(&self.watch.panicking).clear();
+        self.watch.refuses_snapshots.store(false, Ordering::Relaxed);
         for (id, disk) in &self.disks {
             disk.heal();
             disk.set_capacity_bytes(lock(&self.capacities).get(id).copied());

@@ -76,6 +76,7 @@ fn add_machine(
             trap: Arc::clone(&trap),
         };
         let machine = Machine::new(Arc::new(Mutex::new(new())), probe.observer(group));
+        let machine = machine.refusing_snapshots_while(&probe.watch.refuses_snapshots);
         match random.chance(0.3) {
             true => machine.with_folder(Folder::new(
                 probe.disk.clone(),

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use crate::expected_errors::{
     is_database_failure, is_database_full, is_planned_panic, is_version_too_old,
 };
 use crate::network::describe;
-use crate::observed::{ObservedStorage, Observer};
+use crate::observed::{ObservedStorage, Observer, real_refusal};
 use crate::recorder::Violation;
 
 /// Calls its argument with the current status of one replica.
@@ -45,6 +46,8 @@ pub(super) struct Watch {
     in_flight: Mutex<Vec<(ParcelId, Arc<Packet>)>>,
     /// The hosts on which the next command panics.
     pub(super) panicking: Mutex<BTreeSet<NodeId>>,
+    /// Whether all replicas refuse their snapshots, as an injected fault.
+    pub(super) refuses_snapshots: Arc<AtomicBool>,
     groups: Mutex<BTreeMap<GroupId, Group>>,
     /// The hosts whose disks may return errors until their next start.
     pub(super) failing: Mutex<BTreeSet<NodeId>>,
@@ -118,6 +121,7 @@ impl Watch {
             timeline: setup.timeline.clone(),
             in_flight: Mutex::default(),
             panicking: Mutex::default(),
+            refuses_snapshots: Arc::default(),
             groups: Mutex::default(),
             failing: Mutex::default(),
             stopped_restores: Mutex::default(),
@@ -237,6 +241,7 @@ impl Watch {
         let Some((read, seen)) = group.running.get_mut(&host) else { return };
         let mut events = Vec::new();
         read(&mut |status| {
+            assert_eq!(real_refusal(status), None, "group {id}");
             std::mem::replace(seen, Seen::of(status)).changes(status, |it| events.push(it));
             if status.role == Role::Leader && !events.is_empty() {
                 let latest = || status.configuration.clone();

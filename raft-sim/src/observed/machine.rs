@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use raft_rsm::{
 };
 
 use super::database::last_of;
+use super::refusals::unreadable_view;
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
@@ -40,6 +42,8 @@ pub struct ObservedMachine<M> {
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
     stalls: Option<Random>,
+    /// While this flag is set, the image of each snapshot is unreadable.
+    refuses_snapshots: Arc<AtomicBool>,
     /// The `Rules` under which the inner machine runs. They are those that apply outside of a node, where
     /// [`Context::date`] depends only on the log time. So the inner machine sees the same date as the model
     /// that checks its answers. The ledger still compares the dates that the nodes really pass.
@@ -57,6 +61,7 @@ impl<M> ObservedMachine<M> {
             folder: None,
             may_run_inline: true,
             stalls: None,
+            refuses_snapshots: Arc::default(),
             rules: Rules::current(),
         }
     }
@@ -67,6 +72,10 @@ impl<M> ObservedMachine<M> {
     pub(crate) fn draw_inline(self, is_quick: bool, mut random: Random) -> ObservedMachine<M> {
         let may_run_inline = is_quick && random.chance(0.5);
         ObservedMachine { may_run_inline, stalls: Some(random), ..self }
+    }
+
+    pub(crate) fn refusing_snapshots_while(self, flag: &Arc<AtomicBool>) -> ObservedMachine<M> {
+        ObservedMachine { refuses_snapshots: Arc::clone(flag), ..self }
     }
 
     fn machine(&self) -> MutexGuard<'_, M> {
@@ -270,6 +279,10 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     fn snapshot(&self) -> Box<dyn SnapshotView> {
         if let Err(error) = self.save_without_node() {
             return Box::new(move |_: &mut dyn io::Write| Err(io::Error::other(error.to_string())));
+        }
+        if self.refuses_snapshots.load(Ordering::Relaxed) {
+            self.observer.ledger.count("unreadable images");
+            return unreadable_view();
         }
         self.rules.apply_to(|| self.machine().snapshot())
     }

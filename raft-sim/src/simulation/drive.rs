@@ -88,7 +88,10 @@ impl<M: StateMachine> Run<M> {
                     }
                 }
                 Step::Ran { process, name } => {
-                    self.cluster.after_step(process, TaskKind::of(&name))
+                    self.cluster.after_step(process, TaskKind::of(&name));
+                    if let Some(refusal) = self.cluster.real_refusal() {
+                        self.violate("readable snapshots", refusal);
+                    }
                 }
                 Step::Time => {
                     if self.executor.now() > late {

@@ -45,6 +45,7 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
     cluster.start_all();
     let faults = nemesis.schedule(&plan.faults, plan.duration);
     nemesis.draw_slow_leaders(Random::new(plan.seed).fork("slow leaders"), &plan);
+    nemesis.draw_refused_snapshots(Random::new(plan.seed).fork("refused snapshots"), &plan);
     let random = Random::new(plan.seed).fork("clients");
     let mut clients = Vec::new();
     for number in 0..plan.clients {

@@ -39,7 +39,9 @@ pub(crate) mod clients;
 pub(crate) mod databases;
 mod leases;
 mod machines;
+mod subscriptions;
 mod timeline;
+mod types;
 mod versions;
 
 use std::ops::Range;

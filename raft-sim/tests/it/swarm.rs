@@ -136,6 +136,7 @@ fn swarm(seeds: Range<u64>) {
         "queries in read scopes",
         "commits that a database asks for",
         "commits on a full disk",
+        "unreadable images",
     ] {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(5), "{kind}: {happened:?}");

@@ -1,0 +1,55 @@
+//! A state that a snapshot cannot hold.
+
+use std::collections::HashMap;
+use std::io::{self, Read};
+use std::time::Duration;
+
+use raft_rsm::{Context, SelfDescribing, SnapshotView, StateMachine};
+use raft_sim::{Operation, Requests, Simulation};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Loose {
+    Map(HashMap<u8, u64>),
+}
+
+/// Keeps the latest command.
+struct Latest(Option<Loose>);
+
+impl StateMachine for Latest {
+    type Command = SelfDescribing<Loose>;
+    type Response = SelfDescribing<Option<Loose>>;
+    type Query = ();
+    type Answer = SelfDescribing<Option<Loose>>;
+
+    fn apply(&mut self, _: &Context, command: Self::Command) -> Self::Response {
+        self.0.replace(command.0).into()
+    }
+
+    fn query(&self, (): ()) -> Self::Answer {
+        self.0.clone().into()
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::checked_snapshot_of(&self.0)
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.0, image)
+    }
+}
+
+#[test]
+fn refused_snapshot_fails_the_run_and_names_the_remedy() {
+    for seed in 0..4 {
+        let workload = Requests::new(|random| {
+            Operation::Command(Loose::Map((0..4).map(|key| (key, random.next())).collect()).into())
+        });
+        let simulation =
+            Simulation::new(seed).nodes(3).operations(60).duration(Duration::from_secs(5));
+        let run = simulation.machine(|| Latest(None)).workload(workload).run();
+        let failure = run.map(drop).expect_err("the state cannot be restored").to_string();
+        assert!(failure.contains("Loose") && failure.contains("SelfDescribing"), "{failure}");
+    }
+}
