@@ -273,6 +273,9 @@ pub trait StateMachine: Send + 'static {
     /// changes matter. In the first call, `since` is zero. After the first item of a subscription,
     /// `since` is at least the index of the latest item. Treat [`StateMachine::recovered`] as a
     /// change, because a subscriber may have seen a state that the recovery has lost.
+    ///
+    /// If the query is meant for subscriptions, and is ready for a `since` of zero, it must also be ready
+    /// whenever its answer has changed after `since`. Otherwise a waiting subscriber keeps an outdated answer.
     fn is_ready(&self, query: &Self::Query, since: LogIndex) -> bool {
         let (_, _) = (query, since);
         true

@@ -44,8 +44,8 @@ impl Trouble {
             status.machine_hangs.then_some(Trouble::MachineHangs),
             status.leader.is_none().then_some(Trouble::NoLeader),
             status.diverged.map(|_| Trouble::Diverged),
-            status.snapshot_refusal.as_ref().map(|_| Trouble::RefusesSnapshots),
             (status.disk_full && !lacks_entries).then_some(Trouble::DiskFull),
+            status.snapshot_refusal.as_ref().map(|_| Trouble::RefusesSnapshots),
         ];
         all.into_iter().flatten()
     }

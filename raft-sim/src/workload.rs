@@ -314,6 +314,7 @@ type Draw<M> = dyn Fn(&mut Random) -> OperationOf<M> + Send + Sync;
 /// machine must meet.
 pub struct Requests<M: StateMachine> {
     draw: Box<Draw<M>>,
+    may_subscribe: fn(&M::Query) -> bool,
     readable: Box<dyn Fn(MachineModel<M>) -> MachineModel<M> + Send + Sync>,
 }
 
@@ -328,7 +329,11 @@ impl<M: StateMachine> Requests<M> {
         M::Query: std::fmt::Debug,
         M::Answer: std::fmt::Debug,
     {
-        Requests { draw: Box::new(draw), readable: Box::new(MachineModel::readable) }
+        Requests {
+            draw: Box::new(draw),
+            may_subscribe: |_| true,
+            readable: Box::new(MachineModel::readable),
+        }
     }
 
     /// Changes the model that the answers are checked against, for example to check the operations
@@ -339,7 +344,14 @@ impl<M: StateMachine> Requests<M> {
         change: impl Fn(MachineModel<M>) -> MachineModel<M> + Send + Sync + 'static,
     ) -> Requests<M> {
         let before = self.readable;
-        Requests { readable: Box::new(move |model| change(before(model))), draw: self.draw }
+        Requests { readable: Box::new(move |model| change(before(model))), ..self }
+    }
+
+    /// Lets the simulator subscribe only to the queries that `may_subscribe` accepts, instead of to all. Exclude
+    /// a query whose `is_ready` deliberately ignores some changes of the answer, such as a cursor that moves.
+    #[must_use]
+    pub fn subscribe_if(self, may_subscribe: fn(&M::Query) -> bool) -> Requests<M> {
+        Requests { may_subscribe, ..self }
     }
 }
 
@@ -356,7 +368,7 @@ impl<M: StateMachine> Workload for Requests<M> {
     fn subscription(&self, random: &mut Random) -> Option<M::Query> {
         const DRAWS_MAX: usize = 20;
         (0..DRAWS_MAX).find_map(|_| match (self.draw)(random) {
-            Operation::Query(query) => Some(query),
+            Operation::Query(query) => Some(query).filter(self.may_subscribe),
             Operation::Command(_) => None,
         })
     }
@@ -392,4 +404,11 @@ impl<W: Workload> std::fmt::Debug for Session<W> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Session").field("number", &self.number).finish_non_exhaustive()
     }
+}
+
+#[test]
+fn requests_subscribe_only_to_accepted_queries() {
+    let requests = Requests::<raft_rsm::testing::Counter>::new(|_| Operation::Query(()));
+    assert_eq!(requests.subscription(&mut Random::new(1)), Some(()));
+    assert_eq!(requests.subscribe_if(|()| false).subscription(&mut Random::new(1)), None);
 }

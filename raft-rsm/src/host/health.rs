@@ -126,10 +126,8 @@ impl Warning {
     /// Returns the warning's text, with the details that only the replica's `status` has.
     pub(super) fn describe(self, status: &Status) -> String {
         match &status.snapshot_refusal {
-            Some(refusal) if self == Warning::Trouble(Trouble::RefusesSnapshots) => {
-                format!("{self}: {refusal}")
-            }
-            Some(_) | None => self.to_string(),
+            Some(refusal) => format!("{self}; {refusal}"),
+            None => self.to_string(),
         }
     }
 }

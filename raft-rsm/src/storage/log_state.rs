@@ -24,7 +24,7 @@ use super::StorageError;
 /// 3. Entries must not replace a compacted entry. Index 0 counts as compacted.
 /// 4. Entries must leave no gap, neither after the log nor between each other.
 /// 5. Terms must not decrease along the log.
-/// 6. The commit index must not be beyond the end of the log.
+/// 6. In a new hard state, the commit index must not be beyond the end of the log.
 ///
 /// ```
 /// use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Restored, Term, Write, WriteId};

@@ -53,7 +53,8 @@ pub(crate) struct Peer(Status);
 impl Connector for Peer {
     async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
         // A successful response in the form of version 4: see docs/formats.md.
-        Ok(postcard::to_extend(&self.0, vec![1, 3, 4, 0, 0, 0]).unwrap().into())
+        let status = raft_rsm::testing::to_bytes_in(4, &self.0).unwrap();
+        Ok([vec![1, 3, 4, 0, 0, 0], status].concat().into())
     }
 
     fn nodes(&self) -> Vec<NodeId> {

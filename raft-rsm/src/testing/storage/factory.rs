@@ -1,6 +1,7 @@
 //! The checks that need a factory, or the files in its folder.
 
 use std::path::Path;
+use std::time::Duration;
 
 use futures::executor::block_on;
 use raft_core::{Configuration, Entry, EntryId, Incarnation, LogIndex, NodeId, Term, Write};
@@ -17,7 +18,7 @@ use super::{
 use crate::runtime::random::hash;
 use crate::storage::data_dir::is_clutter;
 use crate::storage::fs::read_up_to;
-use crate::testing::rules::{broken, not_checked};
+use crate::testing::rules::{broken, holds_within, not_checked};
 use crate::{ClusterId, Identity, Storage};
 
 const NO_STORAGE: &str = "`StorageFactory::open`: returns `None` if there is no storage yet, and then \
@@ -141,12 +142,20 @@ pub(super) fn damaged_data_is_not_taken_for_missing_data(under_test: &mut dyn St
 /// A storage need not notice the damage. But if it does, it must not silently drop the later writes.
 fn damage_an_early_entry(factory: &mut FactoryUnderTest) {
     let model = fill(factory);
+    let mut is_damaged = false;
     for path in factory.files() {
         change_file(factory, &path, |bytes| {
             if let Some(position) = bytes.windows(MARKER.len()).position(|part| part == MARKER) {
                 bytes[position] ^= 1;
+                is_damaged = true;
             }
         });
+    }
+    if !is_damaged {
+        return not_checked(
+            "a damaged entry",
+            "no file holds the plain bytes of a command, so test this yourself",
+        );
     }
     let Ok(opened) = factory.open(IDENTITY.node) else { return };
     let (_, storage) = opened.expect("`None` after a bit of an entry has changed");
@@ -204,7 +213,7 @@ fn fill(factory: &mut FactoryUnderTest) -> Model {
     model
 }
 
-fn change_file(factory: &FactoryUnderTest, path: &Path, change: fn(&mut Vec<u8>)) {
+fn change_file(factory: &FactoryUnderTest, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let changed = factory.process.fs.open(path).and_then(|file| {
         let mut bytes = vec![0; usize::try_from(file.len_bytes()?).unwrap_or(0)];
         read_up_to(&*file, &mut bytes, 0)?;
@@ -219,14 +228,17 @@ fn change_file(factory: &FactoryUnderTest, path: &Path, change: fn(&mut Vec<u8>)
 /// files with a delay, so the check fails only if every snapshot has left a file.
 pub(super) fn old_and_unfinished_snapshots_leave_no_files(under_test: &mut dyn StorageUnderTest) {
     const SNAPSHOTS: u64 = 16;
+    const REMOVAL_PATIENCE: Duration = Duration::from_secs(10);
     let Some(factory) = factory_for("leftover files", under_test) else { return };
     let mut storage = factory.create(configuration(0));
     load(&*storage);
     snapshots::take(&*storage, &meta(1, 50), b"a state");
     let mut before = factory.files().len() as u64;
     let mut expect_removal = |factory: &FactoryUnderTest, which: &str| {
+        let is_removed =
+            holds_within(REMOVAL_PATIENCE, || (factory.files().len() as u64) < before + SNAPSHOTS);
         let files = factory.files();
-        assert!((files.len() as u64) < before + SNAPSHOTS, "each {which} leaves a file: {files:?}");
+        assert!(is_removed, "each {which} leaves a file: {files:?}");
         before = files.len() as u64;
     };
     (1..=SNAPSHOTS).for_each(|i| snapshots::take(&*storage, &meta(1, 50 + i), b"a state"));

@@ -41,7 +41,8 @@ impl<'q> Wakeups<'q> {
         if postcard::from_bytes(self.query).is_ok_and(|query| !machine.is_ready(&query, since)) {
             return Err(format!(
                 "can miss an answer: the answer has changed after index {since}, but at index {index}, \
-                 `is_ready` returns false for `since` = {since} ({RULE})"
+                 `is_ready` returns false for `since` = {since} ({RULE}); if the query is not meant for \
+                 subscriptions, exclude it with `Requests::subscribe_if` or in `Workload::subscription`"
             ));
         }
         Ok(())

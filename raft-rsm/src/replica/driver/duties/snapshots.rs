@@ -190,8 +190,11 @@ impl Snapshots {
             Some(database) => (database.wants_whole(&node), LogIndex::ZERO),
             None => (node.has_grown, log.snapshot),
         };
-        // Only another attempt can show that the cause of a refusal is gone.
-        let wants_whole = wants_whole || self.refusal.is_some();
+        // Only another attempt can show that the cause of a refusal is gone. A streamed transfer is such an
+        // attempt too.
+        let streams = self.home == Home::Folder
+            && (transfers.are_running() || transfers.live_follower_waits(now));
+        let wants_whole = wants_whole || (self.refusal.is_some() && !streams);
         self.has_plans =
             wants_whole || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
         let mut is_due = wants_whole && now >= self.paused_until.max(self.refuses_until());
