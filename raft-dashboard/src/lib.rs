@@ -9,7 +9,7 @@
 //!
 //! The routes are read-only and check no credentials. Put them behind the middleware of your
 //! service. [`Page`] and [`Exporter`] are the parts of [`router`], for services that add metrics
-//! or choose the routes themselves. `docs/dashboard.md` in the repository explains the page.
+//! or choose the routes themselves. `docs/metrics.md` in the repository explains the page.
 
 mod cluster;
 mod exporter;

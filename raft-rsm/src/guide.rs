@@ -3,7 +3,7 @@
 //! # Other pages
 //!
 //! The documentation of `raft-service` has an introduction, recipes, and questions and answers. The
-//! README of the repository lists the other pages of the manual, such as `docs/operations.md` and
+//! README of the repository leads to the other pages of the manual, such as `docs/operations.md` and
 //! `docs/compatibility.md`. The examples are in `raft-rsm/examples`.
 
 // Each page is a generated copy of a page in `docs`, because a package cannot include files outside

@@ -3,8 +3,8 @@
 //! # Other pages
 //!
 //! The [guides of `raft-rsm`](../../raft_rsm/guide/index.html) explain state machines, errors,
-//! consistency, upgrades and databases. The README of the repository lists the other pages of the
-//! manual, such as `docs/performance.md`, the simulator `raft-sim`, and the folder `deploy`. The
+//! consistency, upgrades and databases. The README of the repository leads to the other pages of the
+//! manual, such as `docs/operations.md`, the simulator `raft-sim`, and the folder `deploy`. The
 //! examples are in `raft-service/examples` and `raft-rsm/examples`.
 
 // Each page is a generated copy of a page in `docs`, because a package cannot include files outside

@@ -1,4 +1,4 @@
-//! The short and the long form of random tests: see "Short and long runs" in `docs/testing.md`.
+//! The short and the long form of random tests: see "Short and long runs" in `docs/internals/testing.md`.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! The data and the programs of earlier releases: see "Earlier releases" in `docs/testing.md`.
+//! The data and the programs of earlier releases: see "Earlier releases" in `docs/internals/testing.md`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Reports a test that cannot run on this machine: see "Skipped tests" in `docs/testing.md`.
+//! Reports a test that cannot run on this machine: see "Skipped tests" in `docs/internals/testing.md`.
 //!
 //! `.ci/skip` does the same for the steps of the scripts.
 

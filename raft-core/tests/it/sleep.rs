@@ -1,4 +1,4 @@
-//! The sleep of idle groups on hosts. `docs/sleep.md` describes the rules.
+//! The sleep of idle groups on hosts. `docs/internals/sleep.md` describes the rules.
 
 mod contact;
 mod hosts;

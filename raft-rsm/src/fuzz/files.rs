@@ -1,5 +1,5 @@
 //! Checks for the files of a data directory. A fuzzer cannot guess a checksum, so the checks correct
-//! the checksums of their input. `docs/formats.md` explains the offsets.
+//! the checksums of their input. `docs/internals/formats.md` explains the offsets.
 
 use std::fs;
 use std::io::Read;

@@ -1,4 +1,4 @@
-//! The check for the shared log of a host. `docs/formats.md` explains the offsets.
+//! The check for the shared log of a host. `docs/internals/formats.md` explains the offsets.
 
 use std::fs;
 use std::path::Path;

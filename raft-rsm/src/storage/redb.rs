@@ -1,4 +1,4 @@
-//! [`RedbStorage`] keeps the data of a node in one redb database. `docs/formats.md` describes the database's
+//! [`RedbStorage`] keeps the data of a node in one redb database. `docs/internals/formats.md` describes the database's
 //! tables. `redb/snapshots.rs` stores the snapshots, and `redb/file.rs` checks the file.
 //!
 //! Each [`Write`] is one transaction, which changes the entries and the [`Head`] together. If they were changed

@@ -1,5 +1,5 @@
 //! Mistakes that other consensus libraries have made, and that a test of the core alone cannot
-//! show. Each test names the source of the mistake. `docs/traps.md` lists all of them.
+//! show. Each test names the source of the mistake. `docs/internals/traps.md` lists all of them.
 
 use std::sync::{Arc, Condvar, Mutex};
 

@@ -1,4 +1,4 @@
-//! Checks that `docs/traps.md` has a row for each trap, and that the tests in these rows exist.
+//! Checks that `docs/internals/traps.md` has a row for each trap, and that the tests in these rows exist.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const ROWS: usize = 50;
 
 fn docs() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals")
 }
 
 /// A row of the table. Each test has its name, and the reference of the link to its file.
@@ -63,7 +63,7 @@ fn has_test(path: &Path, name: &str) -> bool {
 
 #[test]
 fn traps_table_names_existing_tests_for_each_trap() {
-    let text = fs::read_to_string(docs().join("traps.md")).expect("docs/traps.md");
+    let text = fs::read_to_string(docs().join("traps.md")).expect("docs/internals/traps.md");
     let rows: Vec<Row> = text.lines().filter_map(Row::parse).collect();
     let files: BTreeMap<String, String> = text.lines().filter_map(parse_reference).collect();
     let numbers: Vec<usize> = rows.iter().map(|row| row.number).collect();

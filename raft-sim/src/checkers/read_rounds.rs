@@ -15,7 +15,7 @@ use super::{Checker, LINEARIZABILITY, View};
 use crate::event::{Event, ParcelId};
 
 /// Returns the number of a heartbeat round, which is the same for all followers. The higher bits of the field
-/// `round` hold a flag and a hash of the receiver's incarnation: see `docs/formats.md`.
+/// `round` hold a flag and a hash of the receiver's incarnation: see `docs/internals/formats.md`.
 pub(crate) fn round_number(round: u64) -> u64 {
     round & ((1 << 47) - 1)
 }

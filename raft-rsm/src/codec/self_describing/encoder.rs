@@ -1,4 +1,4 @@
-//! Writes a value as CBOR. The bytes are stored and compared, so they must not change: see `docs/formats.md`.
+//! Writes a value as CBOR. The bytes are stored and compared, so they must not change: see `docs/internals/formats.md`.
 
 use std::convert::Infallible;
 
