@@ -19,9 +19,6 @@
 //!     fn service_name() -> Option<&'static str> {
 //!         Some("counter")
 //!     }
-//!     fn never_blocks(&self) -> bool {
-//!         true
-//!     }
 //!     fn apply(&mut self, _: &Context, add: u64) -> u64 {
 //!         self.0 = self.0.saturating_add(add);
 //!         self.0
