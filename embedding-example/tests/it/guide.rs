@@ -6,7 +6,13 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
 fn code_of_the_guide_is_in_the_example() {
-    let files = ["src/upgrade.rs", "src/grpc.rs", "src/app.rs", "tests/it/recipes.rs"];
+    let files = [
+        "src/upgrade.rs",
+        "src/grpc.rs",
+        "src/app.rs",
+        "tests/it/recipes.rs",
+        "tests/it/streams.rs",
+    ];
     let read = |path: &str| read_to_string(format!("{ROOT}/{path}")).unwrap();
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let code = words(&files.map(read).concat());

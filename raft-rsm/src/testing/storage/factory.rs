@@ -1,5 +1,6 @@
 //! The checks that need a factory, or the files in its folder.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -120,6 +121,7 @@ fn create_and_open(factory: &mut FactoryUnderTest, round: u64, error_after: Opti
 pub(super) fn damaged_data_is_not_taken_for_missing_data(under_test: &mut dyn StorageUnderTest) {
     let Some(factory) = factory_for("damaged files", under_test) else { return };
     damage_an_early_entry(factory);
+    damage_the_ends_of_older_files(factory);
     let invert: fn(&mut Vec<u8>) =
         |bytes| bytes.iter_mut().take(4096).for_each(|byte| *byte ^= 0xff);
     let cut: fn(&mut Vec<u8>) = |bytes| bytes.truncate(3);
@@ -163,6 +165,50 @@ fn damage_an_early_entry(factory: &mut FactoryUnderTest) {
         && let Err(found) = model.compare_loaded(&loaded)
     {
         broken(NO_SILENT_LOSS, format!("after a bit of entry 3 has changed, {found}"));
+    }
+}
+
+/// In a log of several files, damage at the end of an older file looks like a torn write.
+fn damage_the_ends_of_older_files(factory: &mut FactoryUnderTest) {
+    const ENTRIES: u64 = 40;
+    const COMMAND_BYTES: usize = 2000;
+    const FILES_MAX: usize = 3;
+    let entry =
+        |index| Entry::command(EntryId::new(Term(1), LogIndex(index)), vec![b'x'; COMMAND_BYTES]);
+    for number in 0..FILES_MAX {
+        let storage = factory.create(configuration(0));
+        load(&*storage);
+        (1..ENTRIES).for_each(|index| write(&*storage, append(vec![entry(index)])));
+        let mut older = Vec::from_iter(
+            factory
+                .files()
+                .into_iter()
+                .filter_map(|path| Some((read_file(factory, &path).ok()?, path))),
+        );
+        write(&*storage, append(vec![entry(ENTRIES)]));
+        factory.restart(Crash::Kill, storage);
+        older.retain(|(bytes, path)| {
+            bytes.len() > COMMAND_BYTES && read_file(factory, path).is_ok_and(|now| now == *bytes)
+        });
+        let Some((_, path)) = older.get(number) else { return };
+        change_file(factory, path, |bytes| {
+            // The file may end with unused space.
+            let end = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+            bytes[end.saturating_sub(COMMAND_BYTES / 2)] ^= 1;
+        });
+        if let Ok(Some((_, storage))) = factory.open(IDENTITY.node)
+            && let Ok(loaded) = block_on(storage.load())
+            && loaded.terms.last().index.0 < ENTRIES
+        {
+            let left = loaded.terms.last().index;
+            let path = path.display();
+            broken(
+                NO_SILENT_LOSS,
+                format!(
+                    "{left} of {ENTRIES} entries, after a bit near the end of {path} has changed"
+                ),
+            );
+        }
     }
 }
 
@@ -213,10 +259,16 @@ fn fill(factory: &mut FactoryUnderTest) -> Model {
     model
 }
 
+fn read_file(factory: &FactoryUnderTest, path: &Path) -> io::Result<Vec<u8>> {
+    let file = factory.process.fs.open(path)?;
+    let mut bytes = vec![0; usize::try_from(file.len_bytes()?).unwrap_or(0)];
+    read_up_to(&*file, &mut bytes, 0)?;
+    Ok(bytes)
+}
+
 fn change_file(factory: &FactoryUnderTest, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let changed = factory.process.fs.open(path).and_then(|file| {
-        let mut bytes = vec![0; usize::try_from(file.len_bytes()?).unwrap_or(0)];
-        read_up_to(&*file, &mut bytes, 0)?;
+        let mut bytes = read_file(factory, path)?;
         change(&mut bytes);
         file.write_at(&bytes, 0)?;
         file.set_len(bytes.len() as u64)
@@ -228,7 +280,7 @@ fn change_file(factory: &FactoryUnderTest, path: &Path, change: impl FnOnce(&mut
 /// files with a delay, so the check fails only if every snapshot has left a file.
 pub(super) fn old_and_unfinished_snapshots_leave_no_files(under_test: &mut dyn StorageUnderTest) {
     const SNAPSHOTS: u64 = 16;
-    const REMOVAL_PATIENCE: Duration = Duration::from_secs(10);
+    const REMOVAL_PATIENCE: Duration = Duration::from_secs(3);
     let Some(factory) = factory_for("leftover files", under_test) else { return };
     let mut storage = factory.create(configuration(0));
     load(&*storage);

@@ -15,6 +15,7 @@ use crate::Storage;
 use crate::runtime::random::hash;
 use crate::storage::{StorageError, check_write};
 use crate::sync::OnDrop;
+use crate::testing::rules::not_checked;
 
 pub(super) fn a_first_start_has_an_empty_log_and_the_first_configuration(
     under_test: &mut dyn StorageUnderTest,
@@ -50,6 +51,9 @@ pub(super) fn removed_data_is_reported(under_test: &mut dyn StorageUnderTest) {
     test.write(append(entries(1, 1, 3)));
     if test.under_test.remove_data() {
         assert!(block_on(test.storage().check()).is_err(), "`check` reports nothing");
+    } else {
+        let remedy = "if the storage implements it, use `FactoryUnderTest::with_check` or implement `remove_data`";
+        not_checked("`Storage::check`", remedy);
     }
 }
 
@@ -163,8 +167,8 @@ pub(super) fn a_write_that_does_not_fit_is_an_error_and_the_last(
             panic!("`write` succeeds, although {reason}");
         };
         assert!(!matches!(error, StorageError::Stopped), "{error} of {wrong:?}");
-        let error =
-            block_on(test.storage().write(append(entries(2, 6, 6)))).expect_err("it has failed");
+        let error = block_on(test.storage().write(append(entries(2, 6, 6))))
+            .expect_err("a write succeeds after a refused one");
         assert!(matches!(error, StorageError::Stopped), "{error} after {wrong:?}");
         test.crash();
         test.check();
@@ -209,6 +213,12 @@ pub(super) fn a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_
             let cost: usize = found.iter().map(Entry::cost_bytes).sum();
             assert!(cost <= bytes_max || found.len() == 1, "{cost} bytes of {bytes_max}");
             assert_eq!(found[0].id.index, LogIndex(first));
+            let exact = read(test.storage(), first, 30, cost).expect("in the log").len();
+            assert!(
+                exact >= found.len(),
+                "{exact} entries, although {} cost exactly the limit",
+                found.len()
+            );
         }
     }
 }

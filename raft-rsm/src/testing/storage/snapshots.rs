@@ -91,7 +91,11 @@ pub(super) fn a_snapshot_is_read_from_any_position(under_test: &mut dyn StorageU
         assert!(data == image[position..position + data.len()], "another image at {position}");
     }
     reader.seek(SeekFrom::End(-1)).expect("a position within");
-    assert_eq!(reader.stream_position().expect("a position"), IMAGE_BYTES as u64 - 1);
+    assert_eq!(
+        reader.stream_position().expect("a position"),
+        IMAGE_BYTES as u64 - 1,
+        "the position after `SeekFrom::End(-1)`"
+    );
     reader.seek(SeekFrom::Current(1)).expect("the end");
     assert_eq!(reader.read(&mut [0; 10]).expect("the end"), 0);
     assert!(reader.seek(SeekFrom::Current(-1 - IMAGE_BYTES as i64)).is_err(), "before the start");

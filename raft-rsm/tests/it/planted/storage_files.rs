@@ -37,6 +37,9 @@ enum Fault {
     OpenCreatesFile,
     DamageIsTornRecord,
     DamageIsNoStorage,
+    /// Each record also gets a file of its own, and damage in that file ends the journal.
+    OlderFileIsTorn,
+    ReadStopsAtExactLimit,
     LeavesFiles,
 }
 
@@ -114,6 +117,12 @@ impl Factory {
         let memory = Arc::new(MemoryStorage::of_incarnation(identity.incarnation, members));
         let mut end = bytes.len() - rest.len();
         while let Some(Some(record)) = Record::take(&mut rest) {
+            if self.fault == Fault::OlderFileIsTorn
+                && self.read(&*self.fs.open(&folder.join(end.to_string()))?)? != record.encode()
+            {
+                rest = &[];
+                break;
+            }
             record.apply(&memory);
             end = bytes.len() - rest.len();
         }
@@ -187,6 +196,10 @@ impl Journal {
         let record = record?;
         match fault {
             Fault::ContinuesAfterError => *slot = Some(Arc::clone(&file)),
+            Fault::OlderFileIsTorn => {
+                let path = self.folder.join(file.len_bytes().unwrap().to_string());
+                self.factory.fs.create(&path).unwrap().write_at(&record.encode(), 0).unwrap();
+            }
             Fault::VisibleBeforeDurable => record.clone().apply(&self.memory),
             _ => {}
         }
@@ -234,7 +247,8 @@ impl Storage for Journal {
         last: LogIndex,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
-        self.memory.read(first, last, bytes_max).await
+        let is_short = self.factory.fault == Fault::ReadStopsAtExactLimit;
+        self.memory.read(first, last, bytes_max.saturating_sub(is_short.into())).await
     }
 
     fn log_bytes(&self) -> u64 {
@@ -331,8 +345,19 @@ fn suite_finds_wrong_factories() {
 
 #[test]
 fn suite_finds_hidden_damage() {
-    let faults = [(Fault::DamageIsTornRecord, "torn"), (Fault::DamageIsNoStorage, "`None`")];
+    let faults = [
+        (Fault::DamageIsTornRecord, "torn"),
+        (Fault::OlderFileIsTorn, "torn"),
+        (Fault::DamageIsNoStorage, "`None`"),
+    ];
     assert_finds(suite::damaged_data_is_not_taken_for_missing_data, &faults);
+}
+
+#[test]
+fn suite_finds_a_read_that_stops_too_early() {
+    let check =
+        suite::a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_first_entry;
+    assert_finds(check, &[(Fault::ReadStopsAtExactLimit, "`Storage::read`")]);
 }
 
 #[test]
