@@ -88,7 +88,7 @@ pub struct Write {
     /// Entries to append, without a gap. If the log on disk already has an entry at the index of
     /// the first new one, first remove the old entry and all after it.
     pub entries: Entries,
-    /// The new hard state, if it has changed. Write it last, since its commit index may refer to
+    /// The new hard state, if it has changed. It takes effect last, since its commit index may refer to
     /// one of the new entries.
     pub hard_state: Option<HardState>,
 }

@@ -89,7 +89,7 @@ pub use crate::error::StorageError;
 
 /// The log, the hard state and the snapshots of one node.
 ///
-/// The conformance suite [`crate::testing::storage`] tests each rule in the documentation of this
+/// The conformance suite [`crate::testing::storage`] tests the rules in the documentation of this
 /// trait and its methods. Run the suite on your own implementation.
 /// [Your own storage](crate::guide::own_storage) shows one in code.
 ///
@@ -147,7 +147,8 @@ pub trait Storage: Send + Sync + 'static {
     /// The size of the entries that are not compacted, in bytes. It is their size on the disk, or in memory
     /// if the storage has no disk. The files on the disk may be larger than this for a while, because a
     /// storage may delay the removal of compacted entries. The storage's options limit how much larger the
-    /// files can be.
+    /// files can be. The sum of [`Entry::cost_bytes`] is close enough, and replaced entries may count until the
+    /// next compaction.
     fn log_bytes(&self) -> u64;
 
     /// Returns the free space: how many more bytes of entries or snapshots fit on the disk. The storage

@@ -1,6 +1,7 @@
 //! The conformance suite for [`Storage`] and [`StorageFactory`](crate::storage::StorageFactory). It checks
 //! the rules in their documentation, except those for two optional features: repairing a damaged log, and
-//! reporting free space. A check panics with the text of its rule if the storage breaks it.
+//! reporting free space. Nor does it test whether a damaged length in a record passes for a torn write.
+//! A check panics with the text of its rule if the storage breaks it.
 //! [`storage_conformance!`](crate::storage_conformance) turns each check into a test.
 //!
 //! How much the suite can check depends on its argument. It prints a warning for each part that it leaves out,

@@ -27,6 +27,7 @@ const NO_STORAGE: &str = "`StorageFactory::open`: returns `None` if there is no 
 const NO_SILENT_LOSS: &str = "`Storage::load`: must fail if the storage has removed damaged entries. \
                               Only the last write can be torn, so an invalid record before a later \
                               write is damage.";
+const TRANSIENT: &str = "`Storage::check`: errors that may be transient are not reported.";
 const DAMAGED_SNAPSHOT: &str =
     "`Storage::open_snapshot`: do not return `None` for a damaged snapshot.";
 
@@ -257,6 +258,36 @@ fn fill(factory: &mut FactoryUnderTest) -> Model {
     let Harness { storage, model, .. } = test;
     factory.restart(Crash::Kill, storage);
     model
+}
+
+/// Tests `Storage::check` with an error of the disk, and with files that copies have replaced.
+pub(super) fn replace_files(factory: &mut FactoryUnderTest) {
+    let storage = factory.create(configuration(0));
+    load(&*storage);
+    write(&*storage, append(entries(1, 1, 3)));
+    if let Some(faults) = &factory.process.faults {
+        faults.plan(Some((Fault::ReadError, 0)));
+        let checked = block_on(storage.check());
+        faults.plan(None);
+        checked.unwrap_or_else(|error| broken(TRANSIENT, format!("{error:?}")));
+    }
+    let fs = &factory.process.fs;
+    let replaced = factory.files().iter().try_for_each(|path| {
+        let bytes = read_file(factory, path)?;
+        fs.remove(path)?;
+        fs.create(path)?.write_at(&bytes, 0)
+    });
+    // Windows may refuse to remove open files. A storage that keeps no file open has nothing to report.
+    if replaced.is_ok()
+        && block_on(storage.write(append(entries(1, 4, 4)))).is_ok()
+        && block_on(storage.check()).is_ok()
+    {
+        factory.restart(Crash::Kill, storage);
+        let opened = factory.open(IDENTITY.node).ok().flatten();
+        let loaded = opened.and_then(|(_, storage)| block_on(storage.load()).ok());
+        let has_write = loaded.is_some_and(|it| it.terms.last().index == LogIndex(4));
+        assert!(has_write, "`check` reports nothing, although a write went to a replaced file");
+    }
 }
 
 fn read_file(factory: &FactoryUnderTest, path: &Path) -> io::Result<Vec<u8>> {

@@ -51,6 +51,8 @@ pub(super) fn removed_data_is_reported(under_test: &mut dyn StorageUnderTest) {
     test.write(append(entries(1, 1, 3)));
     if test.under_test.remove_data() {
         assert!(block_on(test.storage().check()).is_err(), "`check` reports nothing");
+        drop(test);
+        under_test.as_factory().into_iter().for_each(super::factory::replace_files);
     } else {
         let remedy = "if the storage implements it, use `FactoryUnderTest::with_check` or implement `remove_data`";
         not_checked("`Storage::check`", remedy);
@@ -272,6 +274,7 @@ pub(super) fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
                 while !done.load(Ordering::Acquire) {
                     reads.fetch_add(1, Ordering::AcqRel);
                     read_overwritten(storage);
+                    block_on(storage.check()).expect("`check` reports intact data during a write");
                     let first = load(storage).start.last.index.0 + 1;
                     let Some(found) = read(storage, first, u64::MAX, 2000) else {
                         continue;

@@ -90,6 +90,18 @@ pub(super) fn a_snapshot_is_read_from_any_position(under_test: &mut dyn StorageU
         reader.read_exact(&mut data).expect("the image can be read");
         assert!(data == image[position..position + data.len()], "another image at {position}");
     }
+    // After a short read, a reader with a buffer is further in its file than in the image.
+    reader.rewind().expect("the start");
+    let mut position = 0_usize;
+    for step in [0, 5, -2, 9000, -1] {
+        position = position.saturating_add_signed(step);
+        let found = reader.seek(SeekFrom::Current(step as i64)).expect("a position within");
+        assert_eq!(found, position as u64, "the position after `SeekFrom::Current({step})`");
+        let mut data = [0; 3];
+        reader.read_exact(&mut data).expect("the image can be read");
+        assert!(image[position..].starts_with(&data), "another image at {position}");
+        position += data.len();
+    }
     reader.seek(SeekFrom::End(-1)).expect("a position within");
     assert_eq!(
         reader.stream_position().expect("a position"),

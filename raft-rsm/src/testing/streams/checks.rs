@@ -77,10 +77,16 @@ pub(super) fn reads_and_writes_may_have_any_size(under_test: &dyn StreamsUnderTe
 
 pub(super) fn a_write_waits_while_nothing_is_read(under_test: &dyn StreamsUnderTest) {
     let harness = Harness::new(under_test);
-    for end in &harness.connect() {
-        // A second wait keeps a short hesitation from passing as a limit.
-        let bytes = harness.fill(end, Calls::PLAIN).stalled().flow.progress();
-        assert!(bytes < BUFFERS_BYTES_MAX, "the stream has taken {bytes} bytes");
+    for flushes in [1, 0] {
+        for end in &harness.connect() {
+            // A second wait keeps a short hesitation from passing as a limit.
+            let bytes =
+                harness.fill(end, Calls { flushes, ..Calls::PLAIN }).stalled().flow.progress();
+            assert!(
+                bytes < BUFFERS_BYTES_MAX,
+                "the stream has taken {bytes} bytes, with {flushes} flushes for each write"
+            );
+        }
     }
 }
 
@@ -117,6 +123,14 @@ pub(super) fn a_waiting_task_is_woken(under_test: &dyn StreamsUnderTest) {
             full.read(to).finish();
             later.write(to).finish();
         }
+    }
+    for side in 0..2 {
+        let mut ends = harness.connect();
+        ends.rotate_left(side);
+        let [dropped, other] = ends;
+        let full = harness.fill(&other, Calls::PLAIN);
+        drop(dropped);
+        full.expect_wake_up(&other);
     }
 }
 

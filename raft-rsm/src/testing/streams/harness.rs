@@ -7,7 +7,8 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -16,6 +17,7 @@ use futures::future::{AbortHandle, abortable};
 
 use super::StreamsUnderTest;
 use super::flow::{Calls, Flow, Stream};
+use crate::testing::rules::holds_within;
 use crate::transport::Streams;
 use crate::transport::net::socket::Listener;
 use crate::{Runtime, with_causes};
@@ -112,6 +114,26 @@ impl Transfer<'_> {
 
     pub(super) fn finish(mut self) {
         self.wait_until(|_| false);
+    }
+
+    /// Expects that the waiting writer of `stream` fails or continues, unless the stream still takes no bytes.
+    pub(super) fn expect_wake_up(self, stream: &Stream) {
+        let has_ended = |task: &Task| !matches!(task.result.try_recv(), Err(TryRecvError::Empty));
+        let before = self.flow.progress();
+        let is_woken = || self.flow.progress() != before || self.tasks.iter().all(has_ended);
+        if !holds_within(self.harness.patience, is_woken) {
+            let stream = Arc::clone(stream);
+            let poll = poll_fn(move |cx| {
+                let is_ready = stream.poll_write(cx, &[io::IoSlice::new(&[0])]).is_ready()
+                    && stream.poll_flush(cx).is_ready();
+                Poll::Ready(Ok(is_ready))
+            });
+            let can_continue = self.harness.spawn("a write", poll).value();
+            assert!(
+                !can_continue,
+                "a waiting write is not woken when the other side drops the stream"
+            );
+        }
     }
 
     /// Waits until all tasks have ended, or until they make no progress and `may_stall` accepts this.

@@ -29,6 +29,7 @@ enum Fault {
     FlushDoesNotWait,
     SharesOneWaker,
     KeepsTheFirstWaker,
+    MissesTheDrop,
     Expires,
     SharesTheUnreadRest,
 }
@@ -120,6 +121,10 @@ impl Stream {
         if let Some(message) = self.unsent.clone() {
             let waker = self.waker(cx);
             let room = ready!(self.sender.poll_ready(&mut Context::from_waker(&waker)));
+            if room.is_err() && self.fault == Fault::MissesTheDrop {
+                self.fault = Fault::None;
+                return Poll::Pending;
+            }
             room.and_then(|()| self.sender.start_send(message)).map_err(io::Error::other)?;
             self.unsent = None;
         }
@@ -222,7 +227,7 @@ fn streams_suite_names_each_mistake_with_messages() {
         (
             suite::a_waiting_task_is_woken,
             "waker",
-            &[Fault::SharesOneWaker, Fault::KeepsTheFirstWaker],
+            &[Fault::SharesOneWaker, Fault::KeepsTheFirstWaker, Fault::MissesTheDrop],
         ),
         (suite::bytes_arrive_after_a_pause, "has waited", &[Fault::Expires]),
         (suite::each_dial_gives_a_stream_of_its_own, "of its own", &[Fault::SharesTheUnreadRest]),

@@ -40,6 +40,7 @@ enum Fault {
     /// Each record also gets a file of its own, and damage in that file ends the journal.
     OlderFileIsTorn,
     ReadStopsAtExactLimit,
+    ChecksOnlyTheName,
     LeavesFiles,
 }
 
@@ -251,6 +252,18 @@ impl Storage for Journal {
         self.memory.read(first, last, bytes_max.saturating_sub(is_short.into())).await
     }
 
+    async fn check(&self) -> Result<(), StorageError> {
+        let path = self.folder.join("journal");
+        let is_in_place = match self.factory.fault {
+            Fault::ChecksOnlyTheName => self.factory.fs.open(&path).map(|_| true),
+            _ => self.file.lock().unwrap().as_ref().unwrap().is_at(&path),
+        };
+        match is_in_place.unwrap_or_else(|error| error.kind() != io::ErrorKind::NotFound) {
+            true => Ok(()),
+            false => Err(failed(io::ErrorKind::NotFound.into())),
+        }
+    }
+
     fn log_bytes(&self) -> u64 {
         self.memory.log_bytes()
     }
@@ -294,7 +307,7 @@ impl SnapshotWriter for Writer {
 
 /// `check` must pass without a fault. With each fault, it must quote these words of a rule.
 fn assert_finds(check: fn(&mut dyn StorageUnderTest), faults: &[(Fault, &str)]) {
-    let run = |fault| check(&mut Disk::under_test(1, move |fs| Factory { fs, fault }));
+    let run = |fault| check(&mut Disk::under_test(1, move |fs| Factory { fs, fault }).with_check());
     run(Fault::None);
     for (fault, words) in faults {
         println!("{fault:?}");
@@ -358,6 +371,11 @@ fn suite_finds_a_read_that_stops_too_early() {
     let check =
         suite::a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_first_entry;
     assert_finds(check, &[(Fault::ReadStopsAtExactLimit, "`Storage::read`")]);
+}
+
+#[test]
+fn suite_finds_a_check_that_misses_a_replaced_file() {
+    assert_finds(suite::removed_data_is_reported, &[(Fault::ChecksOnlyTheName, "where a restart")]);
 }
 
 #[test]
