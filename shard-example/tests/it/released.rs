@@ -165,7 +165,8 @@ fn upgrade_of_hosts_and_return_serve_both_clients() {
         let new = Path::new(PROGRAM);
         let mut hosts = Hosts::start(archive, old);
         // Otherwise the version of the library would close the way back, for one group after the other.
-        hosts.options = " --version-max 1";
+        // The limit must not be below the controller's version in the stored data.
+        hosts.options = if release == "0.1.2" { " --version-max 1" } else { " --version-max 2" };
         let mut group = 10;
         for program in [new, old, new] {
             for id in IDS {
