@@ -122,7 +122,10 @@ fn create_and_open(factory: &mut FactoryUnderTest, round: u64, error_after: Opti
 pub(super) fn damaged_data_is_not_taken_for_missing_data(under_test: &mut dyn StorageUnderTest) {
     let Some(factory) = factory_for("damaged files", under_test) else { return };
     damage_an_early_entry(factory);
-    damage_the_ends_of_older_files(factory);
+    // Long commands fill several files. Short ones put several records into a small file.
+    for command_bytes in [2000, 250] {
+        damage_the_ends_of_older_files(factory, command_bytes);
+    }
     let invert: fn(&mut Vec<u8>) =
         |bytes| bytes.iter_mut().take(4096).for_each(|byte| *byte ^= 0xff);
     let cut: fn(&mut Vec<u8>) = |bytes| bytes.truncate(3);
@@ -170,12 +173,11 @@ fn damage_an_early_entry(factory: &mut FactoryUnderTest) {
 }
 
 /// In a log of several files, damage at the end of an older file looks like a torn write.
-fn damage_the_ends_of_older_files(factory: &mut FactoryUnderTest) {
+fn damage_the_ends_of_older_files(factory: &mut FactoryUnderTest, command_bytes: usize) {
     const ENTRIES: u64 = 40;
-    const COMMAND_BYTES: usize = 2000;
     const FILES_MAX: usize = 3;
     let entry =
-        |index| Entry::command(EntryId::new(Term(1), LogIndex(index)), vec![b'x'; COMMAND_BYTES]);
+        |index| Entry::command(EntryId::new(Term(1), LogIndex(index)), vec![b'x'; command_bytes]);
     for number in 0..FILES_MAX {
         let storage = factory.create(configuration(0));
         load(&*storage);
@@ -189,13 +191,13 @@ fn damage_the_ends_of_older_files(factory: &mut FactoryUnderTest) {
         write(&*storage, append(vec![entry(ENTRIES)]));
         factory.restart(Crash::Kill, storage);
         older.retain(|(bytes, path)| {
-            bytes.len() > COMMAND_BYTES && read_file(factory, path).is_ok_and(|now| now == *bytes)
+            bytes.len() > command_bytes && read_file(factory, path).is_ok_and(|now| now == *bytes)
         });
         let Some((_, path)) = older.get(number) else { return };
         change_file(factory, path, |bytes| {
             // The file may end with unused space.
             let end = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-            bytes[end.saturating_sub(COMMAND_BYTES / 2)] ^= 1;
+            bytes[end.saturating_sub(command_bytes / 2)] ^= 1;
         });
         if let Ok(Some((_, storage))) = factory.open(IDENTITY.node)
             && let Ok(loaded) = block_on(storage.load())
