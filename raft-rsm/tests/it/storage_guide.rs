@@ -1,4 +1,4 @@
-//! What the author of a storage reads: the guide, and the errors of `check_write`.
+//! Tests the texts for authors of a storage: the guide, and the errors of `check_write`.
 
 use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, LogIndex, Restored, SnapshotMeta, Term, Write,

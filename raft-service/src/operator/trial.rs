@@ -75,7 +75,7 @@ pub(super) fn try_group(
     }
 }
 
-/// What a command has checked, apart from the checksums.
+/// The checks that a command has run, apart from the checksums.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Checked {
     /// Nothing else.

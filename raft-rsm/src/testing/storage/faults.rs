@@ -58,7 +58,7 @@ struct State {
     is_slow: bool,
 }
 
-/// What has happened since a fault was planned.
+/// The activity of the disk since a fault was planned.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     pub(super) changes: u64,
