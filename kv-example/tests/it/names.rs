@@ -34,7 +34,7 @@ fn is_in_own_network(test: &str, hosts: &str, resolv_conf: &str) -> bool {
     std::fs::write(dir.path().join("resolv.conf"), resolv_conf).unwrap();
     let in_network = |then: &str| {
         let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--mount", "--net", "sh", "-c"]);
+        command.args(test_support::unshare_options()).args(["--mount", "--net", "sh", "-c"]);
         command.arg(format!("{SETUP} && {then}")).env("DIR", dir.path()).env("OWN_NETWORK", "1");
         command
     };

@@ -334,7 +334,8 @@ fn user_signals_reach_only_the_command_itself() {
 #[test]
 fn first_process_of_container_reaps_and_ends_with_command() {
     let nodes = Nodes::start();
-    let container = ["unshare", "-rpf", "--mount-proc", "--kill-child"];
+    let mut container = vec!["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
+    container.extend_from_slice(test_support::unshare_options());
     let can_isolate = Command::new(container[0]).args(&container[1..]).arg("true").output();
     if !can_isolate.is_ok_and(|ran| ran.status.success()) {
         return test_support::skip("unshare is missing, or may not start a container");

@@ -17,7 +17,7 @@ fn full_disk_refuses_commands_and_loses_none() {
     let in_namespace = |script: &str| {
         let mut command = Command::new("unshare");
         let script = format!("mount -t tmpfs -o size=20m tmpfs \"${SMALL_DISK}\" && {script}");
-        command.args(["--map-root-user", "--mount", "sh", "-c", &script]);
+        command.args(test_support::unshare_options()).args(["--mount", "sh", "-c", &script]);
         command.arg(env::current_exe().unwrap()).env(SMALL_DISK, dir.path());
         command
     };
