@@ -139,6 +139,18 @@ pub fn check_with<M: Model>(
     applications: &Applications,
     steps_max: u64,
 ) -> Verdict {
+    // With a trait object, models that have the same associated types share one compiled search. All
+    // `MachineModel`s do, whatever their state machine is.
+    let model: &dyn Model<Input = _, Output = _, State = _, Key = _> = model;
+    check_partitions(model, history, applications, steps_max)
+}
+
+fn check_partitions<M: Model + ?Sized>(
+    model: &M,
+    history: &History<M::Input, M::Output>,
+    applications: &Applications,
+    steps_max: u64,
+) -> Verdict {
     let mut violation: Option<Violation> = None;
     let mut undecided: Option<Undecided> = None;
     for (key, operations) in partitions(model, history) {
@@ -190,7 +202,7 @@ type Partitions<'h, M> = BTreeMap<Option<<M as Model>::Key>, Vec<&'h OperationOf
 
 /// The operations that may have taken effect, by key. If any operation has no key, all operations
 /// are in a single partition.
-fn partitions<'h, M: Model>(
+fn partitions<'h, M: Model + ?Sized>(
     model: &M,
     history: &'h History<M::Input, M::Output>,
 ) -> Partitions<'h, M> {

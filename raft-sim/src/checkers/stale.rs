@@ -43,9 +43,12 @@ impl StaleReads {
     ) {
         if let Some(version) = model.version(input, output) {
             let key = model.key(input).map_or(String::new(), |key| format!(" of key {key:?}"));
-            let key = (read.node, read.life, key);
-            self.reads.entry(key).or_default().push((read, version));
+            self.add_version(key, read, version);
         }
+    }
+
+    fn add_version(&mut self, key: String, read: StaleRead, version: u64) {
+        self.reads.entry((read.node, read.life, key)).or_default().push((read, version));
     }
 
     /// Checks that the state versions (`Model::version`) in a node's answers about a key never decrease

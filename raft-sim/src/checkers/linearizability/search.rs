@@ -118,7 +118,7 @@ struct Task {
 }
 
 /// The search for an order of the operations in one partition of the history.
-pub(super) struct Search<'t, 'h, M: Model> {
+pub(super) struct Search<'t, 'h, M: Model + ?Sized> {
     pub(super) model: &'t M,
     pub(super) timeline: &'t Timeline<'h, M>,
     /// For each index in `Timeline::answers`, the operations that are in progress just before this
@@ -147,7 +147,7 @@ pub(super) struct Search<'t, 'h, M: Model> {
     candidates: Vec<u32>,
 }
 
-impl<'t, 'h, M: Model> Search<'t, 'h, M> {
+impl<'t, 'h, M: Model + ?Sized> Search<'t, 'h, M> {
     pub(super) fn new(
         model: &'t M,
         timeline: &'t Timeline<'h, M>,

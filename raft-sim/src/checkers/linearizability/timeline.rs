@@ -13,7 +13,7 @@ pub(super) type OperationOf<M> = Operation<<M as Model>::Input, <M as Model>::Ou
 /// The operations of one partition. The search goes through the answers in chronological order. A *position*
 /// is an index in this order. Position 2, for example, is the time when the first two answers have reached
 /// their clients and the third has not.
-pub(super) struct Timeline<'h, M: Model> {
+pub(super) struct Timeline<'h, M: Model + ?Sized> {
     /// The answered operations in the order of their calls. All other lists and the search refer to
     /// them by their indexes here.
     pub(super) answered: Vec<Answered<'h, M>>,
@@ -33,7 +33,7 @@ pub(super) struct Timeline<'h, M: Model> {
 }
 
 /// An answered operation.
-pub(super) struct Answered<'h, M: Model> {
+pub(super) struct Answered<'h, M: Model + ?Sized> {
     pub(super) operation: &'h OperationOf<M>,
     pub(super) output: &'h M::Output,
     /// Whether an operation with this answer can change a state.
@@ -44,7 +44,7 @@ pub(super) struct Answered<'h, M: Model> {
 ///
 /// They are interchangeable except for the times of their calls. So the search can assume that they
 /// take effect in the order of their calls, and only has to find how many of them took effect.
-pub(super) struct Unknown<'h, M: Model> {
+pub(super) struct Unknown<'h, M: Model + ?Sized> {
     /// The input that the search uses for all these operations: see [`Model::stand_ins`].
     pub(super) input: M::Input,
     /// The operations in the order of their calls, each with the first position (see [`Timeline`])
@@ -52,7 +52,7 @@ pub(super) struct Unknown<'h, M: Model> {
     pub(super) calls: Vec<(u32, &'h OperationOf<M>)>,
 }
 
-impl<'h, M: Model> Timeline<'h, M> {
+impl<'h, M: Model + ?Sized> Timeline<'h, M> {
     /// Creates a timeline of `operations`, which must be sorted by call.
     pub(super) fn new(model: &M, operations: &[&'h OperationOf<M>]) -> Timeline<'h, M> {
         let mut answered = Vec::new();

@@ -76,7 +76,10 @@ pub struct Reached {
 impl Violation {
     /// Creates the report on a search that has tried all orders and found none that explains the
     /// answers.
-    pub(super) fn new<M: Model>(search: &Search<'_, '_, M>, key: Option<String>) -> Violation {
+    pub(super) fn new<M: Model + ?Sized>(
+        search: &Search<'_, '_, M>,
+        key: Option<String>,
+    ) -> Violation {
         let Search { model, timeline, .. } = search;
         let position = search.furthest();
         let misfit = timeline.next_answer(position);
@@ -115,7 +118,7 @@ impl Violation {
     /// Creates the report on an answer that differs from the answer of a single copy of the state
     /// machine. `reached` is the state of that copy, and `applied` contains the operations whose
     /// commands led to this state.
-    pub(crate) fn by_log<M: Model>(
+    pub(crate) fn by_log<M: Model + ?Sized>(
         model: &M,
         misfit: &OperationOf<M>,
         explained: usize,
@@ -146,7 +149,7 @@ impl Violation {
 /// Returns the state after the operations of a prefix (the first part of a possible order of the operations).
 /// Runs the operations again with their real inputs, because the search may have used equivalent inputs in
 /// their place ([`Model::stand_ins`]).
-fn state_of<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> M::State {
+fn state_of<M: Model + ?Sized>(search: &Search<'_, '_, M>, prefix: &Prefix) -> M::State {
     let Search { model, .. } = search;
     let moves: Vec<_> = search.moves(prefix).collect();
     let replayed = moves.into_iter().rev().try_fold(model.initial(), |state, (before, by)| {
@@ -158,7 +161,7 @@ fn state_of<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> M::State {
 
 /// Returns the last state-changing operations of a prefix (the first part of a possible order of the
 /// operations).
-fn changes<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> Vec<Shown> {
+fn changes<M: Model + ?Sized>(search: &Search<'_, '_, M>, prefix: &Prefix) -> Vec<Shown> {
     let mut after = prefix.state;
     let changes = search.moves(prefix).filter_map(|(before, by)| {
         let is_change = before.state != after;
@@ -176,7 +179,7 @@ fn changes<M: Model>(search: &Search<'_, '_, M>, prefix: &Prefix) -> Vec<Shown> 
 /// Returns the operations that might have taken effect before the unexplained answer. These are the
 /// operations in progress that were answered later, plus each unanswered operation that would change one of
 /// the reported states. Also returns how many operations the list leaves out.
-fn open<M: Model>(
+fn open<M: Model + ?Sized>(
     search: &Search<'_, '_, M>,
     prefixes: &[&Prefix],
     misfit: u32,
@@ -205,7 +208,7 @@ fn open<M: Model>(
 }
 
 impl Shown {
-    fn new<M: Model>(model: &M, operation: &OperationOf<M>) -> Shown {
+    fn new<M: Model + ?Sized>(model: &M, operation: &OperationOf<M>) -> Shown {
         let output = operation.answer().map(|(_, output)| output);
         Shown {
             client: operation.client,

@@ -67,7 +67,7 @@ impl Applications {
 /// Whether `order`, a list of indexes into `operations`, explains all answers. If it does, the
 /// operations are linearizable by definition, wherever the order comes from. `operations` must not
 /// contain failed operations.
-pub(super) fn is_linearization<M: Model>(
+pub(super) fn is_linearization<M: Model + ?Sized>(
     model: &M,
     operations: &[&OperationOf<M>],
     order: &[usize],
@@ -103,7 +103,7 @@ pub(super) fn is_linearization<M: Model>(
 /// Guesses an order of `operations` that explains all answers: the commands in the order of the log, with
 /// each read inserted at a point where its answer is right. `operations` must be sorted by call time. Returns
 /// `None` if there is no such point for a read.
-pub(super) fn find<M: Model>(
+pub(super) fn find<M: Model + ?Sized>(
     model: &M,
     operations: &[&OperationOf<M>],
     applications: &Applications,
@@ -141,7 +141,7 @@ impl<S> Commands<S> {
     /// operation. So A and B can swap here too. If the matching does not use A, then A simply replaces B.
     ///
     /// In both cases, the matching stays complete, and agrees with `find` on one more command.
-    fn find<M: Model<State = S>>(
+    fn find<M: Model<State = S> + ?Sized>(
         model: &M,
         operations: &[&OperationOf<M>],
         applications: &Applications,
@@ -177,7 +177,7 @@ impl<S> Commands<S> {
     /// The first such point is always the best one. A read changes no state, so inserting it later has only
     /// one effect: the operations that were called after the read's answer must come later too. So if there
     /// is any way to insert all reads, this method finds one.
-    fn with_reads<M: Model<State = S>>(
+    fn with_reads<M: Model<State = S> + ?Sized>(
         &self,
         model: &M,
         operations: &[&OperationOf<M>],
@@ -236,7 +236,7 @@ impl Alike {
 
     /// Removes an operation whose recorded answer is right in `state`, or else an operation of
     /// unknown outcome. Returns the operation and the state after it.
-    fn take<M: Model>(
+    fn take<M: Model + ?Sized>(
         &mut self,
         model: &M,
         operations: &[&OperationOf<M>],
