@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use raft_rsm::NodeId;
 
 use super::ports::Enforcer;
@@ -119,6 +120,16 @@ pub(super) fn any_crash(random: &mut Random) -> Crash {
 impl World {
     /// Injects faults while the world is busy. Then upgrades each host that still runs the old program.
     pub async fn faults(&self) {
+        self.boxed_faults().await;
+    }
+
+    /// Without the box, each crate that awaits the faults would compile them again.
+    #[inline(never)]
+    fn boxed_faults(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.faults_and_upgrades())
+    }
+
+    async fn faults_and_upgrades(&self) {
         let mut random = self.random("faults");
         // An early fault hits the creation of the groups.
         let millis_max = *random.choose(&[60, 2000]);
