@@ -26,9 +26,9 @@ pub use self::hosts::run_hosts;
 pub use self::show::replay;
 use crate::plan::{Bounds, Plan};
 use crate::recorder::TraceTo;
-use crate::shrink::shrink;
+use crate::shrink::shrink_any;
 use crate::simulation::{Failure, Violated};
-use crate::swarm::{SeedViolation, Subject};
+use crate::swarm::{AnySubject, SeedViolation, Subject};
 use crate::timeline::Timeline;
 use crate::workload::Workload;
 
@@ -58,14 +58,17 @@ pub fn run<M: StateMachine, W: Workload<Machine = M>>(
     machine: impl Fn() -> M + Send + Sync + 'static,
     workload: impl Fn() -> W + Send + Sync + 'static,
 ) -> ExitCode {
+    run_any(command, &Subject { machine: Arc::new(machine), workload: Arc::new(workload) })
+}
+
+fn run_any(command: &str, subject: &dyn AnySubject) -> ExitCode {
     let arguments = Arguments::parse();
-    let subject = Subject { machine: Arc::new(machine), workload: Arc::new(workload) };
     // A panic in a node is reported as a violation, so the default message is not needed.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| ()));
     let outcome = match arguments.what() {
-        Ok(Seeds::One(seed)) => one(&subject, command, &arguments, seed),
-        Ok(Seeds::Many(seeds)) => many(&subject, command, &arguments, seeds, Path::new("")),
+        Ok(Seeds::One(seed)) => one(subject, command, &arguments, seed),
+        Ok(Seeds::Many(seeds)) => many(subject, command, &arguments, seeds, Path::new("")),
         Err(problem) => Err(problem),
     };
     std::panic::set_hook(hook);
@@ -83,12 +86,7 @@ pub fn run<M: StateMachine, W: Workload<Machine = M>>(
 /// nothing could be run.
 type Outcome = Result<bool, String>;
 
-fn one<W: Workload>(
-    subject: &Subject<W>,
-    command: &str,
-    arguments: &Arguments,
-    seed: u64,
-) -> Outcome {
+fn one(subject: &dyn AnySubject, command: &str, arguments: &Arguments, seed: u64) -> Outcome {
     let bounds = arguments.bounds()?;
     let file = arguments.html()?;
     let plan = Plan::draw(seed, &bounds).map_err(|error| error.to_string())?;
@@ -127,8 +125,8 @@ fn one<W: Workload>(
     }
 }
 
-fn shrunk<W: Workload>(
-    subject: &Subject<W>,
+fn shrunk(
+    subject: &dyn AnySubject,
     command: &str,
     seed: u64,
     bounds: &Bounds,
@@ -145,7 +143,7 @@ fn shrunk<W: Workload>(
         ));
         bar.tick();
     };
-    let shrunk = shrink(subject, seed, bounds, violated, &progress);
+    let shrunk = shrink_any(subject, seed, bounds, violated, &progress);
     bar.finish_and_clear();
     let shrunk = shrunk.map_err(|error| error.to_string())?;
     show::shrunk(&shrunk, command);
@@ -156,8 +154,8 @@ fn shrunk<W: Workload>(
 }
 
 /// Runs a range of seeds. Without `--html`, a failing seed's timeline goes into `folder` or `folder/target`.
-fn many<W: Workload>(
-    subject: &Subject<W>,
+fn many(
+    subject: &dyn AnySubject,
     command: &str,
     arguments: &Arguments,
     seeds: std::ops::Range<u64>,
@@ -194,7 +192,7 @@ fn many<W: Workload>(
     let Some(first) = summary.violations.first() else { return Ok(true) };
     let file = file.map_or_else(|| html::default_file(folder, first.seed), Path::to_owned);
     if arguments.shrink
-        && let Err(Failure::Violated(violated)) = subject.run(first.seed, &bounds, None)
+        && let Err(Failure::Violated(violated)) = subject.record(first.seed, &bounds, None, None)
     {
         shrunk(subject, command, first.seed, &bounds, violated, Some(&file))?;
     } else {

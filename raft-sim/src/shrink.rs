@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::Random;
 use crate::plan::{Bounds, Plan, PlanError};
 use crate::simulation::{Failure, Violated};
-use crate::swarm::Subject;
+use crate::swarm::{AnySubject, Subject};
 use crate::workload::Workload;
 
 /// The maximum number of runs that are tried.
@@ -32,8 +32,8 @@ pub struct Shrunk {
     pub tries: usize,
 }
 
-struct Search<'s, W: Workload> {
-    subject: &'s Subject<W>,
+struct Search<'s> {
+    subject: &'s dyn AnySubject,
     seed: u64,
     /// The checker that must find a violation again.
     checker: String,
@@ -52,6 +52,16 @@ struct Search<'s, W: Workload> {
 /// The bounds are invalid.
 pub fn shrink<W: Workload>(
     subject: &Subject<W>,
+    seed: u64,
+    bounds: &Bounds,
+    violated: Violated,
+    progress: &dyn Fn(usize, &Bounds),
+) -> Result<Shrunk, PlanError> {
+    shrink_any(subject, seed, bounds, violated, progress)
+}
+
+pub(crate) fn shrink_any(
+    subject: &dyn AnySubject,
     seed: u64,
     bounds: &Bounds,
     violated: Violated,
@@ -98,7 +108,7 @@ pub fn shrink<W: Workload>(
     Ok(Shrunk { bounds, plan, violated, tries })
 }
 
-impl<W: Workload> Search<'_, W> {
+impl Search<'_> {
     fn size(&self) -> (usize, usize, usize, usize, Duration) {
         let bounds = &self.best.0;
         (
@@ -127,7 +137,7 @@ impl<W: Workload> Search<'_, W> {
         }
         self.tries += 1;
         (self.progress)(self.tries, &self.best.0);
-        match self.subject.run(self.seed, &bounds, None) {
+        match self.subject.record(self.seed, &bounds, None, None) {
             Err(Failure::Violated(violated)) if violated.violation.checker == self.checker => {
                 self.best = (bounds, violated);
                 true

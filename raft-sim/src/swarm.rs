@@ -75,36 +75,7 @@ impl<W: Workload> Subject<W> {
         bounds: &Bounds,
         trace: Option<TraceTo>,
     ) -> Result<Report, Failure> {
-        self.record(seed, bounds, trace, None)
-    }
-
-    /// Like [`Subject::run`], and records the run in `timeline`.
-    pub(crate) fn record(
-        &self,
-        seed: u64,
-        bounds: &Bounds,
-        trace: Option<TraceTo>,
-        timeline: Option<&Timeline>,
-    ) -> Result<Report, Failure> {
-        let plan = Plan::draw(seed, bounds)?;
-        let mut simulation = Simulation::new(seed).bounds(bounds.clone());
-        if let Some(trace) = trace {
-            simulation = simulation.trace(trace);
-        }
-        if let Some(timeline) = timeline {
-            simulation = simulation.timeline(timeline);
-        }
-        let machine = Arc::clone(&self.machine);
-        let simulation = simulation.machine(move || machine()).workload((self.workload)());
-        // The executor catches panics of nodes, so this panic comes from the workload.
-        let run = catch_unwind(AssertUnwindSafe(|| simulation.run_plan(&plan)));
-        run.unwrap_or_else(|panic| {
-            let violated = panicked(&plan, &*panic);
-            if let Some(timeline) = timeline {
-                timeline.violate(&violated.violation, false);
-            }
-            Err(violated.into())
-        })
+        <dyn AnySubject>::record(self, seed, bounds, trace, None)
     }
 
     /// Runs all seeds of a range on `jobs` threads. It stops early once `violations_max` seeds have
@@ -121,7 +92,55 @@ impl<W: Workload> Subject<W> {
         violations_max: usize,
         progress: &(dyn Fn(u64, usize) + Sync),
     ) -> Result<Summary, PlanError> {
-        self.run_all_reporting(seeds, bounds, jobs, violations_max, progress, &|_| ())
+        let subject: &dyn AnySubject = self;
+        subject.run_all_reporting(seeds, bounds, jobs, violations_max, progress, &|_| ())
+    }
+}
+
+/// A simulation that lacks only its plan.
+type Prepared = Box<dyn FnOnce(&Plan) -> Result<Report, Failure>>;
+
+/// A [`Subject`] without its types, so that the code that runs seeds is compiled only once.
+pub(crate) trait AnySubject: Sync + 'static {
+    /// Gives `simulation` the state machine and a new workload.
+    fn prepare(&self, simulation: Simulation) -> Prepared;
+}
+
+impl<W: Workload> AnySubject for Subject<W> {
+    fn prepare(&self, simulation: Simulation) -> Prepared {
+        let machine = Arc::clone(&self.machine);
+        let simulation = simulation.machine(move || machine()).workload((self.workload)());
+        Box::new(move |plan| simulation.run_plan(plan))
+    }
+}
+
+impl dyn AnySubject {
+    /// Like [`Subject::run`], and records the run in `timeline`.
+    pub(crate) fn record(
+        &self,
+        seed: u64,
+        bounds: &Bounds,
+        trace: Option<TraceTo>,
+        timeline: Option<&Timeline>,
+    ) -> Result<Report, Failure> {
+        let plan = Plan::draw(seed, bounds)?;
+        let mut simulation = Simulation::new(seed).bounds(bounds.clone());
+        if let Some(trace) = trace {
+            simulation = simulation.trace(trace);
+        }
+        if let Some(timeline) = timeline {
+            simulation = simulation.timeline(timeline);
+        }
+        let prepared = self.prepare(simulation);
+        // The executor catches panics of nodes, so this panic comes from the workload.
+        let run = catch_unwind(AssertUnwindSafe(|| prepared(&plan)));
+        run.unwrap_or_else(|panic| {
+            let violated = panicked(&plan, &*panic);
+            if let Some(timeline) = timeline {
+                timeline.violate(&violated.violation, false);
+            }
+            Err(violated.into())
+        })
     }
 
     /// Like [`Subject::run_all`], and passes each violation to `found` as soon as it is found.
@@ -147,7 +166,7 @@ impl<W: Workload> Subject<W> {
                         if seed >= seeds.end {
                             return;
                         }
-                        let outcome = self.run(seed, bounds, None);
+                        let outcome = self.record(seed, bounds, None, None);
                         if let Err(Failure::Violated(Violated { violation, .. })) = &outcome {
                             found(&SeedViolation { seed, violation: violation.clone() });
                         }
@@ -226,7 +245,8 @@ mod tests {
     #[test]
     fn swarm_tells_each_violation_when_it_is_found() {
         let machine = Arc::new(|| panic!("a planted panic"));
-        let subject = Subject { machine, workload: Arc::new(ReadsAndWrites::default) };
+        let subject: &dyn AnySubject =
+            &Subject { machine, workload: Arc::new(ReadsAndWrites::default) };
         let told = Mutex::new(Vec::new());
         let tell = |what: String| told.lock().unwrap().push(what);
         let progress = |done, _| tell(format!("{done} done"));

@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::{replay, show};
 use crate::plan::Bounds;
-use crate::swarm::Subject;
+use crate::swarm::AnySubject;
 use crate::timeline::Timeline;
-use crate::workload::Workload;
 
 /// Returns the default file for the timeline of a failing seed. The file is in `folder/target` if
 /// that exists, because version control ignores that folder.
@@ -27,9 +26,9 @@ pub(super) fn write(file: &Path, timeline: &Timeline, replay: &str) -> Result<()
 
 /// Runs a failing seed again and writes its timeline. Errors are only printed, because the exit
 /// code must report the violation.
-pub(super) fn write_failing<W: Workload>(
+pub(super) fn write_failing(
     file: &Path,
-    subject: &Subject<W>,
+    subject: &dyn AnySubject,
     command: &str,
     seed: u64,
     bounds: &Bounds,
@@ -54,6 +53,7 @@ mod tests {
     use super::*;
     use crate::cli::{Arguments, many, one};
     use crate::registers::ReadsAndWrites;
+    use crate::swarm::Subject;
 
     fn failing() -> Subject<ReadsAndWrites> {
         let machine = Arc::new(|| panic!("a planted panic"));
