@@ -1,6 +1,9 @@
 //! A [`Cluster`] contains the real nodes of a run, on simulated disks, clocks and network. It
 //! starts, crashes, pauses and stops them.
 //!
+//! - `api.rs`: the public methods. Most other code does not know the type of the state machine, so that
+//!   it is compiled only once.
+//! - `program.rs`, `handles.rs`: the operations that need this type, behind trait objects.
 //! - `start.rs`: how a node starts on its disk.
 //! - `changes.rs`: reports the changes in the status of a node.
 //! - `automatic.rs`: how a node starts without an operator.
@@ -12,7 +15,7 @@
 //! - `own_storage.rs`: decides whether a node uses a user-defined storage (`minimal_storage.rs`).
 //! - `priorities.rs`: draws priorities, and checks that the leadership follows them.
 //! - `node_tasks.rs`: tasks of the service in the process of each node.
-//! - `controls.rs`: starts the tasks of a scenario, and waits for a leader.
+//! - `controls.rs`: starts the tasks of a scenario, and makes the nodes refuse their snapshots.
 //! - `ports.rs`: the transport and the connector of a node.
 //! - `foreign.rs`: nodes of other clusters, and nodes that run on a copy of a disk. `choice.rs`
 //!   checks that clients are not misled by them.
@@ -20,12 +23,14 @@
 //! - `own_process.rs`: proposals and reads without the network, made by a service that runs in the
 //!   same process as the node.
 
+mod api;
 mod automatic;
 pub(crate) mod changes;
 mod choice;
 mod controls;
 mod databases;
 mod foreign;
+mod handles;
 mod minimal_storage;
 mod node_tasks;
 mod operator;
@@ -33,6 +38,7 @@ mod own_process;
 mod own_storage;
 mod ports;
 mod priorities;
+mod program;
 mod rot;
 mod start;
 mod upgrades;
@@ -47,16 +53,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId, Role};
-use raft_rsm::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status, StopReason};
+use raft_rsm::{ClientOptions, Options, Raft, Runtime, Status, StopReason};
 
+pub use self::api::Cluster;
 use self::automatic::Foundings;
 use self::changes::Seen;
 use self::databases::Databases;
+pub(crate) use self::handles::{AnyClient, AnyReplica, Items};
 use self::node_tasks::NodeTask;
 use self::operator::Lost;
 pub(crate) use self::own_process::Deduplication;
 use self::ports::Ports;
 use self::priorities::Priorities;
+pub(crate) use self::program::Program;
 use self::rot::Rot;
 pub(crate) use self::start::CLUSTER;
 use self::start::Start;
@@ -64,6 +73,7 @@ use self::upgrades::Versions;
 use crate::disk::Disk;
 use crate::event::{Crash, Event, Listener};
 use crate::executor::{Executor, ProcessId, Sleep, WORLD};
+use crate::model::machine::AnyMachine;
 use crate::names::{START_TASK, TaskKind, WorkKind};
 use crate::network::Network;
 use crate::observed::{Ledger, ObservedMachine, Told};
@@ -112,16 +122,17 @@ impl NodeSetup {
 /// The handle of a running node, whose state machine is observed.
 pub type Replica<M> = Raft<ObservedMachine<M>>;
 
-/// The nodes of a run. All clones refer to the same cluster.
-pub struct Cluster<M: StateMachine> {
-    shared: Arc<Shared<M>>,
+/// A [`Cluster`] without the type of its state machine. Methods that both have are documented there.
+#[derive(Clone)]
+pub(crate) struct AnyCluster {
+    shared: Arc<Shared>,
 }
 
-struct Shared<M: StateMachine> {
+struct Shared {
     executor: Executor,
     network: Network,
     listener: Arc<dyn Listener>,
-    machine: Arc<dyn Fn() -> M + Send + Sync>,
+    program: Arc<dyn Program>,
     random: Random,
     ledger: Arc<Ledger>,
     /// Whether all nodes refuse their snapshots, as an injected fault.
@@ -133,17 +144,17 @@ struct Shared<M: StateMachine> {
     databases: OnceLock<Databases>,
     has_own_storages: AtomicBool,
     /// The virtual time, in seconds, by which the nodes have released the snapshots that operators requested.
-    /// [`Cluster::requested_snapshots_end`] waits until then.
+    /// [`AnyCluster::requested_snapshots_end`] waits until then.
     snapshot_kept_until_seconds: AtomicU64,
     /// `None` unless the nodes start automatically.
     foundings: Mutex<Option<Foundings>>,
     ports: Mutex<Ports>,
     priorities: Mutex<Priorities>,
-    node_tasks: Mutex<Vec<NodeTask<M>>>,
-    nodes: Mutex<BTreeMap<NodeId, Node<M>>>,
+    node_tasks: Mutex<Vec<NodeTask>>,
+    nodes: Mutex<BTreeMap<NodeId, Node>>,
 }
 
-struct Node<M: StateMachine> {
+struct Node {
     setup: NodeSetup,
     disk: Disk,
     /// Whether the node's disk contains a data directory.
@@ -157,13 +168,13 @@ struct Node<M: StateMachine> {
     lives: u64,
     rot: Rot,
     versions: Versions,
-    life: Option<Life<M>>,
+    life: Option<Life>,
 }
 
 /// One life of a node: its process, from the start until it stops or crashes.
-struct Life<M: StateMachine> {
+struct Life {
     process: ProcessId,
-    ready: Option<Ready<M>>,
+    ready: Option<Ready>,
     seen: Seen,
     /// The configuration that was last reported to the listener.
     configuration: Configuration,
@@ -177,28 +188,20 @@ struct Life<M: StateMachine> {
 }
 
 /// The handles of a node that has started.
-struct Ready<M: StateMachine> {
-    replica: Replica<M>,
-    machine: Arc<Mutex<M>>,
+pub(crate) struct Ready {
+    replica: Arc<dyn AnyReplica>,
+    machine: Arc<Mutex<dyn AnyMachine>>,
 }
 
-impl<M: StateMachine> Clone for Cluster<M> {
-    fn clone(&self) -> Cluster<M> {
-        Cluster { shared: Arc::clone(&self.shared) }
-    }
-}
-
-impl<M: StateMachine> Cluster<M> {
-    /// Creates a cluster of nodes that are not started yet.
-    #[must_use]
-    pub fn new(
+impl AnyCluster {
+    pub(crate) fn new(
         executor: Executor,
         network: Network,
         listener: Arc<dyn Listener>,
-        machine: Arc<dyn Fn() -> M + Send + Sync>,
+        program: Arc<dyn Program>,
         random: Random,
         setups: Vec<NodeSetup>,
-    ) -> Cluster<M> {
+    ) -> AnyCluster {
         let nodes = setups.into_iter().map(|setup| {
             let id = setup.options.core.id;
             let disk = Disk::new(random.fork(&format!("disk {id}")));
@@ -225,7 +228,7 @@ impl<M: StateMachine> Cluster<M> {
             executor,
             network,
             listener,
-            machine,
+            program,
             random,
             ledger,
             in_force,
@@ -239,83 +242,56 @@ impl<M: StateMachine> Cluster<M> {
             node_tasks: Mutex::default(),
             nodes,
         };
-        Cluster { shared: Arc::new(shared) }
+        AnyCluster { shared: Arc::new(shared) }
     }
 
-    /// Returns the ids of all nodes, running or not, in ascending order.
-    #[must_use]
-    pub fn ids(&self) -> Vec<NodeId> {
+    pub(crate) fn ids(&self) -> Vec<NodeId> {
         self.nodes().keys().copied().collect()
     }
 
-    /// Returns the ids of the running nodes, in ascending order. Paused nodes are included.
-    #[must_use]
-    pub fn running(&self) -> Vec<NodeId> {
+    pub(crate) fn running(&self) -> Vec<NodeId> {
         let nodes = self.nodes();
         nodes.iter().filter(|(_, node)| node.life.is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Returns the network between the nodes.
-    #[must_use]
-    pub fn network(&self) -> &Network {
+    pub(crate) fn program(&self) -> &Arc<dyn Program> {
+        &self.shared.program
+    }
+
+    pub(crate) fn network(&self) -> &Network {
         &self.shared.network
     }
 
-    /// Returns the executor that runs the nodes.
-    #[must_use]
-    pub fn executor(&self) -> &Executor {
+    pub(crate) fn executor(&self) -> &Executor {
         &self.shared.executor
     }
 
-    /// Waits until `duration` of virtual time has passed.
-    #[must_use]
-    pub fn sleep(&self, duration: Duration) -> Sleep {
+    pub(crate) fn sleep(&self, duration: Duration) -> Sleep {
         self.shared.executor.sleep(duration)
     }
 
-    /// Returns the virtual time since the run began. The clocks of the nodes can differ from it.
-    #[must_use]
-    pub fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.shared.executor.now()
     }
 
-    /// Returns the disk of a node.
-    ///
-    /// # Panics
-    /// Panics if there is no such node.
-    #[must_use]
-    pub fn disk(&self, id: NodeId) -> Disk {
+    pub(crate) fn disk(&self, id: NodeId) -> Disk {
         self.nodes()[&id].disk.clone()
     }
 
-    /// Returns a node's handle, if the node is running and has finished its start.
-    #[must_use]
-    pub fn replica(&self, id: NodeId) -> Option<Replica<M>> {
+    pub(crate) fn replica(&self, id: NodeId) -> Option<Arc<dyn AnyReplica>> {
         let nodes = self.nodes();
         let ready = nodes.get(&id)?.life.as_ref()?.ready.as_ref()?;
-        Some(ready.replica.clone())
+        Some(Arc::clone(&ready.replica))
     }
 
-    /// Returns the status that a running node reports.
-    #[must_use]
-    pub fn status(&self, id: NodeId) -> Option<Status> {
+    pub(crate) fn status(&self, id: NodeId) -> Option<Status> {
         self.replica(id).map(|replica| replica.status())
     }
 
-    /// Returns the leader of the highest term, according to the status of the running nodes.
-    #[must_use]
-    pub fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         let statuses = self.running().into_iter().filter_map(|id| self.status(id));
         let leaders = statuses.filter(|status| status.role == Role::Leader);
         leaders.max_by_key(|status| status.term).map(|status| status.id)
-    }
-
-    /// Returns the applied log: all entries that at least one state machine has received so far, in log
-    /// order. Each entry has the time and the context that were recorded when the first node applied it.
-    #[must_use]
-    #[doc(alias = "applied_entries")]
-    pub fn told(&self) -> Vec<Told<M::Command>> {
-        self.shared.ledger.told::<M>()
     }
 
     /// Like [`Cluster::told`], but with serialized commands, and with the version of the state
@@ -334,56 +310,36 @@ impl<M: StateMachine> Cluster<M> {
         counts
     }
 
-    /// Looks for two state machines that received the same entry with different contexts, for
-    /// example with different log times. Returns a description of the difference, if there is one.
-    #[must_use]
-    pub fn told_differently(&self) -> Option<String> {
+    pub(crate) fn told_differently(&self) -> Option<String> {
         self.shared.ledger.difference()
     }
 
-    /// Returns a client that can call every node.
-    #[must_use]
-    pub fn client(&self, number: u64, options: ClientOptions) -> Client<M> {
-        self.client_of(number, &self.ids(), options)
+    pub(crate) fn client(&self, number: u64, options: ClientOptions) -> Box<dyn AnyClient> {
+        self.program().client(self, number, options)
     }
 
-    /// Returns a client that at first knows only `nodes`.
-    #[must_use]
-    pub fn client_of(&self, number: u64, nodes: &[NodeId], options: ClientOptions) -> Client<M> {
-        Client::new(self.client_connector(number, nodes), self.world_runtime(number), options)
-    }
-
-    /// Returns the runtime of a client. A client is never killed, and its clock has no drift.
-    #[must_use]
-    pub fn world_runtime(&self, number: u64) -> Arc<dyn Runtime> {
+    pub(crate) fn world_runtime(&self, number: u64) -> Arc<dyn Runtime> {
         let random = self.shared.random.fork(&format!("client {number}"));
         let executor = self.shared.executor.clone();
         let work_time = Arc::new(|_: &str| Duration::ZERO);
         Arc::new(ProcessRuntime::new(executor, WORLD, Clock::TRUE, random, work_time))
     }
 
-    /// Returns whether the options of every node satisfy `is_allowed`. Any node can become leader,
-    /// so a client that depends on a limit for sessions or idempotency keys must check all nodes.
-    #[must_use]
-    pub fn all_allow(&self, is_allowed: impl Fn(&Options) -> bool) -> bool {
+    pub(crate) fn all_allow(&self, is_allowed: &dyn Fn(&Options) -> bool) -> bool {
         self.nodes().values().all(|node| is_allowed(&node.setup.options))
     }
 
-    /// Changes the settings of a node. The change takes effect at the node's next start.
-    pub fn set_up(&self, id: NodeId, change: impl FnOnce(&mut NodeSetup)) {
+    pub(crate) fn set_up(&self, id: NodeId, change: impl FnOnce(&mut NodeSetup)) {
         if let Some(node) = self.nodes().get_mut(&id) {
             change(&mut node.setup);
         }
     }
 
-    /// Starts all nodes that are not running.
-    pub fn start_all(&self) {
+    pub(crate) fn start_all(&self) {
         self.ids().into_iter().for_each(|id| self.start(id));
     }
 
-    /// Starts a node, if it is not running. The node's disk is in the state in which the last crash left it.
-    /// The start takes several steps of the executor, so the node is not ready when this method returns.
-    pub fn start(&self, id: NodeId) {
+    pub(crate) fn start(&self, id: NodeId) {
         let shared = &self.shared;
         self.draw_priority(id);
         let mut nodes = self.nodes();
@@ -393,7 +349,8 @@ impl<M: StateMachine> Cluster<M> {
         let process = shared.executor.process();
         let random = shared.random.fork(&format!("node {id} life {}", node.lives));
         let work_time = work_time(&shared.executor, node, random.fork("work"));
-        node.install(&mut random.fork("program"), shared.in_force.load(Ordering::Relaxed));
+        let in_force = shared.in_force.load(Ordering::Relaxed);
+        node.install(&mut random.fork("program"), in_force, shared.program.version());
         let runtime: Arc<dyn Runtime> = Arc::new(ProcessRuntime::new(
             shared.executor.clone(),
             process,
@@ -435,7 +392,7 @@ impl<M: StateMachine> Cluster<M> {
         shared.executor.spawn(process, START_TASK, task.boxed());
     }
 
-    fn started(&self, id: NodeId, process: ProcessId, started: Result<Ready<M>, String>) {
+    fn started(&self, id: NodeId, process: ProcessId, started: Result<Ready, String>) {
         let mut nodes = self.nodes();
         let life = nodes.get_mut(&id).and_then(|node| node.life.as_mut());
         let Some(life) = life.filter(|life| life.process == process) else { return };
@@ -447,39 +404,31 @@ impl<M: StateMachine> Cluster<M> {
         self.start_node_tasks(id);
     }
 
-    /// Crashes a running node at once.
-    pub fn crash(&self, id: NodeId, crash: Crash) {
+    pub(crate) fn crash(&self, id: NodeId, crash: Crash) {
         if self.end(id, crash) {
             self.emit(Event::Crashed { node: id, crash });
         }
     }
 
-    /// Crashes a running node after this many further steps. A step is one poll of a task of the
-    /// node, or one piece of its blocking work.
-    pub fn crash_after_steps(&self, id: NodeId, steps: u32, crash: Crash) {
+    pub(crate) fn crash_after_steps(&self, id: NodeId, steps: u32, crash: Crash) {
         if let Some(life) = self.nodes().get_mut(&id).and_then(|node| node.life.as_mut()) {
             life.dies_after = Some((steps, crash));
         }
     }
 
-    /// Pauses a running node. Its clock goes on. Packets that arrive during the pause reach the
-    /// node when it resumes.
-    pub fn pause(&self, id: NodeId) {
+    pub(crate) fn pause(&self, id: NodeId) {
         if self.process(id).is_some_and(|process| self.shared.executor.pause(process)) {
             self.emit(Event::Paused { node: id });
         }
     }
 
-    /// Resumes a paused node.
-    pub fn resume(&self, id: NodeId) {
+    pub(crate) fn resume(&self, id: NodeId) {
         if self.process(id).is_some_and(|process| self.shared.executor.resume(process)) {
             self.emit(Event::Resumed { node: id });
         }
     }
 
-    /// Shuts a node down as an operator would, and waits until it has stopped. A leader first
-    /// transfers its leadership.
-    pub async fn stop(&self, id: NodeId) {
+    pub(crate) async fn stop(&self, id: NodeId) {
         if let Some(replica) = self.replica(id) {
             self.mark_transfer_requested(id);
             replica.shutdown().await;
@@ -564,7 +513,7 @@ impl<M: StateMachine> Cluster<M> {
         self.shared.listener.event(self.shared.executor.now(), event);
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Node<M>>> {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Node>> {
         self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -572,7 +521,7 @@ impl<M: StateMachine> Cluster<M> {
 /// Returns a function that gets the name of a piece of blocking work and returns how long it takes. Work
 /// named `apply` or `query` calls the state machine, so its duration is drawn from [`NodeSetup::apply_time`].
 /// The duration of disk work depends on the disk, and any other work takes no time.
-fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Random) -> WorkTime {
+fn work_time(executor: &Executor, node: &Node, random: Random) -> WorkTime {
     let disk = node.disk.clone();
     let now = executor.clone();
     let apply_time = node.setup.apply_time.clone();
@@ -589,13 +538,7 @@ fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Rando
 /// The configuration with which all nodes except the spare ones start. It contains no incarnations, because a
 /// node chooses its incarnation when it first starts. The first leader adds the incarnations to the
 /// configuration.
-fn first_members<M: StateMachine>(nodes: &BTreeMap<NodeId, Node<M>>) -> Configuration {
+fn first_members(nodes: &BTreeMap<NodeId, Node>) -> Configuration {
     let members = nodes.iter().filter(|(_, node)| !node.setup.is_spare);
     Configuration::of_members(members.map(|(id, _)| Member::new(*id, "")), [], [])
-}
-
-impl<M: StateMachine> std::fmt::Debug for Cluster<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cluster").field("nodes", &self.ids()).finish_non_exhaustive()
-    }
 }

@@ -35,13 +35,12 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Either, join_all, select};
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use self::active::Active;
 pub(crate) use self::departures::Departure;
 use self::operator::{Operator, POLL_INTERVAL};
-use crate::cluster::Cluster;
+use crate::cluster::AnyCluster;
 use crate::disk::Speed;
 use crate::event::{Crash, Event, Listener, Site};
 use crate::executor::WORLD;
@@ -56,32 +55,21 @@ const ROLLING_PAUSE: Duration = Duration::from_millis(500);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Carries out the faults of a plan.
-pub(crate) struct Nemesis<M: StateMachine> {
-    cluster: Cluster<M>,
+#[derive(Clone)]
+pub(crate) struct Nemesis {
+    cluster: AnyCluster,
     listener: Arc<dyn Listener>,
     baseline: Conditions,
     active: Arc<Mutex<Active>>,
     operator: Arc<Mutex<Operator>>,
 }
 
-impl<M: StateMachine> Clone for Nemesis<M> {
-    fn clone(&self) -> Nemesis<M> {
-        Nemesis {
-            cluster: self.cluster.clone(),
-            listener: Arc::clone(&self.listener),
-            baseline: self.baseline.clone(),
-            active: Arc::clone(&self.active),
-            operator: Arc::clone(&self.operator),
-        }
-    }
-}
-
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     pub(crate) fn new(
-        cluster: Cluster<M>,
+        cluster: AnyCluster,
         listener: Arc<dyn Listener>,
         baseline: Conditions,
-    ) -> Nemesis<M> {
+    ) -> Nemesis {
         Nemesis { cluster, listener, baseline, active: Arc::default(), operator: Arc::default() }
     }
 
@@ -92,7 +80,7 @@ impl<M: StateMachine> Nemesis<M> {
         &self,
         planned: &[Planned],
         until: Duration,
-    ) -> impl Future<Output = ()> + Send + use<M> {
+    ) -> impl Future<Output = ()> + Send + use<> {
         let mut ends = Vec::new();
         for planned in planned.iter().filter(|planned| planned.at < until) {
             let nemesis = self.clone();

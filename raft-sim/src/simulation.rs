@@ -21,22 +21,21 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use raft_rsm::StateMachine;
 
 use self::fencing::Fencing;
 use self::limits::budgets;
 use self::restores::Restores;
 use self::story::story;
-use crate::checkers::linearizability::{STEPS_MAX, Undecided, Verdict, check_with};
+use crate::checkers::linearizability::{Undecided, Verdict};
 use crate::checkers::stale::StaleReads;
 use crate::checkers::{self, Checker, LINEARIZABILITY, SAME_STATE, STALE_READS, WORKLOAD};
-use crate::cluster::{Cluster, NodeSetup};
+use crate::cluster::{AnyCluster, Cluster, NodeSetup, Program};
 use crate::event::Listener;
 use crate::executor::Executor;
 use crate::faults::Faults;
-use crate::history::History;
-use crate::model::Model;
-use crate::model::machine::create;
 use crate::nemesis::{Departure, Nemesis};
 use crate::network::Network;
 use crate::plan::{Bounds, Plan, PlanError, has_read_bursts};
@@ -45,7 +44,7 @@ use crate::recorder::{Recorder, TraceTo, Violation};
 use crate::report::{Counts, Report};
 use crate::timeline::Timeline;
 use crate::workload::subscribers::{SUBSCRIPTIONS, Subscribers};
-use crate::workload::{Factory, Shared, Workload};
+use crate::workload::{AnyWorkload, Factory, Modelled, Shared, Workload};
 
 /// The longest time that an operation of a client is allowed to take, whatever faults happen.
 const OPERATION_MAX: Duration = Duration::from_secs(12);
@@ -61,10 +60,15 @@ const OVERTIME_MAX: Duration = Duration::from_secs(600);
 /// A simulation of a cluster. Set its bounds, state machine and workload, then run it: see the
 /// [example](crate).
 pub struct Simulation<M = (), W = ()> {
-    seed: u64,
-    bounds: Bounds,
+    settings: Settings,
     machine: M,
     workload: W,
+}
+
+/// The part of a [`Simulation`] that does not depend on the user's types.
+struct Settings {
+    seed: u64,
+    bounds: Bounds,
     trace: Option<TraceTo>,
     timeline: Option<Timeline>,
     /// The names of the active checkers. `None`: all checkers.
@@ -112,15 +116,9 @@ impl Simulation {
     /// no workload.
     #[must_use]
     pub fn new(seed: u64) -> Simulation {
-        Simulation {
-            seed,
-            bounds: Bounds::default(),
-            machine: (),
-            workload: (),
-            trace: None,
-            timeline: None,
-            watched_by: None,
-        }
+        let bounds = Bounds::default();
+        let settings = Settings { seed, bounds, trace: None, timeline: None, watched_by: None };
+        Simulation { settings, machine: (), workload: () }
     }
 }
 
@@ -128,56 +126,56 @@ impl<M, W> Simulation<M, W> {
     /// Sets the number of members. By default the seed draws it.
     #[must_use]
     pub fn nodes(mut self, nodes: usize) -> Self {
-        self.bounds.nodes = Some(nodes);
+        self.settings.bounds.nodes = Some(nodes);
         self
     }
 
     /// Sets the number of clients. By default the seed draws it.
     #[must_use]
     pub fn clients(mut self, clients: usize) -> Self {
-        self.bounds.clients = Some(clients);
+        self.settings.bounds.clients = Some(clients);
         self
     }
 
     /// Sets the number of operations of all clients together. By default the seed draws it.
     #[must_use]
     pub fn operations(mut self, operations: usize) -> Self {
-        self.bounds.operations = Some(operations);
+        self.settings.bounds.operations = Some(operations);
         self
     }
 
     /// Sets how long faults happen, in virtual time. The default is 50 seconds.
     #[must_use]
     pub fn duration(mut self, duration: Duration) -> Self {
-        self.bounds.duration = duration;
+        self.settings.bounds.duration = duration;
         self
     }
 
     /// Sets which kinds of faults can happen. By default all kinds can.
     #[must_use]
     pub fn faults(mut self, faults: Faults) -> Self {
-        self.bounds.faults = faults;
+        self.settings.bounds.faults = faults;
         self
     }
 
     /// Replaces all [`Bounds`] at once: the number of nodes, the duration, the faults, and so on.
     #[must_use]
     pub fn bounds(mut self, bounds: Bounds) -> Self {
-        self.bounds = bounds;
+        self.settings.bounds = bounds;
         self
     }
 
     /// Passes a trace of the run to `trace`, one line for each event.
     #[must_use]
     pub fn trace(mut self, trace: TraceTo) -> Self {
-        self.trace = Some(trace);
+        self.settings.trace = Some(trace);
         self
     }
 
     /// Records the run in `timeline`, which can then show it as a web page.
     #[must_use]
     pub fn timeline(mut self, timeline: &Timeline) -> Self {
-        self.timeline = Some(timeline.clone());
+        self.settings.timeline = Some(timeline.clone());
         self
     }
 
@@ -186,7 +184,7 @@ impl<M, W> Simulation<M, W> {
     /// makes no progress.
     #[must_use]
     pub fn watched_by(mut self, checkers: &[&str]) -> Self {
-        self.watched_by = Some(checkers.iter().map(ToString::to_string).collect());
+        self.settings.watched_by = Some(checkers.iter().map(ToString::to_string).collect());
         self
     }
 
@@ -196,23 +194,13 @@ impl<M, W> Simulation<M, W> {
         self,
         machine: impl Fn() -> N + Send + Sync + 'static,
     ) -> Simulation<Factory<N>, W> {
-        let Simulation { seed, bounds, machine: _, workload, trace, timeline, watched_by } = self;
-        Simulation {
-            seed,
-            bounds,
-            machine: Arc::new(machine),
-            workload,
-            trace,
-            timeline,
-            watched_by,
-        }
+        Simulation { settings: self.settings, machine: Arc::new(machine), workload: self.workload }
     }
 
     /// Sets what the clients do.
     #[must_use]
     pub fn workload<V: Workload>(self, workload: V) -> Simulation<M, V> {
-        let Simulation { seed, bounds, machine, workload: _, trace, timeline, watched_by } = self;
-        Simulation { seed, bounds, machine, workload, trace, timeline, watched_by }
+        Simulation { settings: self.settings, machine: self.machine, workload }
     }
 }
 
@@ -232,7 +220,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
     /// # Errors
     /// As for [`Simulation::run`].
     pub fn run_with(self, plant: impl FnOnce(&Cluster<M>)) -> Result<Report, Failure> {
-        let plan = Plan::draw(self.seed, &self.bounds)?;
+        let plan = Plan::draw(self.settings.seed, &self.settings.bounds)?;
         self.carry_out(&plan, plant)
     }
 
@@ -246,26 +234,65 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
     }
 
     fn carry_out(self, plan: &Plan, plant: impl FnOnce(&Cluster<M>)) -> Result<Report, Failure> {
+        let Simulation { settings, machine, workload } = self;
+        let program = Arc::new(Arc::clone(&machine));
+        let prepare = move |cluster| -> Arc<dyn AnyWorkload> {
+            plant(&Cluster::of(cluster));
+            Arc::new(Modelled::new(workload, &machine))
+        };
+        settings.carry_out(plan, program, Box::new(prepare))
+    }
+}
+
+impl<M: StateMachine> Simulation<Factory<M>, ()> {
+    /// Runs a scenario that you write yourself. `scenario` controls the cluster in virtual time and
+    /// can assert anything, while the checkers watch. The nodes have the settings of
+    /// [`NodeSetup::new`], changed by `set_up`, and are started before the scenario begins. The
+    /// network is reliable until the scenario changes it.
+    ///
+    /// # Errors
+    /// The plan is invalid, or a checker found a violation.
+    ///
+    /// # Panics
+    /// Panics if the scenario panics.
+    pub fn scenario<S, F>(
+        self,
+        set_up: impl Fn(&mut NodeSetup),
+        scenario: S,
+    ) -> Result<Report, Failure>
+    where
+        S: FnOnce(Cluster<M>) -> F,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let story = move |cluster| scenario(Cluster::of(cluster)).boxed();
+        self.settings.scenario(Arc::new(self.machine), &set_up, Box::new(story))
+    }
+}
+
+impl Settings {
+    /// Runs a plan. `prepare` gets the cluster before any node starts, and returns the workload.
+    fn carry_out(
+        self,
+        plan: &Plan,
+        program: Arc<dyn Program>,
+        prepare: Box<dyn FnOnce(AnyCluster) -> Arc<dyn AnyWorkload> + '_>,
+    ) -> Result<Report, Failure> {
         let is_watching = is_watching(self.watched_by)?;
         let mut checkers = checkers::all_with(budgets(&plan.setups), OPERATION_MAX);
         checkers.retain(|checker| is_watching(checker.name()));
         let trace = self.trace.clone();
-        let run = Run::new(plan, checkers, Arc::clone(&self.machine), self.trace, self.timeline);
+        let run = Run::new(plan, checkers, program, self.trace, self.timeline);
         // A run has restores only if all checkers are on. Otherwise the run could continue after an unnoticed
         // violation, and its data would be no valid reference for a restored cluster.
         let restores = (checkers::NAMES.iter().all(|name| is_watching(name)))
-            .then(|| Restores::begin(&run, plan, &self.machine, &self.bounds.faults, trace))
+            .then(|| Restores::begin(&run, plan, &self.bounds.faults, trace))
             .flatten();
-        plant(&run.cluster);
-        let workload = Arc::new(self.workload);
-        let model = workload.model(&self.machine);
+        let workload = prepare(run.cluster.clone());
         let nemesis = run.nemesis(plan);
         let has_slow_links = self.bounds.faults.slow_links
             && nemesis.draw_slow_links(Random::new(plan.seed).fork("slow links"), plan.duration);
         let shared = Arc::new(Shared {
             has_slow_links,
-            model,
-            history: Mutex::new(History::new()),
             stale: Mutex::new(StaleReads::default()),
             busy: Mutex::default(),
             counts: Mutex::default(),
@@ -307,7 +334,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             Departure::draw(plan.seed, &self.bounds.faults).filter(|_| self.bounds.draws_settings),
         );
         let late = plan.duration.saturating_add(OVERTIME_MAX);
-        run.drive(story, late, || match shared.busy().first_key_value() {
+        run.drive(Box::pin(story), late, &|| match shared.busy().first_key_value() {
             Some((client, since)) => format!(
                 "the operation of client {client} does not end: it began at {:.6} s",
                 since.as_secs_f64()
@@ -318,13 +345,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         if !run.recorder.is_violated() {
             run.recorder.finish(run.executor.now());
             if is_watching(LINEARIZABILITY) {
-                let history = shared.history().with_stale_calls_first();
-                let verdict = shared.model.judge_by_log(&run.cluster.log(), &history);
-                let search = || {
-                    let applications = run.recorder.applications();
-                    check_with(&shared.model, &history, &applications, STEPS_MAX)
-                };
-                match verdict.unwrap_or_else(search) {
+                match workload.verdict(&run.cluster, &run.recorder) {
                     Verdict::Linearizable => {}
                     Verdict::Violation(found) => run.violate(LINEARIZABILITY, found.to_string()),
                     Verdict::Undecided(found) => undecided = Some(found),
@@ -340,7 +361,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
                 run.violate(SAME_STATE, problem);
             }
             if is_watching(WORKLOAD)
-                && let Err(problem) = workload.judge(&run.cluster.told())
+                && let Err(problem) = workload.judge(&run.cluster)
             {
                 run.violate(WORKLOAD, problem);
             }
@@ -348,7 +369,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             // are on, and none has found a violation.
             if checkers::NAMES.iter().all(|name| is_watching(name))
                 && !run.recorder.is_violated()
-                && let Err(problem) = subscribers.check(create(&*self.machine))
+                && let Err(problem) = subscribers.check(&mut *run.cluster.program().machine())
             {
                 run.violate(SUBSCRIPTIONS, problem);
             }
@@ -370,28 +391,13 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         counts.append(&mut shared.counts.lock().unwrap_or_else(PoisonError::into_inner));
         run.end(plan, undecided, counts)
     }
-}
 
-impl<M: StateMachine> Simulation<Factory<M>, ()> {
-    /// Runs a scenario that you write yourself. `scenario` controls the cluster in virtual time and
-    /// can assert anything, while the checkers watch. The nodes have the settings of
-    /// [`NodeSetup::new`], changed by `set_up`, and are started before the scenario begins. The
-    /// network is reliable until the scenario changes it.
-    ///
-    /// # Errors
-    /// The plan is invalid, or a checker found a violation.
-    ///
-    /// # Panics
-    /// Panics if the scenario panics.
-    pub fn scenario<S, F>(
+    fn scenario(
         self,
-        set_up: impl Fn(&mut NodeSetup),
-        scenario: S,
-    ) -> Result<Report, Failure>
-    where
-        S: FnOnce(Cluster<M>) -> F,
-        F: Future<Output = ()> + Send + 'static,
-    {
+        program: Arc<dyn Program>,
+        set_up: &dyn Fn(&mut NodeSetup),
+        scenario: Box<dyn FnOnce(AnyCluster) -> BoxFuture<'static, ()> + '_>,
+    ) -> Result<Report, Failure> {
         let bounds = Bounds { draws_settings: false, faults: Faults::none(), ..self.bounds };
         let mut plan = Plan::draw(self.seed, &bounds)?;
         plan.setups.iter_mut().for_each(set_up);
@@ -399,9 +405,9 @@ impl<M: StateMachine> Simulation<Factory<M>, ()> {
         let is_watching = is_watching(self.watched_by)?;
         let mut checkers = checkers::all_with(budgets(&plan.setups), Duration::MAX);
         checkers.retain(|checker| is_watching(checker.name()));
-        let run = Run::new(&plan, checkers, self.machine, self.trace, self.timeline);
+        let run = Run::new(&plan, checkers, program, self.trace, self.timeline);
         run.cluster.start_all();
-        run.drive(scenario(run.cluster.clone()), Duration::MAX, String::new);
+        run.drive(scenario(run.cluster.clone()), Duration::MAX, &String::new);
         if !run.recorder.is_violated() {
             run.recorder.finish(run.executor.now());
         }
@@ -421,20 +427,20 @@ fn is_watching(chosen: Option<Vec<String>>) -> Result<impl Fn(&str) -> bool, Pla
     }
 }
 
-struct Run<M: StateMachine> {
+struct Run {
     executor: Executor,
     recorder: Arc<Recorder>,
-    cluster: Cluster<M>,
+    cluster: AnyCluster,
 }
 
-impl<M: StateMachine> Run<M> {
+impl Run {
     fn new(
         plan: &Plan,
         checkers: Vec<Box<dyn Checker>>,
-        machine: Factory<M>,
+        program: Arc<dyn Program>,
         trace: Option<TraceTo>,
         timeline: Option<Timeline>,
-    ) -> Run<M> {
+    ) -> Run {
         let random = Random::new(plan.seed);
         let executor = Executor::new(random.fork("executor"));
         if let Some(timeline) = &timeline {
@@ -444,18 +450,18 @@ impl<M: StateMachine> Run<M> {
         let listener: Arc<dyn Listener> = Arc::clone(&recorder) as _;
         let network = Network::new(executor.clone(), random.fork("network"), Arc::clone(&listener));
         network.set_conditions(plan.baseline.clone());
-        let cluster = Cluster::new(
+        let cluster = AnyCluster::new(
             executor.clone(),
             network,
             listener,
-            machine,
+            program,
             random.fork("cluster"),
             plan.setups.clone(),
         );
         Run { executor, recorder, cluster }
     }
 
-    fn nemesis(&self, plan: &Plan) -> Nemesis<M> {
+    fn nemesis(&self, plan: &Plan) -> Nemesis {
         let listener = Arc::clone(&self.recorder) as _;
         Nemesis::new(self.cluster.clone(), listener, plan.baseline.clone())
     }
@@ -466,7 +472,7 @@ impl<M: StateMachine> Run<M> {
 
     /// Describes two members that have applied the same entries but have different states, if there
     /// are any.
-    fn differing<W: Workload<Machine = M>>(&self, workload: &W) -> Option<String> {
+    fn differing(&self, workload: &dyn AnyWorkload) -> Option<String> {
         let leader = self.cluster.leader()?;
         let status = self.cluster.status(leader)?;
         let cluster = &self.cluster;

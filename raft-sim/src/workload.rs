@@ -1,7 +1,9 @@
 //! A [`Workload`] defines what the clients of a run do. A [`Session`] is one client, which records
 //! its operations in the history. [`Requests`] is a ready-made workload for any state machine.
-//! `subscribers.rs` has the clients and nodes that follow a query.
+//! `subscribers.rs` has the clients and nodes that follow a query. `any.rs` hides the types of a workload
+//! from the rest of the simulator.
 
+mod any;
 pub(crate) mod subscribers;
 
 use std::collections::BTreeMap;
@@ -14,11 +16,12 @@ use bytes::Bytes;
 use raft_rsm::{Client, ClientError, ClientOptions, Consistency, StateMachine};
 use serde::Serialize;
 
+pub(crate) use self::any::{AnySession, AnyWorkload, Modelled};
 use crate::checkers::stale::{StaleRead, StaleReads};
 use crate::cluster::Cluster;
 use crate::event::{Digest, Event, FAILED, Listener};
 use crate::executor::Executor;
-use crate::history::{Ended, History};
+use crate::history::{Ended, OperationId};
 use crate::model::Model;
 use crate::model::machine::{MachineModel, Request};
 use crate::observed::Told;
@@ -99,14 +102,13 @@ pub struct Session<W: Workload> {
     begun: u64,
     /// Whether all faults have ended, so that each new request must be answered.
     must_be_answered: bool,
-    shared: Arc<Shared<W::Model>>,
+    shared: Arc<Shared>,
+    modelled: Arc<Modelled<W>>,
 }
 
 /// The state that all clients of a run share.
-pub(crate) struct Shared<S: Model> {
+pub(crate) struct Shared {
     pub(crate) has_slow_links: bool,
-    pub(crate) model: S,
-    pub(crate) history: Mutex<History<S::Input, S::Output>>,
     pub(crate) stale: Mutex<StaleReads>,
     /// The clients that are in a call of [`Workload::operation`], each with the time at which that call
     /// began.
@@ -118,16 +120,6 @@ pub(crate) struct Shared<S: Model> {
 }
 
 impl<W: Workload> Session<W> {
-    pub(crate) fn new(
-        number: u64,
-        client: Client<W::Machine>,
-        cluster: Cluster<W::Machine>,
-        random: Random,
-        shared: Arc<Shared<W::Model>>,
-    ) -> Session<W> {
-        Session { number, client, cluster, random, begun: 0, must_be_answered: false, shared }
-    }
-
     /// Returns the client's number. The clients are numbered from 0.
     #[must_use]
     pub fn number(&self) -> u64 {
@@ -165,17 +157,6 @@ impl<W: Workload> Session<W> {
         *counts.entry(name.to_owned()).or_default() += 1;
     }
 
-    pub(crate) fn all_faults_have_ended(&mut self) {
-        self.must_be_answered = true;
-    }
-
-    /// Does the next operation of the client.
-    pub(crate) async fn operate(&mut self, workload: &W) {
-        self.shared.busy().insert(self.number, self.shared.executor.now());
-        workload.operation(self).await;
-        self.shared.busy().remove(&self.number);
-    }
-
     /// Returns the cluster, for clients that need more than requests over the network. Such a
     /// client can, for example, propose a command in the process of a node, or wait in virtual
     /// time.
@@ -196,7 +177,10 @@ impl<W: Workload> Session<W> {
         input: <W::Model as Model>::Input,
         call: impl Future<Output = Ended<<W::Model as Model>::Output>>,
     ) -> Ended<<W::Model as Model>::Output> {
-        self.take_down(input, false, call).await
+        let id = self.record_call(&input, false);
+        let ended = call.await;
+        self.record_end(id, &input, &ended);
+        ended
     }
 
     /// Sends a query and records it. The consistency of the query and the node to ask are drawn at
@@ -222,7 +206,7 @@ impl<W: Workload> Session<W> {
         options.deadline = ONE_NODE_WITHIN;
         let one = cluster.client_of(self.number, &[node], options);
         let life = cluster.life(node);
-        let called = self.shared.history().events();
+        let called = self.modelled.history().events();
         let mut answered_here = false;
         let is_here = &mut answered_here;
         let call = async move {
@@ -236,56 +220,65 @@ impl<W: Workload> Session<W> {
             of_any.await.map_or(Ended::Failed, answered)
         };
         let is_stale = consistency == Consistency::Stale;
-        let ended = self.take_down(input.clone(), is_stale, call).await;
+        let id = self.record_call(&input, is_stale);
+        let ended = call.await;
+        self.record_end(id, &input, &ended);
         if let (Some(life), true, Ended::Answered(output)) =
             (life, answered_here && is_stale, &ended)
         {
-            let ended = self.shared.history().events();
+            let ended = self.modelled.history().events();
             let read = StaleRead { node, life, called, ended };
             let mut stale = self.shared.stale.lock().unwrap_or_else(PoisonError::into_inner);
-            stale.add(&self.shared.model, &input, output, read);
+            stale.add(&self.modelled.model, &input, output, read);
         }
         ended
     }
 
-    async fn take_down(
-        &mut self,
-        input: <W::Model as Model>::Input,
-        is_stale: bool,
-        call: impl Future<Output = Ended<<W::Model as Model>::Output>>,
-    ) -> Ended<<W::Model as Model>::Output> {
+    fn record_call(&mut self, input: &<W::Model as Model>::Input, is_stale: bool) -> OperationId {
         self.begun += 1;
-        let shared = &self.shared;
-        let operation = shared.model.describe_input(&input);
+        let Session { shared, modelled, .. } = &*self;
+        let operation = modelled.model.describe_input(input);
         shared.emit(Event::OperationBegan { client: self.number, operation });
-        let id = shared.history().begin(self.number, input.clone(), shared.executor.now());
+        let id = modelled.history().begin(self.number, input.clone(), shared.executor.now());
         if is_stale {
-            shared.history().may_be_stale(id);
+            modelled.history().may_be_stale(id);
         }
-        let ended = call.await;
-        shared.history().end(id, ended.clone(), shared.executor.now());
-        let outcome = match &ended {
-            Ended::Answered(output) => shared.model.describe_output(&input, output),
+        id
+    }
+
+    fn record_end(
+        &self,
+        id: OperationId,
+        input: &<W::Model as Model>::Input,
+        ended: &Ended<<W::Model as Model>::Output>,
+    ) {
+        let Session { shared, modelled, .. } = self;
+        modelled.history().end(id, ended.clone(), shared.executor.now());
+        let outcome = match ended {
+            Ended::Answered(output) => modelled.model.describe_output(input, output),
             Ended::Maybe => "maybe".to_owned(),
             Ended::Failed => FAILED.to_owned(),
         };
         let answered = matches!(ended, Ended::Answered(_));
         shared.emit(Event::OperationEnded { client: self.number, answered, outcome });
-        ended
     }
 }
 
-impl<S: Model> Shared<S> {
+impl Shared {
     fn emit(&self, event: Event) {
         self.listener.event(self.executor.now(), event);
     }
 
-    pub(crate) fn busy(&self) -> MutexGuard<'_, BTreeMap<u64, Duration>> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+    fn begin_operation(&self, client: u64) {
+        self.busy().insert(client, self.executor.now());
     }
 
-    pub(crate) fn history(&self) -> MutexGuard<'_, History<S::Input, S::Output>> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    fn end_operation(&self, client: u64) {
+        self.busy().remove(&client);
+    }
+
+    pub(crate) fn busy(&self) -> MutexGuard<'_, BTreeMap<u64, Duration>> {
+        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

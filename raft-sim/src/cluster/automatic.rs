@@ -11,11 +11,9 @@ use bytes::Bytes;
 use raft_rsm::raft_core::{Incarnation, NodeId};
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::transport::{BindError, CallError, Connector, IdentifyError};
-use raft_rsm::{
-    Automatic, Client, ClientOptions, ClusterId, Identity, Ports, Runtime, StateMachine, Transport,
-};
+use raft_rsm::{Automatic, Client, ClientOptions, ClusterId, Identity, Ports, Runtime, Transport};
 
-use super::Cluster;
+use super::AnyCluster;
 use super::foreign::OTHER_CLUSTER;
 use super::start::{DATA, Start};
 use crate::executor::ProcessId;
@@ -40,7 +38,7 @@ pub(super) struct Foundings {
     addresses: BTreeMap<NodeId, String>,
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// Lets all nodes start automatically. Call this before the first node starts.
     pub(crate) fn start_automatically(&self) {
         *self.foundings() = Some(Foundings::default());
@@ -104,7 +102,7 @@ impl<M: StateMachine> Cluster<M> {
 impl Start {
     /// Returns the settings for this node's automatic start. `None` if the run has no automatic
     /// starts.
-    pub(super) fn automatic<M: StateMachine>(&self, cluster: &Cluster<M>) -> Option<Automatic> {
+    pub(super) fn automatic(&self, cluster: &AnyCluster) -> Option<Automatic> {
         let moved = cluster.foundings().as_ref()?.addresses.get(&self.id).cloned();
         // A spare node, or one that has lost its disk, gets the addresses of all nodes. The initial members
         // alone would not be enough, because they may all have left the cluster by the time this node starts.
@@ -132,15 +130,15 @@ pub(super) fn create_empty_directory(fs: &dyn FileSystem) -> io::Result<()> {
     }
 }
 
-struct NodePorts<M: StateMachine> {
-    cluster: Cluster<M>,
+struct NodePorts {
+    cluster: AnyCluster,
     id: NodeId,
     process: ProcessId,
     runtime: Arc<dyn Runtime>,
 }
 
 #[async_trait]
-impl<M: StateMachine> Ports for NodePorts<M> {
+impl Ports for NodePorts {
     fn connector(&self, only: Option<ClusterId>) -> Arc<dyn Connector> {
         let calls = self.cluster.connector_of(self.id, false);
         let mut options = ClientOptions::default();
@@ -161,16 +159,16 @@ impl<M: StateMachine> Ports for NodePorts<M> {
 }
 
 /// A connector that identifies a node by its status, because the simulated network has no handshake.
-struct Identifying<M: StateMachine> {
-    cluster: Cluster<M>,
+struct Identifying {
+    cluster: AnyCluster,
     calls: Arc<dyn Connector>,
-    client: Client<M>,
+    client: Client<()>,
     /// Whether the connector refuses to call nodes of other clusters.
     is_restricted: bool,
 }
 
 #[async_trait]
-impl<M: StateMachine> Connector for Identifying<M> {
+impl Connector for Identifying {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
         match self.cluster.other_cluster_at(to).filter(|_| !self.is_restricted) {
             Some(foreign) => self.cluster.call(foreign, request, wait).await,

@@ -1,9 +1,11 @@
 //! Reports the changes in the status of a node as events.
 
-use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Role, Term};
-use raft_rsm::{StateMachine, Status};
+use std::sync::Arc;
 
-use super::{Cluster, Replica};
+use raft_rsm::Status;
+use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Role, Term};
+
+use super::{AnyCluster, AnyReplica};
 use crate::event::Event;
 use crate::executor::ProcessId;
 use crate::observed::real_refusal;
@@ -75,13 +77,17 @@ impl Seen {
     }
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// Reports what changed in a node's status since the last call. Returns the node's handle, and
     /// whether the node is running. Returns `None` if the node has not finished its start.
-    pub(super) fn look(&self, id: NodeId, process: ProcessId) -> Option<(Replica<M>, bool)> {
+    pub(super) fn look(
+        &self,
+        id: NodeId,
+        process: ProcessId,
+    ) -> Option<(Arc<dyn AnyReplica>, bool)> {
         let mut nodes = self.nodes();
         let life = nodes.get_mut(&id)?.life.as_mut().filter(|life| life.process == process)?;
-        let replica = life.ready.as_ref()?.replica.clone();
+        let replica = Arc::clone(&life.ready.as_ref()?.replica);
         let status = replica.status();
         let now = Seen::of(&status);
         let before = std::mem::replace(&mut life.seen, now);

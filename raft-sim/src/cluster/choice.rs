@@ -15,9 +15,9 @@ use futures::FutureExt;
 use futures::future::{Either, select};
 use raft_rsm::raft_core::{Incarnation, NodeId};
 use raft_rsm::transport::{CallError, Connector, IdentifyError};
-use raft_rsm::{Client, ClientOptions, ClusterId, Identity, StateMachine};
+use raft_rsm::{Client, ClientOptions, ClusterId, Identity};
 
-use super::Cluster;
+use super::AnyCluster;
 use super::automatic::{HOST, node_at};
 use super::ports::{LATENCY, unreachable};
 use super::start::CLUSTER;
@@ -25,13 +25,13 @@ use super::start::CLUSTER;
 /// The longest time that a client waits for the remaining nodes to answer before it chooses a cluster.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-struct Comparing<M: StateMachine> {
-    cluster: Cluster<M>,
+struct Comparing {
+    cluster: AnyCluster,
     number: u64,
     calls: Arc<dyn Connector>,
     /// The client that asks a node for its status, to learn the node's identity. The simulated network has no
     /// handshake that would reveal the identity.
-    asker: Client<M>,
+    asker: Client<()>,
     choice: Mutex<Choice>,
 }
 
@@ -66,7 +66,7 @@ impl Round {
     }
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// Makes each client that is created from now on ask its nodes for their cluster ids, and choose one
     /// cluster.
     pub(crate) fn compare_clusters(&self) {
@@ -91,7 +91,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 }
 
-impl<M: StateMachine> Comparing<M> {
+impl Comparing {
     async fn cluster_at(&self, node: NodeId, wait: Duration) -> Option<ClusterId> {
         let cluster = &self.cluster;
         let began_at = self.cluster.now();
@@ -127,7 +127,7 @@ impl<M: StateMachine> Comparing<M> {
 }
 
 #[async_trait]
-impl<M: StateMachine> Connector for Comparing<M> {
+impl Connector for Comparing {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
         if self.cluster.other_cluster_at(to).is_none() {
             return self.calls.call(to, request, wait).await;

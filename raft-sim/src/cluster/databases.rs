@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use raft_rsm::{NodeId, Options, StateMachine};
 
-use super::Cluster;
+use super::AnyCluster;
 use super::start::DATA;
 use crate::disk::Disk;
 use crate::event::Event;
 use crate::model::machine::create;
 use crate::observed::{Database, FOLDER_FILE, Features, Folder, ObservedMachine, Observer};
+use crate::workload::Factory;
 
 const WITHOUT: &str = "program without the database";
 
@@ -46,7 +47,7 @@ impl Databases {
     }
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// Gives the nodes databases in half of the runs. In two thirds of these runs, the databases support
     /// database commits as well as saves.
     pub(crate) fn draw_databases(&self) {
@@ -71,7 +72,7 @@ impl<M: StateMachine> Cluster<M> {
         self.shared.databases.get().is_some_and(|databases| !databases.commit)
     }
 
-    fn databases(&self, machine: &mut M) -> Option<Databases> {
+    fn databases(&self, machine: &mut impl StateMachine) -> Option<Databases> {
         let drawn = self.shared.databases.get().copied();
         let commit = machine.database().is_some();
         let own = Databases { only_newest: false, commit };
@@ -84,29 +85,34 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Returns a state machine with which a starting node inspects the database in its data directory.
     /// Returns `None` if the node's program has no such database.
-    pub(super) fn machine_to_look(
+    pub(super) fn machine_to_look<M: StateMachine>(
         &self,
+        factory: &Factory<M>,
         options: &Options,
         disk: &Disk,
     ) -> Option<ObservedMachine<M>> {
-        let mut machine = (self.shared.machine)();
+        let mut machine = factory();
         let databases = self.databases(&mut machine).filter(|databases| databases.commit)?;
         let marker = disk.read_file(&Path::new(DATA).join("database")).unwrap_or_default();
         let may_return = postcard::from_bytes(&marker).unwrap_or_default();
         (!self.is_old_program(databases, options, may_return))
-            .then(|| self.machine_for_folder(options.core.id, disk))
+            .then(|| self.machine_for_folder(factory, options.core.id, disk))
     }
 
     /// Returns a state machine that serves only to inspect the database on `disk`.
-    pub(crate) fn machine_for_folder(&self, node: NodeId, disk: &Disk) -> ObservedMachine<M> {
+    pub(super) fn machine_for_folder<M: StateMachine>(
+        &self,
+        factory: &Factory<M>,
+        node: NodeId,
+        disk: &Disk,
+    ) -> ObservedMachine<M> {
         let shared = &self.shared;
         let listener = Arc::clone(&shared.listener);
         let ledger = Arc::clone(&shared.ledger);
         let observer =
             Observer::new(node, shared.executor.clone(), listener, Arc::new(|| ()), ledger);
-        let folder =
-            Folder::new(disk.clone(), Arc::clone(&shared.machine), None, Features::default());
-        ObservedMachine::new(Arc::new(Mutex::new((shared.machine)())), observer).with_folder(folder)
+        let folder = Folder::new(disk.clone(), Arc::clone(factory), None, Features::default());
+        ObservedMachine::new(Arc::new(Mutex::new(factory())), observer).with_folder(folder)
     }
 
     /// Decides at random whether the node runs an old program, which has no database. This is possible only
@@ -121,8 +127,8 @@ impl<M: StateMachine> Cluster<M> {
         let shared = &self.shared;
         let id = options.core.id;
         databases.only_newest
-            && options.version_max < M::version()
-            && shared.in_force.load(Ordering::Relaxed) < M::version()
+            && options.version_max < shared.program.version()
+            && shared.in_force.load(Ordering::Relaxed) < shared.program.version()
             && may_return != Some(false)
             && shared.random.fork(&format!("database {id} {}", self.lives(id))).chance(0.5)
     }
@@ -148,14 +154,14 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Creates the machine of a starting node, and connects it to the database on `disk`, if the node's
     /// program has a database. `has_log` tells whether the node starts with entries.
-    pub(super) fn machine_to_start(
+    pub(super) fn machine_to_start<M: StateMachine>(
         &self,
+        factory: &Factory<M>,
         observer: Observer,
         options: &Options,
         disk: &Disk,
         has_log: bool,
     ) -> io::Result<(ObservedMachine<M>, Arc<Mutex<M>>)> {
-        let factory = &self.shared.machine;
         let id = options.core.id;
         let mut inner = create(&**factory);
         let databases = self.databases(&mut inner);

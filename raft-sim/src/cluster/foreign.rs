@@ -23,7 +23,7 @@ use raft_rsm::{
 use super::own_storage::{is_own, own_start};
 use super::ports::{Endpoint, unreachable};
 use super::start::{CLUSTER, DATA};
-use super::{Cluster, first_members};
+use super::{AnyCluster, first_members};
 use crate::disk::Disk;
 use crate::executor::ProcessId;
 use crate::random::Random;
@@ -62,19 +62,19 @@ impl StateMachine for Stateless {
 }
 
 /// The transport and the connector of a foreign node.
-struct Port<M: StateMachine> {
-    cluster: Cluster<M>,
+struct Port {
+    cluster: AnyCluster,
     identity: Identity,
     process: ProcessId,
 }
 
 /// The connector of a node that runs on a copied disk. It can only identify the original node.
-struct ToOriginal<M: StateMachine> {
-    cluster: Cluster<M>,
+struct ToOriginal {
+    cluster: AnyCluster,
     id: NodeId,
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// Returns the configuration with which the cluster was founded.
     pub(crate) fn founders(&self) -> Configuration {
         first_members(&self.nodes())
@@ -206,7 +206,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 }
 
-impl<M: StateMachine> Port<M> {
+impl Port {
     /// Returns the process that accepts the connection when this node dials the address of the node
     /// `to`.
     fn endpoint(&self, to: NodeId) -> Option<Endpoint> {
@@ -224,7 +224,7 @@ impl<M: StateMachine> Port<M> {
 }
 
 #[async_trait]
-impl<M: StateMachine> Transport for Port<M> {
+impl Transport for Port {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
         let endpoint = Endpoint { identity: self.identity, process: self.process, inbox, service };
         let mut ports = self.cluster.ports();
@@ -244,7 +244,7 @@ impl<M: StateMachine> Transport for Port<M> {
 }
 
 #[async_trait]
-impl<M: StateMachine> Connector for Port<M> {
+impl Connector for Port {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
         self.cluster.call(self.endpoint(to).ok_or_else(|| unreachable(to))?, request, wait).await
     }
@@ -255,7 +255,7 @@ impl<M: StateMachine> Connector for Port<M> {
 }
 
 #[async_trait]
-impl<M: StateMachine> Connector for ToOriginal<M> {
+impl Connector for ToOriginal {
     async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
         Err(unreachable(to))
     }

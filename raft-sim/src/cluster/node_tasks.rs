@@ -2,28 +2,19 @@
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use raft_rsm::Consistency;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{Consistency, StateMachine};
 
-use super::{Cluster, Replica};
+use super::{AnyCluster, AnyReplica};
 use crate::event::{Event, OWN_PROCESS, RequestKind};
 use crate::names::SERVICE_TASK;
 
-pub(super) type NodeTask<M> =
-    Arc<dyn Fn(NodeId, Replica<M>) -> BoxFuture<'static, ()> + Send + Sync>;
+pub(super) type NodeTask =
+    Arc<dyn Fn(NodeId, Arc<dyn AnyReplica>) -> BoxFuture<'static, ()> + Send + Sync>;
 
-impl<M: StateMachine> Cluster<M> {
-    /// Runs a task in the process of each node, now and after each later start. The task pauses and
-    /// crashes with its node. Use it for work such as [`raft_rsm::Raft::while_leading`].
-    ///
-    /// The task should propose through [`Cluster::propose`], so that the checkers know its commands.
-    pub fn spawn_on_each_node<F: Future<Output = ()> + Send + 'static>(
-        &self,
-        task: impl Fn(NodeId, Replica<M>) -> F + Send + Sync + 'static,
-    ) {
-        let task: NodeTask<M> = Arc::new(move |id, replica| task(id, replica).boxed());
+impl AnyCluster {
+    pub(crate) fn spawn_on_each_node(&self, task: NodeTask) {
         self.running().into_iter().for_each(|id| self.spawn_on(id, &task));
         self.node_tasks().push(task);
     }
@@ -50,13 +41,13 @@ impl<M: StateMachine> Cluster<M> {
         self.node_tasks().clear();
     }
 
-    fn spawn_on(&self, id: NodeId, task: &NodeTask<M>) {
+    fn spawn_on(&self, id: NodeId, task: &NodeTask) {
         if let Some((process, replica)) = self.process(id).zip(self.replica(id)) {
             self.executor().spawn(process, SERVICE_TASK, task(id, replica));
         }
     }
 
-    fn node_tasks(&self) -> MutexGuard<'_, Vec<NodeTask<M>>> {
+    fn node_tasks(&self) -> MutexGuard<'_, Vec<NodeTask>> {
         self.shared.node_tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,10 +1,10 @@
-//! Methods of [`Cluster`] that wipe a node's disk, count the starts of a node, and record whether
+//! Methods of [`AnyCluster`] that wipe a node's disk, count the starts of a node, and record whether
 //! the operator requested a leadership transfer.
 
+use raft_rsm::Identity;
 use raft_rsm::raft_core::{Incarnation, NodeId};
-use raft_rsm::{Identity, StateMachine};
 
-use super::Cluster;
+use super::AnyCluster;
 use crate::event::{Crash, Event};
 use crate::random::Random;
 use crate::recorder::UNNOTICED;
@@ -21,19 +21,12 @@ pub(super) enum Lost {
     Unnoticed(Incarnation),
 }
 
-impl<M: StateMachine> Cluster<M> {
-    /// Wipes the disk of a node, which also crashes the node if it is running. The node next starts
-    /// with a new incarnation and without a configuration. It takes no part in the cluster until a
-    /// membership change adds that incarnation.
-    pub fn wipe(&self, id: NodeId) {
+impl AnyCluster {
+    pub(crate) fn wipe(&self, id: NodeId) {
         self.lose_disk(id, Lost::Noticed);
     }
 
-    /// Wipes the disk of a node, which also crashes the node if it is running. The operator does
-    /// not notice the loss, so the node next starts like a new one, but with its old incarnation.
-    /// It has forgotten its votes and acknowledgements, but the other nodes still rely on them.
-    /// Raft does not tolerate this fault.
-    pub fn wipe_unnoticed(&self, id: NodeId) {
+    pub(crate) fn wipe_unnoticed(&self, id: NodeId) {
         let incarnation = self.nodes().get(&id).and_then(|node| node.incarnation);
         self.lose_disk(id, incarnation.map_or(Lost::Noticed, Lost::Unnoticed));
     }
@@ -44,7 +37,7 @@ impl<M: StateMachine> Cluster<M> {
         self.emit(Event::Fault { kind: UNNOTICED, what });
     }
 
-    /// Returns the identity and the [life](Cluster::life) of a node, if it accepts connections.
+    /// Returns the identity and the [life](super::Cluster::life) of a node, if it accepts connections.
     pub(crate) fn listening(&self, id: NodeId) -> Option<(Identity, u64)> {
         let (identity, process) =
             self.ports().nodes.get(&id).map(|it| (it.identity, it.process))?;
@@ -68,9 +61,7 @@ impl<M: StateMachine> Cluster<M> {
         self.emit(Event::Wiped { node: id });
     }
 
-    /// Returns how many times a running node was started. `None`: the node is not running.
-    #[must_use]
-    pub fn life(&self, id: NodeId) -> Option<u64> {
+    pub(crate) fn life(&self, id: NodeId) -> Option<u64> {
         let nodes = self.nodes();
         let node = nodes.get(&id)?;
         node.life.as_ref().map(|_| node.lives)

@@ -1,13 +1,14 @@
 //! Access to a replica from the service in the same process, without the network.
 
 use std::future::Future;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{ProposeError, SessionRequest, StateMachine};
 
-use super::Cluster;
+use super::{AnyCluster, Cluster};
 use crate::event::{CallId, CallOutcome, Digest, Event, OWN_PROCESS, OWN_READ, RequestKind};
+use crate::model::machine::AnyMachine;
 
 /// How the nodes recognize a forwarded command that arrives again.
 pub(crate) enum Deduplication {
@@ -16,20 +17,31 @@ pub(crate) enum Deduplication {
     Session(SessionRequest),
 }
 
-impl<M: StateMachine> Cluster<M> {
-    /// Calls `look` with the state machine of a node that is running and ready. The state contains
-    /// the entries that this node has applied, which can be fewer than those that are committed.
-    pub fn inspect<R>(&self, id: NodeId, look: impl FnOnce(&M) -> R) -> Option<R> {
-        let machine = {
-            let nodes = self.nodes();
-            Arc::clone(&nodes.get(&id)?.life.as_ref()?.ready.as_ref()?.machine)
-        };
-        Some(look(&machine.lock().unwrap_or_else(PoisonError::into_inner)))
+impl AnyCluster {
+    pub(crate) fn inspect<R>(
+        &self,
+        id: NodeId,
+        look: impl FnOnce(&dyn AnyMachine) -> R,
+    ) -> Option<R> {
+        let machine = self.machine(id)?;
+        Some(look(&*machine.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    fn machine(&self, id: NodeId) -> Option<Arc<Mutex<dyn AnyMachine>>> {
+        Some(Arc::clone(&self.nodes().get(&id)?.life.as_ref()?.ready.as_ref()?.machine))
     }
 
     /// Tells the checkers that the process of a node may begin a read, which causes heartbeats.
     pub(crate) fn report_own_read(&self, at: NodeId) {
         self.emit(Event::RequestArrived { call: OWN_READ, at });
+    }
+}
+
+impl<M: StateMachine> Cluster<M> {
+    /// Calls `look` with the state machine of a node that is running and ready. The state contains
+    /// the entries that this node has applied, which can be fewer than those that are committed.
+    pub fn inspect<R>(&self, id: NodeId, look: impl FnOnce(&M) -> R) -> Option<R> {
+        self.any.inspect(id, |machine| look(machine.typed()))
     }
 
     /// Proposes `command` at a node, as the service in the node's own process does. The checkers
@@ -52,7 +64,7 @@ impl<M: StateMachine> Cluster<M> {
             // This does no harm, because the replica refuses a command that it cannot encode.
             let encoded = postcard::to_allocvec(&command).unwrap_or_default();
             let kind = RequestKind::Propose(Digest::of(&encoded));
-            let proposal = ReportedProposal::new(cluster, id, kind, encoded.len());
+            let proposal = ReportedProposal::new(cluster.any, id, kind, encoded.len());
             proposal.end(replica.propose(command).await)
         }
     }
@@ -81,7 +93,7 @@ impl<M: StateMachine> Cluster<M> {
         let encoded = raft_rsm::wire::encode_command(&command).unwrap_or_default();
         let digest = Digest::of(&encoded);
         let known_as = |known| RequestKind::ProposeKnown { known, command: digest };
-        let report = |kind| ReportedProposal::new(self.clone(), id, kind, encoded.len());
+        let report = |kind| ReportedProposal::new(self.any.clone(), id, kind, encoded.len());
         match known {
             Deduplication::None => {
                 report(RequestKind::Propose(digest)).end(node.propose(command).await)
@@ -100,19 +112,14 @@ impl<M: StateMachine> Cluster<M> {
 
 /// Reports a proposal to the checkers: its start when this value is created, and its outcome when
 /// this value is dropped.
-struct ReportedProposal<M: StateMachine> {
-    cluster: Cluster<M>,
+struct ReportedProposal {
+    cluster: AnyCluster,
     call: CallId,
     outcome: CallOutcome,
 }
 
-impl<M: StateMachine> ReportedProposal<M> {
-    fn new(
-        cluster: Cluster<M>,
-        to: NodeId,
-        kind: RequestKind,
-        bytes: usize,
-    ) -> ReportedProposal<M> {
+impl ReportedProposal {
+    fn new(cluster: AnyCluster, to: NodeId, kind: RequestKind, bytes: usize) -> ReportedProposal {
         let call = cluster.network().local_call();
         cluster.emit(Event::Asked { call, client: OWN_PROCESS, to, kind, bytes });
         ReportedProposal { cluster, call, outcome: CallOutcome::Maybe }
@@ -128,7 +135,7 @@ impl<M: StateMachine> ReportedProposal<M> {
     }
 }
 
-impl<M: StateMachine> Drop for ReportedProposal<M> {
+impl Drop for ReportedProposal {
     fn drop(&mut self) {
         self.cluster.emit(Event::CallEnded { call: self.call, outcome: self.outcome });
     }

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 use raft_rsm::storage::FileStorageOptions;
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::transport::Connector;
-use raft_rsm::{NodeId, OwnStart, Runtime, StateMachine};
+use raft_rsm::{NodeId, OwnStart, Runtime};
 
-use super::Cluster;
+use super::AnyCluster;
 use super::minimal_storage::Factory;
 use super::rot::is_under_repair;
 use super::start::DATA;
@@ -54,7 +54,7 @@ pub(super) fn own_start<'a>(
     OwnStart { options, fs, runtime, factory, cluster, others }
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     pub(crate) fn draw_own_storages(&self) {
         let is_drawn = self.shared.random.fork("own storages").chance(SHARE);
         self.shared.has_own_storages.store(is_drawn, Ordering::Relaxed);

@@ -13,9 +13,9 @@ use futures::future::{Either, select};
 use raft_rsm::raft_core::{Member, NodeId};
 use raft_rsm::transport::{CallError, Connector, Inbox, Packet, Reply, Service};
 use raft_rsm::wire::{Request, read_request};
-use raft_rsm::{Identity, StateMachine, Transport};
+use raft_rsm::{Identity, Transport};
 
-use super::Cluster;
+use super::AnyCluster;
 use super::start::FIRST_CLIENT;
 use super::witnesses::Witnesses;
 use crate::event::Site;
@@ -49,15 +49,15 @@ pub(super) struct Ports {
     pub(super) old_copies: BTreeMap<NodeId, Witnesses>,
 }
 
-struct NodeTransport<M: StateMachine> {
-    cluster: Cluster<M>,
+struct NodeTransport {
+    cluster: AnyCluster,
     identity: Identity,
     process: ProcessId,
     inner: Arc<dyn Transport>,
 }
 
-struct NodeConnector<M: StateMachine> {
-    cluster: Cluster<M>,
+struct NodeConnector {
+    cluster: AnyCluster,
     id: NodeId,
     /// Whether the node uses this connector at its start, to ask the other nodes for their status. If so, the
     /// answers are recorded for `witnesses.rs`.
@@ -65,7 +65,7 @@ struct NodeConnector<M: StateMachine> {
     inner: Arc<dyn Connector>,
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     pub(super) fn transport_of(
         &self,
         identity: Identity,
@@ -129,7 +129,7 @@ pub(super) fn unreachable(to: NodeId) -> CallError {
 }
 
 #[async_trait]
-impl<M: StateMachine> Transport for NodeTransport<M> {
+impl Transport for NodeTransport {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
         self.inner.start(Arc::clone(&inbox), Arc::clone(&service));
         let endpoint = Endpoint { identity: self.identity, process: self.process, inbox, service };
@@ -166,7 +166,7 @@ impl<M: StateMachine> Transport for NodeTransport<M> {
 }
 
 #[async_trait]
-impl<M: StateMachine> Connector for NodeConnector<M> {
+impl Connector for NodeConnector {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
         let cluster = &self.cluster;
         let may_lead_alone =

@@ -3,10 +3,10 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
+use raft_rsm::Status;
 use raft_rsm::raft_core::{Member, NodeId};
-use raft_rsm::{StateMachine, Status};
 
-use super::Cluster;
+use super::AnyCluster;
 use crate::event::{Event, HandOver};
 use crate::report::HAND_OVER;
 
@@ -35,7 +35,7 @@ pub(super) struct Priorities {
     problem: Option<String>,
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// In some runs, lets the nodes draw priorities at their starts, unless the plan already sets priorities.
     pub(crate) fn draw_priorities(&self) {
         let are_drawn = self.shared.random.fork("priorities").chance(SHARE);
@@ -121,7 +121,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     fn has_priorities(&self) -> bool {
-        !self.all_allow(|options| options.priority == 0)
+        !self.all_allow(&|options| options.priority == 0)
     }
 
     fn priorities(&self) -> MutexGuard<'_, Priorities> {

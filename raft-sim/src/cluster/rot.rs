@@ -7,12 +7,11 @@
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use super::own_storage::{OWNER, storage_folder};
 use super::start::DATA;
-use super::{Cluster, Node};
+use super::{AnyCluster, Node};
 use crate::disk::{Disk, Flip};
 use crate::event::{Crash, Event};
 
@@ -52,13 +51,13 @@ pub(super) fn is_under_repair(disk: &Disk) -> bool {
     identity.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"lost "))
 }
 
-impl<M: StateMachine> Node<M> {
+impl Node {
     fn is_damaged(&self) -> bool {
         self.rot.flip.is_some() || is_under_repair(&self.disk)
     }
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     pub(crate) fn begin_rot(&self) {
         self.shared.bits_rot.store(true, Ordering::Relaxed);
     }

@@ -5,19 +5,24 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use raft_rsm::raft_core::{Configuration, Incarnation, NodeId};
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, OwnStorage, StorageError};
 use raft_rsm::transport::Connector;
-use raft_rsm::{Automatic, Begin, ClusterId, Raft, Runtime, StateMachine, Storage, with_causes};
+use raft_rsm::{
+    Automatic, Begin, ClusterId, Identity, OwnStart, Raft, Runtime, ServeError, StateMachine,
+    Storage, with_causes,
+};
 
 use super::automatic::create_empty_directory;
 use super::own_storage::own_start;
-use super::{Cluster, NodeSetup, Ready};
+use super::{AnyCluster, NodeSetup, Ready};
 use crate::disk::Disk;
 use crate::executor::ProcessId;
 use crate::observed::{ObservedMachine, ObservedStorage, Observer};
+use crate::workload::Factory;
 
 /// The data directory of every node. Each node has its own disk.
 pub(super) const DATA: &str = "/data";
@@ -42,10 +47,7 @@ pub(super) struct Start {
 }
 
 impl Start {
-    pub(super) async fn run<M: StateMachine>(
-        self,
-        cluster: &Cluster<M>,
-    ) -> Result<Ready<M>, String> {
+    pub(super) async fn run(self, cluster: &AnyCluster) -> Result<Ready, String> {
         let shared = &cluster.shared;
         let id = self.id;
         let others = cluster.connector_of(id, true);
@@ -63,8 +65,8 @@ impl Start {
         let is_own = cluster.starts_with_own_storage(id, self.has_data);
         cluster.rot_before_start(id);
         let opened = loop {
-            let mut machine = cluster.machine_to_look(&self.setup.options, &self.disk);
-            let opened = self.storage(is_own, &mut machine, &*others, automatic.as_ref()).await;
+            let mut opener = shared.program.opener(cluster, &self.setup.options, &self.disk);
+            let opened = self.storage(is_own, &mut *opener, &*others, automatic.as_ref()).await;
             if !cluster.rot_after_start(id, opened.is_ok()) {
                 break opened.map_err(|error| with_causes(&*error))?;
             }
@@ -82,36 +84,15 @@ impl Start {
             node.has_data = true;
             node.incarnation = Some(identity.incarnation);
         }
-        let is_quick = self.setup.apply_time.end <= Duration::from_millis(1);
-        let (observed, machine) = cluster
-            .machine_to_start(observer, &self.setup.options, &self.disk, storage.log_bytes() > 0)
-            .map_err(|error| format!("cannot open the database: {error}"))?;
-        let observed = observed.draw_inline(is_quick, cluster.random_of(id, "inline"));
-        let observed = observed.refusing_snapshots_while(&shared.refuses_snapshots);
-        let transport = cluster.transport_of(identity, self.process);
-        let options = self.setup.options;
-        let runtime = self.runtime;
-        let started = match opened {
-            Opened::Files(_) => {
-                Raft::start_with_connector(options, observed, storage, transport, runtime, others)
-                    .await
-            }
-            Opened::Own(own) => {
-                own.start(options, observed, storage, transport, runtime, others).await
-            }
-        };
-        let replica = started.map_err(|error| with_causes(&error))?;
-        if let Some(automatic) = automatic {
-            automatic.keep_place(replica.clone(), identity);
-        }
-        Ok(Ready { replica, machine })
+        let launch = Launch { start: self, identity, observer, storage, opened, automatic, others };
+        shared.program.launch(cluster, launch).await
     }
 
     /// Opens the data directory, or creates it at the first start.
-    async fn storage<M: StateMachine>(
+    async fn storage(
         &self,
         is_own: bool,
-        machine: &mut Option<ObservedMachine<M>>,
+        opener: &mut dyn Opener,
         others: &dyn Connector,
         automatic: Option<&Automatic>,
     ) -> Result<Opened, Box<dyn Error + Send + Sync>> {
@@ -135,10 +116,7 @@ impl Start {
             // start below opens that directory again, and imports its data into the storage of the user.
             drop(created);
             let start = own_start(options, fs, runtime, &addresses, others);
-            let storage = match automatic {
-                Some(automatic) => start.automatic(automatic, machine, &drop).await?,
-                None => start.begin(Begin::Again, machine).await?,
-            };
+            let storage = opener.own(&start, automatic).await?;
             return Ok(Opened::Own(Arc::new(storage)));
         }
         if let Some(automatic) = automatic {
@@ -147,7 +125,7 @@ impl Start {
         if let Some(created) = created {
             return Ok(Opened::Files(Arc::new(created)));
         }
-        let opened = Begin::Again.storage_for(machine, &addresses, options, others, fs, runtime);
+        let opened = opener.files(&addresses, options, others, fs, runtime);
         Ok(Opened::Files(Arc::new(opened.await?)))
     }
 
@@ -168,6 +146,95 @@ impl Start {
             Err(StorageError::Refused { .. }) => Ok(None),
             created => created.map(Some),
         }
+    }
+}
+
+/// Opens the storage of a node. If the node's state machine has a database, also checks that database.
+#[async_trait]
+pub(crate) trait Opener: Send {
+    async fn own(
+        &mut self,
+        start: &OwnStart<'_>,
+        automatic: Option<&Automatic>,
+    ) -> Result<OwnStorage, ServeError>;
+
+    async fn files(
+        &mut self,
+        addresses: &raft_rsm::Cluster,
+        options: FileStorageOptions,
+        others: &dyn Connector,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, ServeError>;
+}
+
+#[async_trait]
+impl<M: StateMachine> Opener for Option<ObservedMachine<M>> {
+    async fn own(
+        &mut self,
+        start: &OwnStart<'_>,
+        automatic: Option<&Automatic>,
+    ) -> Result<OwnStorage, ServeError> {
+        match automatic {
+            Some(automatic) => start.automatic(automatic, self, &drop).await,
+            None => start.begin(Begin::Again, self).await,
+        }
+    }
+
+    async fn files(
+        &mut self,
+        addresses: &raft_rsm::Cluster,
+        options: FileStorageOptions,
+        others: &dyn Connector,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, ServeError> {
+        Begin::Again.storage_for(self, addresses, options, others, fs, runtime).await
+    }
+}
+
+/// The last part of a start, which creates the state machine and starts the replica on the open storage.
+pub(crate) struct Launch {
+    start: Start,
+    identity: Identity,
+    observer: Observer,
+    storage: Arc<ObservedStorage>,
+    opened: Opened,
+    automatic: Option<Automatic>,
+    others: Arc<dyn Connector>,
+}
+
+impl Launch {
+    pub(super) async fn run<M: StateMachine>(
+        self,
+        cluster: &AnyCluster,
+        factory: &Factory<M>,
+    ) -> Result<Ready, String> {
+        let Launch { start, identity, others, automatic, observer, opened, storage } = self;
+        let is_quick = start.setup.apply_time.end <= Duration::from_millis(1);
+        let has_log = storage.log_bytes() > 0;
+        let (observed, machine) = cluster
+            .machine_to_start(factory, observer, &start.setup.options, &start.disk, has_log)
+            .map_err(|error| format!("cannot open the database: {error}"))?;
+        let observed = observed.draw_inline(is_quick, cluster.random_of(start.id, "inline"));
+        let observed = observed.refusing_snapshots_while(&cluster.shared.refuses_snapshots);
+        let transport = cluster.transport_of(identity, start.process);
+        let options = start.setup.options;
+        let runtime = start.runtime;
+        let started = match opened {
+            Opened::Files(_) => {
+                Raft::start_with_connector(options, observed, storage, transport, runtime, others)
+                    .await
+            }
+            Opened::Own(own) => {
+                own.start(options, observed, storage, transport, runtime, others).await
+            }
+        };
+        let replica = started.map_err(|error| with_causes(&error))?;
+        if let Some(automatic) = automatic {
+            automatic.keep_place(replica.clone(), identity);
+        }
+        Ok(Ready { replica: Arc::new(replica), machine })
     }
 }
 

@@ -8,9 +8,9 @@
 use std::sync::atomic::Ordering;
 
 use raft_rsm::raft_core::{LogIndex, NodeId, Role};
-use raft_rsm::{StateMachine, Status, StopReason};
+use raft_rsm::{Status, StopReason};
 
-use super::{Cluster, Node};
+use super::{AnyCluster, Node};
 use crate::event::Crash;
 use crate::expected_errors::is_version_too_old;
 use crate::random::Random;
@@ -37,14 +37,14 @@ pub(super) struct Versions {
     mistaken: Option<u32>,
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// Gives all nodes the newest program. A node that runs an older one is killed, and must be
     /// started again.
     pub(crate) fn install_newest(&self) {
         let mut older = Vec::new();
         for (id, node) in self.nodes().iter_mut() {
             node.setup.options.version_max = u32::MAX;
-            older.extend((node.versions.now < M::version()).then_some(*id));
+            older.extend((node.versions.now < self.program().version()).then_some(*id));
         }
         older.into_iter().for_each(|id| self.crash(id, Crash::Killed));
     }
@@ -85,18 +85,18 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     pub(super) fn is_expected_version_stop(&self, id: NodeId, reason: &StopReason) -> bool {
-        self.nodes().get_mut(&id).is_some_and(|node| node.is_expected_version_stop(reason))
+        let newest = self.program().version();
+        self.nodes().get_mut(&id).is_some_and(|node| node.is_expected_version_stop(reason, newest))
     }
 }
 
-impl<M: StateMachine> Node<M> {
+impl Node {
     /// Chooses the program for the next start of the node. `in_force` is the greatest version that
     /// any node has reported as being in force. A program that lacks this version can no longer
     /// start.
     ///
     /// If the node's options do not set `version_max`, the node always runs the newest program.
-    pub(super) fn install(&mut self, random: &mut Random, in_force: u32) {
-        let newest = M::version();
+    pub(super) fn install(&mut self, random: &mut Random, in_force: u32, newest: u32) {
         let limit = &mut self.setup.options.version_max;
         if let Some(version) = self.versions.mistaken.take() {
             *limit = version;
@@ -117,7 +117,7 @@ impl<M: StateMachine> Node<M> {
     /// Returns whether the node has stopped for an expected reason: its program is too old. That happens if
     /// the node was downgraded just as the newer version came into force, or if it joined with an older
     /// program. After such a stop, this method gives the node the newest program.
-    fn is_expected_version_stop(&mut self, reason: &StopReason) -> bool {
+    fn is_expected_version_stop(&mut self, reason: &StopReason, newest: u32) -> bool {
         let Versions { offered, now, was_outside, .. } = self.versions;
         let lacks_version = matches!(
             reason,
@@ -125,7 +125,7 @@ impl<M: StateMachine> Node<M> {
         );
         let is_too_late = lacks_version && (now < offered || was_outside);
         if is_too_late {
-            self.setup.options.version_max = M::version();
+            self.setup.options.version_max = newest;
         }
         is_too_late
     }

@@ -7,11 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::{Configuration, Message, NodeId};
 use raft_rsm::transport::Packet;
 
-use super::Cluster;
+use super::AnyCluster;
 
 /// For how many election timeouts the simulator relies on the node's vote limit (the entry that a candidate's
 /// log must reach to get the node's vote). The node includes its peers' uncommitted entries in that limit for
@@ -69,7 +68,7 @@ impl Witnesses {
     }
 }
 
-impl<M: StateMachine> Cluster<M> {
+impl AnyCluster {
     /// Begins to watch a node. `members` is the configuration that the node had before its disk was
     /// rolled back.
     pub(crate) fn watch_old_copy(&self, id: NodeId, members: &Configuration, may_lead_alone: bool) {

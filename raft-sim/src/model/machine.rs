@@ -1,6 +1,7 @@
 //! A [`MachineModel`] checks a replicated state machine against a single copy of the same machine:
 //! clients must get the answers that the single copy gives.
 
+mod any;
 mod replay;
 
 use std::fmt::{self, Debug};
@@ -16,6 +17,7 @@ use raft_rsm::{Context, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub(crate) use self::any::AnyMachine;
 use self::replay::Replay;
 use super::Model;
 use crate::checkers::linearizability::Verdict;
@@ -333,12 +335,7 @@ pub(crate) fn create<M: StateMachine>(factory: &(impl Fn() -> M + ?Sized)) -> M 
 
 /// Calls the methods that a node calls at the beginning of an entry. `version` is the state machine version
 /// in force from this entry on. `in_force` is the version that was in force before this entry.
-pub(crate) fn advance<M: StateMachine>(
-    machine: &mut M,
-    in_force: &mut u32,
-    version: u32,
-    context: &Context,
-) {
+fn advance<M: StateMachine>(machine: &mut M, in_force: &mut u32, version: u32, context: &Context) {
     for next in (*in_force..version).map(|before| before + 1) {
         while_in_force(next, || machine.migrate(context));
     }

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
+use raft_rsm::Identity;
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::transport::{Runs, TcpLimits};
-use raft_rsm::{Identity, StateMachine};
 
 use super::Nemesis;
 use crate::executor::WORLD;
@@ -57,7 +57,7 @@ impl Peer {
     }
 }
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// Starts a task that dials as a clone of the node `id` until the time `until`.
     pub(super) fn start_clone(&self, id: NodeId, until: Duration) {
         let cluster = self.cluster.clone();

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use raft_rsm::{MembershipChange, StateMachine};
+use raft_rsm::MembershipChange;
 
 use super::Nemesis;
 use crate::event::Event;
@@ -48,7 +48,7 @@ impl Departure {
     }
 }
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// Returns whether a majority of the voters remains without the leader.
     pub(crate) fn can_spare_leader(&self) -> bool {
         self.committed().is_some_and(|configuration| configuration.voters().len() > 2)

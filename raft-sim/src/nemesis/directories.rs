@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use super::Nemesis;
@@ -15,7 +14,7 @@ use crate::event::{Crash, Event};
 /// not count.
 const NOTICE_WITHIN: Duration = Duration::from_millis(1500);
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// Sometimes deletes or replaces the directory of a node whose disk is about to be wiped.
     /// Returns when the node has stopped, or at the time `end`. The caller must then wipe the disk
     /// at once.

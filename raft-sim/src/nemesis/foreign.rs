@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use super::Nemesis;
@@ -22,7 +21,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The share of the runs with foreign nodes.
 const CHANCE: f64 = 0.4;
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// With the probability `CHANCE`, starts a task that runs foreign nodes until the time `until`.
     pub(crate) fn draw_foreign_nodes(&self, mut random: Random, until: Duration) {
         if !random.chance(CHANCE) {

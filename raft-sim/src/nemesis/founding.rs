@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join_all;
-use raft_rsm::StateMachine;
 
 use super::Nemesis;
 use crate::event::Crash;
@@ -30,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 /// start.
 const STEPS_MAX: usize = 60;
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// Decides whether the nodes start automatically. If so, starts a task that disturbs the founding
     /// until the time `until` at the latest.
     pub(crate) fn draw_automatic_start(

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use futures::FutureExt;
+use raft_rsm::MembershipChange;
 use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
-use raft_rsm::{MembershipChange, StateMachine};
 
 use super::Nemesis;
 use super::operator::POLL_INTERVAL;
@@ -23,7 +23,7 @@ const OLD_PROGRAM: &str = "old program";
 /// leader's answer.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// Makes the operator try the invalid changes after each planned membership change.
     pub(crate) fn enable_invalid_changes(&self) {
         self.operator().tries_invalid_changes = true;

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use futures::FutureExt;
+use raft_rsm::Status;
 use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId};
-use raft_rsm::{StateMachine, Status};
 
 use super::Nemesis;
 use super::operator::POLL_INTERVAL;
@@ -29,7 +29,7 @@ enum Start {
     Dispensable,
 }
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// Starts a task that copies and restores disks until the time `until`.
     pub(crate) fn restore_old_copies(&self, mut random: Random, until: Duration) {
         let nemesis = self.clone();

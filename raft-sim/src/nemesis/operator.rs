@@ -10,15 +10,15 @@
 //! - No disk is wiped while a log contains an incomplete membership change.
 
 use std::collections::BTreeSet;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
 use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId};
-use raft_rsm::{MembershipChange, MembershipError, StateMachine, Status, TransferError};
+use raft_rsm::{MembershipChange, MembershipError, Status, TransferError};
 
 use super::{Nemesis, answers};
-use crate::cluster::Replica;
+use crate::cluster::AnyReplica;
 use crate::event::{Crash, Event, Operation, OperationOutcome};
 use crate::executor::WORLD;
 use crate::faults::{Beside, Change, Moment};
@@ -50,7 +50,7 @@ pub(super) struct Operator {
     addresses: BTreeSet<(NodeId, String)>,
 }
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// Returns whether a membership change can be requested: the cluster has a leader, and every
     /// node that lost its disk has regained its earlier role.
     pub(super) fn may_change(&self) -> bool {
@@ -91,7 +91,7 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     /// Starts a task that requests these changes at the same time and waits for the answers.
-    pub(super) fn ask_to_change(&self, wishes: Vec<(Replica<M>, MembershipChange)>) {
+    pub(super) fn ask_to_change(&self, wishes: Vec<(Arc<dyn AnyReplica>, MembershipChange)>) {
         self.operator().changing += 1;
         let nemesis = self.clone();
         let task = async move {
@@ -102,8 +102,8 @@ impl<M: StateMachine> Nemesis<M> {
         self.cluster.executor().spawn(WORLD, "operator", task.boxed());
     }
 
-    async fn ask(&self, replica: Replica<M>, wish: MembershipChange) -> bool {
-        let change_timeout = self.change_timeout(&replica);
+    async fn ask(&self, replica: Arc<dyn AnyReplica>, wish: MembershipChange) -> bool {
+        let change_timeout = self.change_timeout(&*replica);
         let what = describe(&wish);
         let added = added_member(&wish);
         let unnamed = added.filter(|member| member.incarnation.is_none()).map(|member| member.id);
@@ -143,7 +143,7 @@ impl<M: StateMachine> Nemesis<M> {
     /// Returns how long a leader might continue with a change after it has reported an unknown
     /// outcome. A leader gives up after `catch_up_max` by its own clock. The result is twice that
     /// time, because the leader's clock can be slow.
-    fn change_timeout(&self, replica: &Replica<M>) -> Duration {
+    fn change_timeout(&self, replica: &dyn AnyReplica) -> Duration {
         let mut catch_up_max = Duration::ZERO;
         self.cluster.set_up(replica.status().id, |setup| {
             catch_up_max = setup.options.core.catch_up_max;
@@ -327,7 +327,7 @@ impl<M: StateMachine> Nemesis<M> {
                     continue;
                 }
                 let version = self.leading().map(|(_, leader)| leader.status().version);
-                if version == Some(M::version()) {
+                if version == Some(self.cluster.program().version()) {
                     return;
                 }
             }
@@ -405,7 +405,7 @@ impl<M: StateMachine> Nemesis<M> {
         (is_committed && !leader.configuration.is_joint()).then_some(leader.configuration)
     }
 
-    pub(super) fn leading(&self) -> Option<(NodeId, Replica<M>)> {
+    pub(super) fn leading(&self) -> Option<(NodeId, Arc<dyn AnyReplica>)> {
         let leader = self.cluster.leader()?;
         Some((leader, self.cluster.replica(leader)?))
     }
@@ -451,11 +451,7 @@ struct ChangeGenerator<'c> {
 }
 
 impl<'c> ChangeGenerator<'c> {
-    fn new<M: StateMachine>(
-        nemesis: &Nemesis<M>,
-        configuration: &'c Configuration,
-        pick: u64,
-    ) -> ChangeGenerator<'c> {
+    fn new(nemesis: &Nemesis, configuration: &'c Configuration, pick: u64) -> ChangeGenerator<'c> {
         let cluster = &nemesis.cluster;
         let others = cluster.ids().into_iter().filter(|id| !configuration.contains(*id));
         let others = others.map(|id| {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use raft_rsm::StateMachine;
 
 use super::Nemesis;
 use crate::event::Event;
@@ -16,7 +15,7 @@ use crate::random::Random;
 /// The probability that a run with crashes also has refused snapshots.
 const CHANCE: f64 = 0.3;
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     pub(crate) fn draw_refused_snapshots(&self, mut random: Random, plan: &Plan) {
         let is_crash =
             |fault: &Fault| matches!(fault, Fault::Crash { .. } | Fault::CrashAll { .. });

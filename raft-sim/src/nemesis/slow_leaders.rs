@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join;
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use super::Nemesis;
@@ -25,7 +24,7 @@ const NUMBER: usize = usize::MAX;
 
 const MS: Duration = Duration::from_millis(1);
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// With the probability `CHANCE`, starts a task that slows down the disk of one leader after the other.
     /// This happens only if the plan has slow disks. The task uses only the kinds of crashes that the plan
     /// has.

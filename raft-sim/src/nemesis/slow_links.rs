@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use super::Nemesis;
@@ -26,7 +25,7 @@ const PAYLOAD_SECONDS_MAX: u64 = 10;
 /// small message limits needs many round trips.
 const CATCH_UP_MAX: Duration = Duration::from_secs(200);
 
-impl<M: StateMachine> Nemesis<M> {
+impl Nemesis {
     /// With the probability `CHANCE`, starts a task that slows down one link after the other, until
     /// the time `until`. Returns whether the run has slow links.
     pub(crate) fn draw_slow_links(&self, mut random: Random, until: Duration) -> bool {

@@ -9,7 +9,7 @@ use crate::event::OperationOutcome;
 use crate::faults::{Beside, Change};
 use crate::random::Random;
 use crate::registers::{Registers, Write};
-use crate::{Report, Simulation};
+use crate::{Cluster, Report, Simulation};
 
 const MS: Duration = Duration::from_millis(1);
 const ONE: NodeId = NodeId(1);
@@ -24,8 +24,6 @@ impl Listener for Events {
         self.0.lock().unwrap().push(event);
     }
 }
-
-type Named = Nemesis<Registers>;
 
 /// A time in milliseconds, and a function that checks the cluster at this time.
 type Look = (u32, fn(&Cluster<Registers>));
@@ -54,7 +52,7 @@ fn run_with(
     let report = simulation.scenario(
         |setup| setup.is_spare = setup.options.core.id.0 > 3,
         |cluster| async move {
-            let nemesis = Named::new(cluster.clone(), listener, Conditions::reliable());
+            let nemesis = Nemesis::new(cluster.any.clone(), listener, Conditions::reliable());
             let ended = nemesis.schedule(&faults, until);
             for (at, look) in looks {
                 cluster.sleep((MS * at).saturating_sub(cluster.now())).await;
@@ -317,7 +315,7 @@ fn node_shut_down_as_non_member_starts_once_added() {
         },
         |cluster| async move {
             let listener = Arc::new(Events::default()) as Arc<dyn Listener>;
-            let nemesis = Named::new(cluster.clone(), listener, Conditions::reliable());
+            let nemesis = Nemesis::new(cluster.any.clone(), listener, Conditions::reliable());
             cluster.sleep(MS * 2000).await;
             nemesis.heal().await;
             nemesis.shut_down_others(MS * 100).await;
@@ -340,7 +338,7 @@ fn node_shut_down_as_non_member_starts_once_added() {
 
 /// Runs the voters 1 to 3 and the spare node 4 through `story`. Then checks that node 4 follows the
 /// cluster once the operator has let it recover.
-fn run_until_spare_follows<F>(is_automatic: bool, story: impl FnOnce(Named) -> F)
+fn run_until_spare_follows<F>(is_automatic: bool, story: impl FnOnce(Nemesis) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -349,10 +347,10 @@ where
         |setup| setup.is_spare = setup.options.core.id == FOUR,
         |cluster| {
             if is_automatic {
-                cluster.start_automatically();
+                cluster.any.start_automatically();
             }
             let listener = Arc::new(Events::default()) as Arc<dyn Listener>;
-            let nemesis = Named::new(cluster.clone(), listener, Conditions::reliable());
+            let nemesis = Nemesis::new(cluster.any.clone(), listener, Conditions::reliable());
             let story = story(nemesis.clone());
             async move {
                 cluster.sleep(MS * 3000).await;
@@ -370,7 +368,7 @@ where
     report.unwrap();
 }
 
-async fn request(nemesis: &Named, change: MembershipChange) -> Configuration {
+async fn request(nemesis: &Nemesis, change: MembershipChange) -> Configuration {
     nemesis.ask_to_change(vec![(nemesis.leading().unwrap().1, change)]);
     nemesis.cluster.sleep(MS * 1000).await;
     nemesis.committed().unwrap()
@@ -396,7 +394,9 @@ fn learner_follows_after_an_add_of_a_second_founding() {
         run_until_spare_follows(false, |nemesis| async move {
             let cluster = &nemesis.cluster;
             let write = Write { register: 0, version: 0, value: Vec::new() };
-            cluster.client(0, ClientOptions::default()).propose(&write).await.unwrap();
+            let client =
+                Cluster::<Registers>::of(cluster.clone()).client(0, ClientOptions::default());
+            client.propose(&write).await.unwrap();
             let own = Member::of_incarnation(FOUR, cluster.status(FOUR).unwrap().incarnation, "");
             let before = request(&nemesis, MembershipChange::AddLearner(own)).await;
             nemesis.keep_down(FOUR);

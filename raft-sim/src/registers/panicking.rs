@@ -20,7 +20,7 @@ pub(super) fn panic() -> ! {
 /// report that stop as a violation.
 pub(super) async fn try_query(session: &mut Session<ReadsAndWrites>) {
     let is_drawn = session.random().fork("panicking query").chance(CHANCE);
-    if is_drawn && !session.cluster().stops_at_panics_in_queries() {
+    if is_drawn && !session.cluster().any.stops_at_panics_in_queries() {
         let result = session.client().query(&REGISTER).await;
         if matches!(result, Err(raft_rsm::ClientError::Refused { .. })) {
             session.count("queries ended by a panic");

@@ -6,7 +6,6 @@
 //!   such a step. So the steps run in a thread of their own, which is abandoned in this case.
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::panic::resume_unwind;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,7 +13,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use futures::FutureExt;
-use raft_rsm::StateMachine;
+use futures::future::BoxFuture;
 use tracing::dispatcher;
 
 use super::Run;
@@ -24,7 +23,7 @@ use crate::names::TaskKind;
 /// How long a single step can take, in seconds of real time. A usual step takes microseconds.
 const STEP_SECONDS_MAX: u32 = if cfg!(test) { 3 } else { 30 };
 
-impl<M: StateMachine> Run<M> {
+impl Run {
     /// Runs the cluster until `story` has ended or there is a violation. It is a violation if the
     /// story has not ended at the virtual time `late`. `why_late` then describes the cause.
     ///
@@ -32,9 +31,9 @@ impl<M: StateMachine> Run<M> {
     /// Panics if the story panics.
     pub(super) fn drive(
         &self,
-        story: impl Future<Output = ()> + Send + 'static,
+        story: BoxFuture<'static, ()>,
         late: Duration,
-        why_late: impl FnOnce() -> String,
+        why_late: &dyn Fn() -> String,
     ) {
         let is_over = Arc::new(Mutex::new(false));
         let over = Arc::clone(&is_over);

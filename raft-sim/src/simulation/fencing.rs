@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
+use raft_rsm::Leadership;
 use raft_rsm::raft_core::{NodeId, Role, Term};
-use raft_rsm::{Leadership, StateMachine};
 
-use crate::cluster::{Cluster, Replica};
+use crate::cluster::{AnyCluster, AnyReplica};
 use crate::event::Event;
 use crate::random::Random;
 use crate::report::LEADER_WORK;
@@ -73,30 +74,30 @@ impl Fencing {
 
     /// Runs the leader's work in `cluster`. The fencing numbers in this cluster must exceed those of every
     /// cluster that was passed to this method before.
-    pub(super) fn begin<M: StateMachine>(&self, cluster: &Cluster<M>) {
+    pub(super) fn begin(&self, cluster: &AnyCluster) {
         let mut numbers = self.numbers();
         numbers.inherited = numbers.greatest();
         numbers.started.clear();
         drop(numbers);
         let parts = (self.clone(), cluster.clone());
-        cluster.spawn_on_each_node(move |id, replica| {
+        cluster.spawn_on_each_node(Arc::new(move |id, replica| {
             let (fencing, cluster) = parts.clone();
-            async move {
-                let work = |leadership| fencing.work(&cluster, id, &replica, leadership);
-                replica.while_leading(work).await;
-            }
-        });
+            Box::pin(async move {
+                let work = |leadership| fencing.work(&cluster, id, &*replica, leadership).boxed();
+                replica.while_leading(Box::new(work)).await;
+            })
+        }));
     }
 
     pub(super) fn problem(&self) -> Option<String> {
         self.numbers().problem.clone()
     }
 
-    async fn work<M: StateMachine>(
+    async fn work(
         &self,
-        cluster: &Cluster<M>,
+        cluster: &AnyCluster,
         id: NodeId,
-        replica: &Replica<M>,
+        replica: &dyn AnyReplica,
         leadership: Leadership,
     ) {
         let term = replica.status().term;

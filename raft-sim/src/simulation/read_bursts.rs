@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use raft_rsm::{Consistency, StateMachine};
+use raft_rsm::Consistency;
 
-use crate::cluster::Cluster;
+use crate::cluster::AnyCluster;
+use crate::executor::WORLD;
 use crate::random::Random;
 
 const PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -15,10 +16,10 @@ const READS_IN_A_BURST: usize = 12;
 const SPACING_MAX: Duration = Duration::from_millis(2);
 
 /// Starts bursts at random times before `until`. Each read goes to a random node.
-pub(super) fn begin<M: StateMachine>(cluster: &Cluster<M>, mut random: Random, until: Duration) {
+pub(super) fn begin(cluster: &AnyCluster, mut random: Random, until: Duration) {
     let world = cluster;
     let cluster = cluster.clone();
-    drop(world.spawn(async move {
+    let bursts = async move {
         loop {
             cluster.sleep(random.duration(&(Duration::ZERO..PAUSE_MAX))).await;
             if cluster.now() >= until {
@@ -30,10 +31,11 @@ pub(super) fn begin<M: StateMachine>(cluster: &Cluster<M>, mut random: Random, u
                     cluster.report_own_read(id);
                     let read =
                         async move { replica.query_nothing(Consistency::Linearizable).await };
-                    drop(cluster.spawn(read));
+                    drop(cluster.spawn_in(WORLD, Box::pin(read)));
                 }
                 cluster.sleep(random.duration(&(Duration::ZERO..SPACING_MAX))).await;
             }
         }
-    }));
+    };
+    drop(world.spawn_in(WORLD, Box::pin(bursts)));
 }

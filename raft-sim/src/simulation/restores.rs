@@ -18,8 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{join, select};
+use raft_rsm::ClientOptions;
 use raft_rsm::raft_core::{LogIndex, NodeId};
-use raft_rsm::{ClientOptions, StateMachine};
 
 use self::backup::Backup;
 use self::lineage::Lineage;
@@ -28,7 +28,7 @@ use super::limits::budgets;
 use super::story::catch_up;
 use super::{Failure, OPERATION_MAX, OVERTIME_MAX, RECOVERED_WITHIN, Run};
 use crate::checkers::{self, LEADER_WITHIN, Longest};
-use crate::cluster::Cluster;
+use crate::cluster::{AnyCluster, Program};
 use crate::event::{Event, Listener};
 use crate::executor::WORLD;
 use crate::faults::{Beside, Change, Fault, Faults, Planned};
@@ -37,7 +37,6 @@ use crate::plan::Plan;
 use crate::random::Random;
 use crate::recorder::TraceTo;
 use crate::runtime::WALL_ORIGIN;
-use crate::workload::Factory;
 
 /// The share of the runs that have backups and restores.
 const SHARE: f64 = 0.25;
@@ -58,8 +57,8 @@ const OPERATOR_WAIT: Duration = Duration::from_millis(500);
 type Found = (String, String);
 
 /// The backups of a run, and all that is needed to restore them.
-pub(super) struct Restores<M> {
-    machine: Factory<M>,
+pub(super) struct Restores {
+    program: Arc<dyn Program>,
     faults: Faults,
     trace: Option<TraceTo>,
     random: Random,
@@ -72,25 +71,24 @@ pub(super) struct Restores<M> {
     longest: Longest,
 }
 
-impl<M: StateMachine> Restores<M> {
+impl Restores {
     /// Returns `None` if the run has no restores. Otherwise starts the backups.
     pub(super) fn begin(
-        run: &Run<M>,
+        run: &Run,
         plan: &Plan,
-        machine: &Factory<M>,
         faults: &Faults,
         trace: Option<TraceTo>,
-    ) -> Option<Restores<M>> {
+    ) -> Option<Restores> {
         let mut random = Random::new(plan.seed).fork("restores");
         if !faults.restores || !random.chance(SHARE) {
             return None;
         }
-        let machine = Arc::clone(machine);
+        let program = Arc::clone(run.cluster.program());
         let faults = faults.clone();
         let backups = Arc::default();
         let lineages = Vec::new();
         let restores = Restores {
-            machine,
+            program,
             faults,
             trace,
             random,
@@ -104,7 +102,7 @@ impl<M: StateMachine> Restores<M> {
 
     /// Starts three tasks that back up random nodes at random times. The third task downloads its backup over
     /// the network.
-    fn start_backups(&self, run: &Run<M>, plan: &Plan) {
+    fn start_backups(&self, run: &Run, plan: &Plan) {
         let place = self.lineages.len();
         for number in 0..3 {
             let mut random = self.random.fork(&format!("backup {number} of {place}"));
@@ -129,7 +127,7 @@ impl<M: StateMachine> Restores<M> {
                     // its folder can be backed up only after such a snapshot.
                     if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
                         cluster.snapshot_is_requested(node);
-                        select(replica.snapshot().boxed(), cluster.sleep(OPERATOR_WAIT)).await;
+                        select(replica.snapshot(), cluster.sleep(OPERATOR_WAIT)).await;
                     }
                     ("backup", Backup::of(&cluster, node))
                 };
@@ -154,7 +152,7 @@ impl<M: StateMachine> Restores<M> {
     }
 
     /// Restores up to three clusters, one after the other. Call it when `run` has ended.
-    pub(super) fn carry_out(mut self, run: &Run<M>, plan: &Plan, fencing: Option<&Fencing>) {
+    pub(super) fn carry_out(mut self, run: &Run, plan: &Plan, fencing: Option<&Fencing>) {
         self.lineages.push(Lineage::first(run.cluster.log()));
         self.longest = run.recorder.longest();
         let mut elapsed = run.executor.now();
@@ -215,7 +213,7 @@ impl<M: StateMachine> Restores<M> {
             let number = self.lineages.len();
             Arc::new(move |line| trace(&format!("restore {number}: {line}")))
         });
-        let run = Run::new(&plan, checkers, Arc::clone(&self.machine), trace, None);
+        let run = Run::new(&plan, checkers, Arc::clone(&self.program), trace, None);
         run.cluster.draw_priorities();
         fencing.iter().for_each(|fencing| fencing.begin(&run.cluster));
         let events = backup.restore(&run.cluster, node, wall_time, &mut self.random)?;
@@ -236,7 +234,7 @@ impl<M: StateMachine> Restores<M> {
         let commands = self.lineages[0].commands(&mut self.random, COMMANDS);
         let story = story(plan.clone(), run.cluster.clone(), nemesis, commands);
         let late = plan.duration + OVERTIME_MAX;
-        run.drive(story, late, || "the restored cluster does not recover".to_owned());
+        run.drive(story.boxed(), late, &|| "the restored cluster does not recover".to_owned());
         if !run.recorder.is_violated() {
             run.recorder.finish(run.executor.now());
         }
@@ -249,7 +247,7 @@ impl<M: StateMachine> Restores<M> {
         *elapsed += report.virtual_time;
         let greatest = self.lineages.iter().map(Lineage::greatest).max().unwrap_or(LogIndex::ZERO);
         let checked =
-            difference.map_or_else(|| lineage.end(log, backup, greatest, &self.machine), Err);
+            difference.map_or_else(|| lineage.end(log, backup, greatest, &*self.program), Err);
         checked.map_err(|problem| (checkers::SAME_STATE.to_owned(), problem))?;
         self.lineages.push(lineage);
         Ok(format!(
@@ -293,18 +291,12 @@ fn emit(listener: &dyn Listener, now: Duration, kind: &'static str, what: String
 
 /// The phases of a restored cluster's run. The run ends when the faults are over and a command has
 /// been answered.
-async fn story<M: StateMachine>(
-    plan: Plan,
-    cluster: Cluster<M>,
-    nemesis: Nemesis<M>,
-    commands: Vec<Bytes>,
-) {
+async fn story(plan: Plan, cluster: AnyCluster, nemesis: Nemesis, commands: Vec<Bytes>) {
     cluster.start_all();
     let client = cluster.client(0, ClientOptions::default());
     let propose = |command: &Bytes| {
-        let proposed = postcard::from_bytes(command).map(|command| client.propose(&command));
-        let proposed = proposed.ok();
-        async move { Some(proposed?.await.is_ok()) }
+        let proposed = client.propose(command);
+        async move { Some(proposed?.await) }
     };
     let work = async {
         for command in &commands {

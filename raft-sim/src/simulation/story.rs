@@ -6,17 +6,17 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::join_all;
-use raft_rsm::{ClientOptions, StateMachine, Status};
+use raft_rsm::Status;
 
 use super::RECOVERED_WITHIN;
 use crate::checkers;
-use crate::cluster::Cluster;
+use crate::cluster::AnyCluster;
 use crate::executor::WORLD;
 use crate::nemesis::{Departure, Nemesis};
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::workload::subscribers::Subscribers;
-use crate::workload::{Session, Shared, Workload};
+use crate::workload::{AnySession, AnyWorkload, Shared};
 
 /// The time within which all members must apply the whole log, after the last operation of the run. The wait
 /// is extended by this time whenever the slowest member has made progress.
@@ -33,13 +33,13 @@ const OPERATIONS_BESIDE_DEPARTURE: usize = 10;
 
 /// A whole run: the clients work while faults happen. Then all faults end, and every further
 /// operation must be answered.
-pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
+pub(super) async fn story(
     plan: Plan,
-    cluster: Cluster<M>,
-    nemesis: Nemesis<M>,
-    workload: Arc<W>,
-    shared: Arc<Shared<W::Model>>,
-    subscribers: Subscribers<M>,
+    cluster: AnyCluster,
+    nemesis: Nemesis,
+    workload: Arc<dyn AnyWorkload>,
+    shared: Arc<Shared>,
+    subscribers: Subscribers,
     departure: Option<Departure>,
 ) {
     cluster.start_all();
@@ -51,11 +51,11 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
     for number in 0..plan.clients {
         let random = random.fork(&number.to_string());
         let number = number as u64;
-        let client = cluster.client(number, ClientOptions::default());
-        let session = Session::new(number, client, cluster.clone(), random, Arc::clone(&shared));
+        let session =
+            Arc::clone(&workload).session(number, cluster.clone(), random, Arc::clone(&shared));
         let share = plan.operations.div_ceil(plan.clients);
         let pace = Pace { pause: plan.pause, until: plan.duration };
-        clients.push(work(session, cluster.clone(), Arc::clone(&workload), share, pace));
+        clients.push(work(session, cluster.clone(), share, pace));
     }
     let clients = join_all(clients.into_iter().map(|client| spawn(&cluster, client)));
     let sleep = cluster.sleep(plan.duration);
@@ -66,15 +66,12 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
     nemesis.recover(RECOVERED_WITHIN).await;
     cluster.settle_leadership().await;
     cluster.requested_snapshots_end().await;
-    let last = sessions.into_iter().flatten().map(|mut session| {
-        let workload = Arc::clone(&workload);
-        async move {
-            session.all_faults_have_ended();
-            for _ in 0..LAST_OPERATIONS {
-                session.operate(&*workload).await;
-            }
-            session
+    let last = sessions.into_iter().flatten().map(|mut session| async move {
+        session.all_faults_have_ended();
+        for _ in 0..LAST_OPERATIONS {
+            session.operate().await;
         }
+        session
     });
     let mut sessions = join_all(last).await;
     subscribers.finish().await;
@@ -82,14 +79,14 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
     if let Some(session) = sessions.last_mut().filter(|_| shared.has_slow_links) {
         let work = async {
             for _ in 0..MISSED_OPERATIONS {
-                session.operate(&*workload).await;
+                session.operate().await;
             }
         };
         nemesis.catch_up_slowly(Random::new(plan.seed).fork("slow catch-up"), work).await;
         catch_up(&cluster).await;
     }
     if let Some(departure) = departure.filter(|_| nemesis.can_spare_leader()) {
-        let work = sessions.iter_mut().map(|session| work_beside_departure(session, &*workload));
+        let work = sessions.iter_mut().map(|session| work_beside_departure(&mut **session));
         let work: Vec<_> = work.collect();
         futures::join!(join_all(work), nemesis.depart(departure));
         nemesis.shut_down_others(checkers::LEADER_WITHIN).await;
@@ -97,9 +94,9 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
     }
 }
 
-async fn work_beside_departure<W: Workload>(session: &mut Session<W>, workload: &W) {
+async fn work_beside_departure(session: &mut dyn AnySession) {
     for _ in 0..OPERATIONS_BESIDE_DEPARTURE {
-        session.operate(workload).await;
+        session.operate().await;
     }
 }
 
@@ -112,27 +109,26 @@ struct Pace {
 }
 
 /// Runs one client until it has done all its operations, or until the time `pace.until`.
-async fn work<M: StateMachine, W: Workload<Machine = M>>(
-    mut session: Session<W>,
-    cluster: Cluster<M>,
-    workload: Arc<W>,
+async fn work(
+    mut session: Box<dyn AnySession>,
+    cluster: AnyCluster,
     operations: usize,
     pace: Pace,
-) -> Session<W> {
+) -> Box<dyn AnySession> {
     for _ in 0..operations {
         let pause = session.random().duration(&(Duration::ZERO..pace.pause * 2));
         cluster.sleep(pause).await;
         if cluster.now() >= pace.until {
             break;
         }
-        session.operate(&*workload).await;
+        session.operate().await;
     }
     session
 }
 
 /// Runs a future as a separate task, so that the seed decides when it is polled.
-async fn spawn<M: StateMachine, T: Send + 'static>(
-    cluster: &Cluster<M>,
+async fn spawn<T: Send + 'static>(
+    cluster: &AnyCluster,
     future: impl Future<Output = T> + Send + 'static,
 ) -> Option<T> {
     let (sender, receiver) = oneshot::channel();
@@ -145,7 +141,7 @@ async fn spawn<M: StateMachine, T: Send + 'static>(
 
 /// Waits until all members have applied the leader's last entry, or until the slowest member has made no
 /// progress during a period of `CATCH_UP_MAX`.
-pub(super) async fn catch_up<M: StateMachine>(cluster: &Cluster<M>) {
+pub(super) async fn catch_up(cluster: &AnyCluster) {
     let leader = cluster.leader().and_then(|id| cluster.status(id));
     // The applied index of the slowest member, if it lacks entries that are committed now.
     let slowest = || {

@@ -18,7 +18,7 @@ fn run_waits_for_slow_member_but_not_for_stuck_one() {
             cluster.start(slow);
             cluster.sleep(Duration::from_secs(1)).await;
             let began = cluster.now();
-            catch_up(&cluster).await;
+            catch_up(&cluster.any).await;
             let status = cluster.status(slow).unwrap();
             assert_eq!(status.applied == status.last.index, catches_up);
             assert_eq!(cluster.now() - began > CATCH_UP_MAX, catches_up);

@@ -18,18 +18,16 @@ use std::time::Duration;
 use futures::future::{AbortHandle, Either, abortable, select};
 use futures::{FutureExt, StreamExt};
 use raft_rsm::raft_core::{LogIndex, NodeId};
-use raft_rsm::testing::while_in_force;
-use raft_rsm::wire::received_in;
-use raft_rsm::{ClientOptions, StateMachine, Subscription, SubscriptionError, Update};
+use raft_rsm::{ClientOptions, SubscriptionError};
 
 use self::wakeups::{RULE, Wakeups};
-use crate::cluster::Cluster;
+use crate::cluster::{AnyCluster, Items};
 use crate::event::Digest;
 use crate::executor::WORLD;
-use crate::model::machine::advance;
+use crate::model::machine::AnyMachine;
 use crate::plan::Plan;
 use crate::random::Random;
-use crate::workload::Workload;
+use crate::workload::AnyWorkload;
 
 /// The name under which violations are reported.
 pub(crate) const SUBSCRIPTIONS: &str = "subscriptions";
@@ -41,8 +39,9 @@ const FINAL_WITHIN: Duration = Duration::from_secs(40);
 const MS: Duration = Duration::from_millis(1);
 
 /// The subscribers of a run. All clones refer to the same ones.
-pub(crate) struct Subscribers<M: StateMachine> {
-    cluster: Cluster<M>,
+#[derive(Clone)]
+pub(crate) struct Subscribers {
+    cluster: AnyCluster,
     records: Arc<Mutex<Records>>,
 }
 
@@ -72,26 +71,17 @@ struct Habits {
     wait_max: Duration,
 }
 
-impl<M: StateMachine> Clone for Subscribers<M> {
-    fn clone(&self) -> Subscribers<M> {
-        Subscribers { cluster: self.cluster.clone(), records: Arc::clone(&self.records) }
-    }
-}
-
-impl<M: StateMachine> Subscribers<M> {
+impl Subscribers {
     /// Draws the subscribers of a run, and starts them. Half of the runs have some.
     pub(crate) fn draw(
-        cluster: &Cluster<M>,
+        cluster: &AnyCluster,
         plan: &Plan,
-        workload: &impl Workload<Machine = M>,
-    ) -> Subscribers<M> {
+        workload: &dyn AnyWorkload,
+    ) -> Subscribers {
         let all = Subscribers { cluster: cluster.clone(), records: Arc::default() };
         let mut random = Random::new(plan.seed).fork("subscribers");
         for _ in 0..*random.choose(&[0, 0, 0, 1, 2, 3]) {
-            let query = workload.subscription(&mut random);
-            let Some(Ok(query)) = query.map(|query| postcard::to_allocvec(&query)) else {
-                continue;
-            };
+            let Some(query) = workload.subscription(&mut random) else { continue };
             let habits = Habits {
                 client: random.chance(0.5).then(|| random.index(plan.clients) as u64),
                 pause_max: MS * *random.choose(&[1, 1, 3000]),
@@ -112,14 +102,17 @@ impl<M: StateMachine> Subscribers<M> {
             self.cluster.sleep(random.duration(&(MS..MS * 500))).await;
             let node = *random.choose(&self.members());
             let (query, last) = self.progress(number);
+            let after = last.map_or(LogIndex::ZERO, |(index, _)| index);
             let (stream, kind) = match (query, &client, self.cluster.replica(node)) {
                 (None, ..) => return,
-                (Some(query), Some(client), _) => (client.subscribe(&query), "on clients"),
-                (Some(query), None, Some(replica)) => (replica.subscribe(&query), "on nodes"),
+                (Some(query), Some(client), _) => (client.subscribe(&query, after), "on clients"),
+                (Some(query), None, Some(replica)) => {
+                    (replica.subscribe(&query, after), "on nodes")
+                }
                 (Some(_), None, None) => continue,
             };
+            let Some(stream) = stream else { return };
             self.count(&format!("subscriptions {kind}"));
-            let stream = stream.after(last.map_or(LogIndex::ZERO, |(index, _)| index));
             let node = client.is_none().then_some(node);
             self.read(number, stream, node, &habits, &mut random).await;
         }
@@ -130,7 +123,7 @@ impl<M: StateMachine> Subscribers<M> {
     async fn read(
         &self,
         number: usize,
-        mut stream: Subscription<M::Answer>,
+        mut stream: Items,
         node: Option<NodeId>,
         habits: &Habits,
         random: &mut Random,
@@ -145,7 +138,7 @@ impl<M: StateMachine> Subscribers<M> {
             });
             let wait = self.cluster.sleep(random.duration(&(MS..habits.wait_max)));
             let item = match select(next, pin!(wait)).await {
-                Either::Left((item, _)) => item.map(|item| item.map(summary)),
+                Either::Left((item, _)) => item,
                 Either::Right(_) => return,
             };
             match item {
@@ -202,20 +195,18 @@ impl<M: StateMachine> Subscribers<M> {
         let Some(leader) = self.cluster.leader().and_then(|id| self.cluster.status(id)) else {
             return false;
         };
-        let is_final = |machine: &M| match last {
-            None => !machine.is_ready(&query, LogIndex::ZERO),
-            Some((index, answer)) => {
-                let has_answer =
-                    machine.is_ready(&query, LogIndex::ZERO) || machine.is_ready(&query, index);
-                !has_answer || gives(machine, leader.version, query, answer)
-            }
+        let is_final = |machine: &dyn AnyMachine| {
+            let is_ready = |since| machine.has_answer(&query, since) == Some(true);
+            let Some((index, answer)) = last else { return !is_ready(LogIndex::ZERO) };
+            let has_answer = is_ready(LogIndex::ZERO) || is_ready(index);
+            !has_answer || machine.gives(leader.version, &query, answer)
         };
         self.cluster.inspect(leader.id, is_final) == Some(true)
     }
 
     /// Applies the log to `copy`, which is in its initial state, and compares all items with its answers.
     /// Also checks after each entry that a subscriber with an outdated answer would be woken.
-    pub(crate) fn check(&self, mut copy: M) -> Result<(), String> {
+    pub(crate) fn check(&self, copy: &mut dyn AnyMachine) -> Result<(), String> {
         let records = self.records();
         records.problem.clone().map_or(Ok(()), Err)?;
         let mut items = Vec::new();
@@ -224,14 +215,15 @@ impl<M: StateMachine> Subscribers<M> {
         }
         items.sort_by_key(|(index, ..)| *index);
         let mut wakeups =
-            Vec::from_iter(records.subscribers.iter().map(|it| Wakeups::new(&it.query, &copy)));
+            Vec::from_iter(records.subscribers.iter().map(|it| Wakeups::new(&it.query, copy)));
         let mut log = self.cluster.log().into_iter().peekable();
         let mut in_force = 1;
-        let mut apply_up_to = |copy: &mut M, index| -> Result<u32, String> {
+        let mut apply_up_to = |copy: &mut dyn AnyMachine, index| -> Result<u32, String> {
             while let Some((version, told)) = log.next_if(|(_, told)| told.context.index <= index) {
-                advance(copy, &mut in_force, version, &told.context);
-                let command = told.command.and_then(|(bytes, _)| postcard::from_bytes(&bytes).ok());
-                while_in_force(version, || command.map(|it| copy.apply(&told.context, it)));
+                copy.begin_entry(&mut in_force, version, &told.context);
+                if let Some((command, _)) = &told.command {
+                    copy.apply_in(version, &told.context, command);
+                }
                 for (number, wakeups) in wakeups.iter_mut().enumerate() {
                     let checked = wakeups.check(copy, told.context.index);
                     checked.map_err(|problem| format!("subscriber {number} {problem}"))?;
@@ -240,14 +232,13 @@ impl<M: StateMachine> Subscribers<M> {
             Ok(in_force)
         };
         for (index, number, query, answer) in items {
-            let version = apply_up_to(&mut copy, index)?;
-            if !postcard::from_bytes(query).is_ok_and(|query| gives(&copy, version, query, answer))
-            {
+            let version = apply_up_to(copy, index)?;
+            if !copy.gives(version, query, answer) {
                 return Err(format!("subscriber {number} got a wrong answer at index {index}"));
             }
         }
         if !records.subscribers.is_empty() {
-            apply_up_to(&mut copy, LogIndex(u64::MAX))?;
+            apply_up_to(copy, LogIndex(u64::MAX))?;
         }
         Ok(())
     }
@@ -264,10 +255,10 @@ impl<M: StateMachine> Subscribers<M> {
         }
     }
 
-    /// Returns the query of a subscriber, and its latest item.
-    fn progress(&self, number: usize) -> (Option<M::Query>, Option<(LogIndex, Digest)>) {
+    /// Returns the query of a subscriber if it can be decoded, and the subscriber's latest item.
+    fn progress(&self, number: usize) -> (Option<Vec<u8>>, Option<(LogIndex, Digest)>) {
         let Record { query, items, .. } = &self.records().subscribers[number];
-        (postcard::from_bytes(query).ok(), items.last().copied())
+        (self.cluster.program().is_query(query).then(|| query.clone()), items.last().copied())
     }
 
     fn count(&self, what: &str) {
@@ -284,24 +275,11 @@ impl<M: StateMachine> Subscribers<M> {
     }
 }
 
-fn summary<A: serde::Serialize>(update: Update<A>) -> (LogIndex, Digest) {
-    (update.index, Digest::of_value(&update.answer))
-}
-
-/// Returns whether `answer` is the digest of `machine`'s answer to `query`. Two forms of that answer are
-/// accepted: a subscriber on a node gets it unchanged, and a subscriber on a client gets it as serialized for
-/// `version`, the version in force.
-fn gives<M: StateMachine>(machine: &M, version: u32, query: M::Query, answer: Digest) -> bool {
-    let own = machine.query(query);
-    Digest::of_value(&own) == answer
-        || received_in(version, &own).is_ok_and(|sent| Digest::of_value(&sent) == answer)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Simulation;
     use crate::registers::{Registers, Write};
+    use crate::{Cluster, Simulation};
 
     /// Writes a register, passes `items` to a subscriber of that register, and returns the verdict. Each item
     /// is a pair: its log index relative to that of the write, and whether its answer shows the write.
@@ -312,7 +290,7 @@ mod tests {
             let write = Write { register: 1, version: 0, value: vec![7] };
             cluster.propose(NodeId(1), write).await.unwrap();
             let written = cluster.told().pop().unwrap().context.index;
-            let all = Subscribers { cluster, records: Arc::default() };
+            let all = Subscribers { cluster: cluster.any, records: Arc::default() };
             let task = AbortHandle::new_pair().0;
             all.records().subscribers.push(Record { query: vec![1], items: Vec::new(), task });
             let mut previous = None;
@@ -322,7 +300,7 @@ mod tests {
                 all.record(0, (index, answer), previous.replace(answer));
             }
             all.finish().await;
-            sender.send(all.check(Registers::default())).unwrap();
+            sender.send(all.check(&mut Registers::default())).unwrap();
         };
         Simulation::new(7).nodes(1).machine(Registers::default).scenario(|_| {}, scenario).unwrap();
         receiver.recv().unwrap()

@@ -11,10 +11,10 @@ use futures::future::{Either, select};
 use raft_rsm::raft_core::{EntryId, HardState, LogIndex, NodeId, WriteId};
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::storage::{Inspection, Recovery, StorageError};
-use raft_rsm::{Client, ClientOptions, StateMachine, Status, with_causes};
+use raft_rsm::{Client, ClientOptions, Status, with_causes};
 
 use super::Found;
-use crate::cluster::{CLUSTER, Cluster};
+use crate::cluster::{AnyCluster, CLUSTER};
 use crate::disk::Disk;
 use crate::event::{Crash, Event};
 use crate::expected_errors::is_database_unfit_for_backup;
@@ -53,15 +53,12 @@ pub(super) struct Backup {
 impl Backup {
     /// Backs up a node, which may be running. The inner error means that the library has refused
     /// the backup.
-    pub(super) fn of<M: StateMachine>(
-        cluster: &Cluster<M>,
-        node: NodeId,
-    ) -> Result<Result<Backup, String>, Found> {
+    pub(super) fn of(cluster: &AnyCluster, node: NodeId) -> Result<Result<Backup, String>, Found> {
         let back_up = |files: &Files| {
             let target = Disk::new(Random::new(0));
-            let dir = Path::new(DATA);
-            let machine = &mut cluster.machine_for_folder(node, &target);
-            Inspection::back_up_between_with(machine, disk_with(files)?, dir, target.mount(), dir)
+            cluster
+                .program()
+                .back_up(cluster, node, disk_with(files)?, &target)
                 .map(|copy| (copy, target))
         };
         let mut files = files_of(&cluster.disk(node));
@@ -88,13 +85,13 @@ impl Backup {
     }
 
     /// Like [`Backup::of`], but a client fetches the files while the node works and the faults go on.
-    pub(super) async fn over_network<M: StateMachine>(
-        cluster: &Cluster<M>,
+    pub(super) async fn over_network(
+        cluster: &AnyCluster,
         node: NodeId,
     ) -> Result<Result<Backup, String>, Found> {
         let connector = cluster.network().connector(CLIENT);
         let runtime = cluster.world_runtime(CLIENT);
-        let client = Client::<M>::new(connector, runtime, ClientOptions::default());
+        let client = Client::<()>::new(connector, runtime, ClientOptions::default());
         let target = Disk::new(Random::new(0));
         let life = cluster.life(node);
         let status = cluster.status(node);
@@ -118,8 +115,8 @@ impl Backup {
 
     /// Checks that the backup `copy`, which is on the disk `target`, contains all entries that were committed
     /// and durable according to `status`. `status` is the node's status from before the backup.
-    fn checked<M: StateMachine>(
-        cluster: &Cluster<M>,
+    fn checked(
+        cluster: &AnyCluster,
         node: NodeId,
         status: Option<Status>,
         copy: Inspection,
@@ -196,9 +193,9 @@ impl Backup {
 
     /// Restores the backup on the disk of `node`, whose power may fail meanwhile. Returns the events
     /// that tell the checkers which log the node has.
-    pub(super) fn restore<M: StateMachine>(
+    pub(super) fn restore(
         &self,
-        cluster: &Cluster<M>,
+        cluster: &AnyCluster,
         node: NodeId,
         wall_time: Duration,
         random: &mut Random,

@@ -8,17 +8,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_rsm::Context;
 use raft_rsm::raft_core::{EntryId, LogIndex};
 use raft_rsm::testing::while_in_force;
-use raft_rsm::{Context, StateMachine};
 
 use super::backup::Backup;
 use crate::checkers::{Checker, CheckerKind, View};
-use crate::event::{Digest, Event};
-use crate::model::machine::{advance, create};
+use crate::cluster::Program;
+use crate::event::Event;
+use crate::model::machine::AnyMachine;
 use crate::observed::Told;
 use crate::random::Random;
-use crate::workload::Factory;
 
 /// An entry, with the version of the state machine that was in force.
 type Applied = (u32, Told<Bytes>);
@@ -126,12 +126,12 @@ impl Lineage {
 
     /// Checks the `log` that the restored cluster has applied, and adds it to the lineage.
     /// `greatest` is the greatest index of all earlier clusters.
-    pub(super) fn end<M: StateMachine>(
+    pub(super) fn end(
         &mut self,
         log: Vec<Applied>,
         backup: &Backup,
         greatest: LogIndex,
-        machine: &Factory<M>,
+        program: &dyn Program,
     ) -> Result<(), String> {
         let mut log = self.skips.place(log);
         let new = log.iter().find(|entry| entry.at > self.skips.begin()).map(Entry::seen);
@@ -152,22 +152,21 @@ impl Lineage {
         }
         self.entries.truncate(covered);
         self.entries.extend(log);
-        self.replay(create(&**machine))
+        self.replay(&mut *program.machine())
     }
 
-    fn replay<M: StateMachine>(&self, mut copy: M) -> Result<(), String> {
+    fn replay(&self, copy: &mut dyn AnyMachine) -> Result<(), String> {
         let mut in_force = 1;
         for Entry { applied: (version, Told { context, command, .. }), skips_to, .. } in
             &self.entries
         {
-            advance(&mut copy, &mut in_force, *version, context);
+            copy.begin_entry(&mut in_force, *version, context);
             let agrees = while_in_force(*version, || {
                 if let Some(to) = skips_to {
-                    copy.recovered(&Context { index: *to, ..*context });
+                    copy.report_recovery(&Context { index: *to, ..*context });
                 }
                 let Some((command, response)) = command else { return true };
-                let apply = |command| Digest::of_value(&copy.apply(context, command));
-                postcard::from_bytes(command).map(apply) == Ok(*response)
+                copy.respond(context, command) == Some(*response)
             });
             if !agrees {
                 return Err(format!(

@@ -1,13 +1,13 @@
-//! Compares [`StateMachine::is_ready`] with the answers themselves.
+//! Compares [`raft_rsm::StateMachine::is_ready`] with the answers themselves.
 //!
 //! A machine may withhold an answer from all callers, for example until a lock is free. But if a new subscriber
 //! would get an answer, a waiting subscriber that has a different one must get it too. The items of a run rarely
 //! show that a subscriber was not woken, because a later change usually wakes it. So each entry is checked.
 
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::LogIndex;
 
 use crate::event::Digest;
+use crate::model::machine::AnyMachine;
 
 pub(super) const RULE: &str = "a subscription yields \"the current answer, and then each changed answer\", \
                                so `is_ready` must notice each change after `since`, also in a restored state";
@@ -23,22 +23,22 @@ pub(super) struct Wakeups<'q> {
 }
 
 impl<'q> Wakeups<'q> {
-    pub(super) fn new(query: &'q [u8], initial: &impl StateMachine) -> Wakeups<'q> {
-        Wakeups { query, answer: first_item(initial, query), since: LogIndex::ZERO }
+    pub(super) fn new(query: &'q [u8], initial: &dyn AnyMachine) -> Wakeups<'q> {
+        Wakeups { query, answer: initial.first_item(query), since: LogIndex::ZERO }
     }
 
     /// Checks `machine`, which has just applied the entry at `index`.
     pub(super) fn check(
         &mut self,
-        machine: &impl StateMachine,
+        machine: &dyn AnyMachine,
         index: LogIndex,
     ) -> Result<(), String> {
-        let Some(answer) = first_item(machine, self.query) else { return Ok(()) };
+        let Some(answer) = machine.first_item(self.query) else { return Ok(()) };
         if self.answer.replace(answer) != Some(answer) {
             self.since = LogIndex(index.0.saturating_sub(1));
         }
         let since = self.since;
-        if postcard::from_bytes(self.query).is_ok_and(|query| !machine.is_ready(&query, since)) {
+        if machine.has_answer(self.query, since) == Some(false) {
             return Err(format!(
                 "can miss an answer: the answer has changed after index {since}, but at index {index}, \
                  `is_ready` returns false for `since` = {since} ({RULE}); if the query is not meant for \
@@ -47,10 +47,4 @@ impl<'q> Wakeups<'q> {
         }
         Ok(())
     }
-}
-
-/// Returns the answer that a new subscriber would get.
-fn first_item(machine: &impl StateMachine, query: &[u8]) -> Option<Digest> {
-    let query = postcard::from_bytes(query).ok()?;
-    machine.is_ready(&query, LogIndex::ZERO).then(|| Digest::of_value(&machine.query(query)))
 }
