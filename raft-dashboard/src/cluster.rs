@@ -36,13 +36,17 @@ impl Page {
     /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn of_cluster<M: StateMachine>(raft: &Raft<M>, client: Client<M>) -> Page {
+        Page::of_any_cluster(raft.erased(), client.erased())
+    }
+
+    fn of_any_cluster(raft: Raft<()>, client: Client<()>) -> Page {
         let page = Page::new(include_str!("cluster.html"));
-        tokio::spawn(sample(raft.clone(), Peers::new(client), page.clone()));
+        tokio::spawn(sample(raft, Peers::new(client), page.clone()));
         page
     }
 }
 
-async fn sample<M: StateMachine>(raft: Raft<M>, mut peers: Peers<M>, page: Page) {
+async fn sample(raft: Raft<()>, mut peers: Peers, page: Page) {
     let mut ticks = tokio::time::interval(Page::SAMPLE_EACH);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.reset();

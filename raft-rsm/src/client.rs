@@ -482,6 +482,13 @@ impl<M: StateMachine> Client<M> {
         Some(ClientError::Unavailable { reason })
     }
 
+    /// Returns a clone for the operator's requests, which do not depend on the state machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn erased(&self) -> Client<()> {
+        Client { router: Arc::clone(&self.router), machine: std::marker::PhantomData }
+    }
+
     /// Returns the connector, through which the client calls the nodes.
     #[must_use]
     pub fn connector(&self) -> &Arc<dyn Connector> {

@@ -33,7 +33,7 @@ mod forwarder;
 pub(crate) mod handle;
 pub(crate) mod intake;
 pub(crate) mod leadership;
-mod machine;
+pub(crate) mod machine;
 mod mailbox;
 pub(crate) mod metrics;
 pub(crate) mod raft;

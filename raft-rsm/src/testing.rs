@@ -7,6 +7,7 @@
 //! state machine that has its own database.
 
 mod changing_members;
+mod channel;
 mod cluster;
 mod counter;
 mod database;

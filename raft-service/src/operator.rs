@@ -34,6 +34,7 @@ pub(crate) mod view;
 use std::sync::{Mutex, PoisonError};
 
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
+use futures::future::BoxFuture;
 use raft_rsm::{Addresses, Cluster, StateMachine};
 
 pub(crate) use self::backup::DatabaseTools;
@@ -124,25 +125,33 @@ impl OperatorCommand {
         self.run_with(prefix, None).await
     }
 
-    async fn run_with(self, prefix: &str, tools: Option<DatabaseTools>) -> Result<(), Failure> {
-        let machines = self.machines.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let outcome = match self.action {
-            Action::Status(args) => status::status(args).await,
-            Action::Members(args) => members::members(args).await,
-            Action::Add(args) => add::add(args).await,
-            Action::Remove(args) => members::remove(args).await,
-            Action::Leave(args) => leave::leave(args).await,
-            Action::Transfer(args) => members::transfer(args).await,
-            Action::Snapshot(args) => members::snapshot(args).await,
-            Action::Inspect(args) => inspect::inspect(args, machines).await,
-            Action::Backup(args) => backup::backup(&args, tools).await,
-            Action::Restore(args) => recover::restore(args, tools.and_then(|it| it.plain)).await,
-            Action::Recover(args) => recover::recover(args).await,
-            Action::Certs(args) => certs::certs(&args),
-            Action::Token(args) => token::token(&args, prefix),
-        };
-        finish();
-        outcome
+    fn run_with(
+        self,
+        prefix: &str,
+        tools: Option<DatabaseTools>,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let machines = self.machines.into_inner().unwrap_or_else(PoisonError::into_inner);
+            let outcome = match self.action {
+                Action::Status(args) => status::status(args).await,
+                Action::Members(args) => members::members(args).await,
+                Action::Add(args) => add::add(args).await,
+                Action::Remove(args) => members::remove(args).await,
+                Action::Leave(args) => leave::leave(args).await,
+                Action::Transfer(args) => members::transfer(args).await,
+                Action::Snapshot(args) => members::snapshot(args).await,
+                Action::Inspect(args) => inspect::inspect(args, machines).await,
+                Action::Backup(args) => backup::backup(&args, tools).await,
+                Action::Restore(args) => {
+                    recover::restore(args, tools.and_then(|it| it.plain)).await
+                }
+                Action::Recover(args) => recover::recover(args).await,
+                Action::Certs(args) => certs::certs(&args),
+                Action::Token(args) => token::token(&args, prefix),
+            };
+            finish();
+            outcome
+        })
     }
 }
 

@@ -96,6 +96,7 @@ pub struct Service {
     machines: Rc<Cell<Option<MakeMachines>>>,
 }
 
+type MakeTools = Box<dyn FnOnce() -> Option<DatabaseTools>>;
 type MakeMachines = Box<dyn FnOnce() -> Option<Machines>>;
 
 /// Some subcommands, and the function that runs them.
@@ -178,9 +179,12 @@ impl Service {
             Ok(async { node?.run(args).await }.boxed_local())
         };
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
+        Service::of_node(node, group(MachineCommand::run::<M>), Box::new(tools))
+    }
+
+    fn of_node(node: Group, requests: Group, tools: MakeTools) -> Service {
         let service = Service::named();
-        let operator = service.operator_group(Box::new(tools));
-        let groups = vec![node, group(MachineCommand::run::<M>), operator];
+        let groups = vec![node, requests, service.operator_group(tools)];
         Service {
             about: "A replicated service: server and client",
             example: EXAMPLE,
@@ -189,7 +193,7 @@ impl Service {
         }
     }
 
-    fn operator_group(&self, tools: Box<dyn FnOnce() -> Option<DatabaseTools>>) -> Group {
+    fn operator_group(&self, tools: MakeTools) -> Group {
         let machines = Rc::clone(&self.machines);
         group(async move |command: OperatorCommand| {
             command.with_machines(|| machines.take()?()).run_with_tools(tools()).await
@@ -216,6 +220,10 @@ impl Service {
     /// # }
     /// ```
     pub fn host(configure: impl FnOnce(HostOptions) -> HostOptions + 'static) -> Service {
+        Service::of_host(Box::new(configure))
+    }
+
+    fn of_host(configure: Box<dyn FnOnce(HostOptions) -> HostOptions>) -> Service {
         // A process runs only one command, so only one copy of this closure is called.
         let once = Rc::new(Cell::new(Some(configure)));
         let configure = move |options| match once.take() {
@@ -314,8 +322,12 @@ impl Service {
     /// the program.
     #[must_use]
     pub fn run_with(self, args: impl IntoIterator<Item = OsString>) -> ExitCode {
+        self.run_args(args.into_iter().collect())
+    }
+
+    fn run_args(self, args: Vec<OsString>) -> ExitCode {
         let command = self.command();
-        match matches(command.clone(), args.into_iter().collect()) {
+        match matches(command.clone(), args) {
             Ok(matches) => self.run_matches(&matches, &command),
             Err(code) => code,
         }
@@ -387,10 +399,14 @@ fn has_json_flag(matches: &ArgMatches) -> bool {
 fn group<C: Subcommand + 'static>(
     run: impl AsyncFnOnce(C) -> Result<(), Failure> + 'static,
 ) -> Group {
-    let commands = C::augment_subcommands(Command::new("")).get_subcommands().cloned().collect();
+    let commands = subcommands(C::augment_subcommands);
     let start = |matches: &ArgMatches, _: &Command| {
         let command = C::from_arg_matches(matches)?;
         Ok(async move { run(command).await }.boxed_local())
     };
     Group { commands, start: Box::new(start), has_json_errors: true }
+}
+
+fn subcommands(add: fn(Command) -> Command) -> Vec<Command> {
+    add(Command::new("")).get_subcommands().cloned().collect()
 }

@@ -11,7 +11,7 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::error::ErrorKind;
@@ -28,8 +28,8 @@ const LINES_MAX: usize = 10_000;
 /// The longest time that [`finish`] waits for one stream.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static STDOUT: LazyLock<Stream> = LazyLock::new(|| Stream::start(io::stdout()));
-static STDERR: LazyLock<Stream> = LazyLock::new(|| Stream::start(io::stderr()));
+static STDOUT: OnceLock<Stream> = OnceLock::new();
+static STDERR: OnceLock<Stream> = OnceLock::new();
 
 /// Whether each line of the log is a JSON object.
 static LOGS_JSON: AtomicBool = AtomicBool::new(false);
@@ -96,17 +96,25 @@ impl Stream {
     }
 }
 
+fn stdout() -> &'static Stream {
+    STDOUT.get_or_init(|| Stream::start(io::stdout()))
+}
+
+fn stderr() -> &'static Stream {
+    STDERR.get_or_init(|| Stream::start(io::stderr()))
+}
+
 /// Prints a line on stdout. Returns at once, and ignores errors.
 #[doc(alias = "println")]
 pub fn say(line: &str) {
     HAS_PRINTED.store(true, Ordering::Relaxed);
-    STDOUT.write(format!("{line}\n").into_bytes());
+    stdout().write(format!("{line}\n").into_bytes());
 }
 
 /// Prints a line on stderr. Returns at once, and ignores errors.
 #[doc(alias = "eprintln")]
 pub fn tell(line: &str) {
-    STDERR.write(format!("{line}\n").into_bytes());
+    stderr().write(format!("{line}\n").into_bytes());
 }
 
 /// Prints the error with which the program ends: as JSON if the log is JSON, and otherwise as plain text.
@@ -123,8 +131,9 @@ fn as_json(level: &str, message: &str) -> Option<String> {
 /// Waits until all lines are written, but at most one second each for stdout and stderr. Call this function
 /// before the process ends.
 pub fn finish() {
-    STDOUT.finish();
-    STDERR.finish();
+    for stream in [&STDOUT, &STDERR].into_iter().filter_map(OnceLock::get) {
+        stream.finish();
+    }
 }
 
 /// Prints an error of the command line, or the requested help. Returns the exit code.
@@ -186,7 +195,7 @@ struct Log;
 
 impl Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        STDERR.write(line.to_vec());
+        stderr().write(line.to_vec());
         Ok(line.len())
     }
 

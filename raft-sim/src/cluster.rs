@@ -189,7 +189,7 @@ struct Life {
 
 /// The handles of a node that has started.
 pub(crate) struct Ready {
-    replica: Arc<dyn AnyReplica>,
+    replica: Arc<AnyReplica>,
     machine: Arc<Mutex<dyn AnyMachine>>,
 }
 
@@ -278,7 +278,7 @@ impl AnyCluster {
         self.nodes()[&id].disk.clone()
     }
 
-    pub(crate) fn replica(&self, id: NodeId) -> Option<Arc<dyn AnyReplica>> {
+    pub(crate) fn replica(&self, id: NodeId) -> Option<Arc<AnyReplica>> {
         let nodes = self.nodes();
         let ready = nodes.get(&id)?.life.as_ref()?.ready.as_ref()?;
         Some(Arc::clone(&ready.replica))

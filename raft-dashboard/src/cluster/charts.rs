@@ -1,6 +1,6 @@
 //! Turns the counters of this node into the rates and percentiles of the charts.
 
-use raft_rsm::{Latencies, Metrics, Raft, StateMachine, Status};
+use raft_rsm::{Latencies, Metrics, Raft, Status};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -12,7 +12,7 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    pub(super) fn of<M: StateMachine>(raft: &Raft<M>) -> Reading {
+    pub(super) fn of(raft: &Raft<()>) -> Reading {
         Reading { at: Instant::now(), status: raft.status(), metrics: raft.metrics() }
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_rsm::{Client, ClientError, NodeId, StateMachine, Status};
+use raft_rsm::{Client, ClientError, NodeId, Status};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -37,14 +37,14 @@ impl Report {
     }
 }
 
-pub(super) struct Peers<M: StateMachine> {
-    client: Client<M>,
+pub(super) struct Peers {
+    client: Client<()>,
     reports: BTreeMap<NodeId, Report>,
     calls: JoinSet<(NodeId, Result<Status, ClientError>)>,
 }
 
-impl<M: StateMachine> Peers<M> {
-    pub(super) fn new(client: Client<M>) -> Peers<M> {
+impl Peers {
+    pub(super) fn new(client: Client<()>) -> Peers {
         Peers { client, reports: BTreeMap::new(), calls: JoinSet::new() }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures::channel::mpsc;
 use futures::executor::block_on_stream;
-use futures::future::join;
+use futures::future::{BoxFuture, join};
 use futures::{FutureExt, SinkExt, StreamExt, stream};
 use raft_core::NodeId;
 use serde::de::DeserializeOwned;
@@ -109,18 +109,20 @@ struct Download {
 }
 
 impl Download {
-    async fn run(
-        &self,
+    fn run<'a>(
+        &'a self,
         to: PathBuf,
-        progress: &mut (dyn FnMut(u64, u64) + Send),
-    ) -> Result<Inspection, BackupError> {
-        let dir = &to.clone();
-        let target = self.blocking(dir, move || Target::private(&to)).await?;
-        let store = |manifest, label, chunks| {
-            let target = target.with_label(label);
-            self.blocking(dir, move || write(&target, &manifest, block_on_stream(chunks)))
-        };
-        self.pass_to(store, progress).await
+        progress: &'a mut (dyn FnMut(u64, u64) + Send),
+    ) -> BoxFuture<'a, Result<Inspection, BackupError>> {
+        Box::pin(async move {
+            let dir = &to.clone();
+            let target = self.blocking(dir, move || Target::private(&to)).await?;
+            let store = |manifest, label, chunks| {
+                let target = target.with_label(label);
+                self.blocking(dir, move || write(&target, &manifest, block_on_stream(chunks)))
+            };
+            self.pass_to(store, progress).await
+        })
     }
 
     /// Fetches the backup, and passes its chunks to `store`, which runs at the same time.

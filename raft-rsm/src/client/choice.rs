@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::{self, Either, select};
+use futures::future::{self, BoxFuture, Either, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use raft_core::NodeId;
@@ -108,17 +108,19 @@ impl Router {
     }
 
     /// Asks the listed nodes once for their ids and for the members.
-    pub(super) async fn discover(&self) -> Result<(), ClientError> {
-        let timeout = self.options.call_timeout;
-        // The client waits for the answer of each plain address, because `before_call` alone could miss a
-        // node. The round in `before_call` ends once a majority has answered, and the list of members does
-        // not include a node that is still waiting to be added to the cluster.
-        let plain = self.connector.plain_addresses();
-        let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
-        let all = future::join_all(plain.iter().map(|it| identify(&*self.connector, it, wait)));
-        let (prepared, _) = future::join(self.before_call(None, timeout), all).await;
-        prepared?;
-        self.ask_for_members(timeout).await
+    pub(super) fn discover(&self) -> BoxFuture<'_, Result<(), ClientError>> {
+        Box::pin(async move {
+            let timeout = self.options.call_timeout;
+            // The client waits for the answer of each plain address, because `before_call` alone could miss a
+            // node. The round in `before_call` ends once a majority has answered, and the list of members does
+            // not include a node that is still waiting to be added to the cluster.
+            let plain = self.connector.plain_addresses();
+            let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
+            let all = future::join_all(plain.iter().map(|it| identify(&*self.connector, it, wait)));
+            let (prepared, _) = future::join(self.before_call(None, timeout), all).await;
+            prepared?;
+            self.ask_for_members(timeout).await
+        })
     }
 
     /// Asks all known nodes for the members. Stops at the first answer from a node that knows a leader.

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use raft_core::NodeId;
 use serde::de::DeserializeOwned;
 
@@ -113,8 +114,19 @@ impl Router {
         request: Bytes,
         timeout: Duration,
     ) -> Result<T, ClientError> {
-        let left = self.before_call(Some(node), timeout).await?;
-        answer_of(self.calls.call(node, &request, left).await)
+        answer_of(self.call_once(node, request, timeout).await?)
+    }
+
+    fn call_once(
+        &self,
+        node: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Outcome, ClientError>> {
+        Box::pin(async move {
+            let left = self.before_call(Some(node), timeout).await?;
+            Ok(self.calls.call(node, &request, left).await)
+        })
     }
 
     /// Finds a node that carries out `request`, and returns its answer.
@@ -139,10 +151,20 @@ impl Router {
                 | Outcome::Fatal(_)) => first_call = Some(FirstCall { node, cluster, outcome }),
             }
         }
-        // The future is boxed, because a search is rare, and its state would otherwise enlarge the future of
-        // every operation.
         let ends_at = began_at.saturating_add(plan.deadline);
-        Box::pin(self.search(request, plan, ends_at, first_call)).await
+        self.boxed_search(request, plan, ends_at, first_call).await
+    }
+
+    /// A search is rare. Without the box, its state would enlarge the future of every operation, and its code
+    /// would be compiled again in each program.
+    fn boxed_search(
+        &self,
+        request: Bytes,
+        plan: Plan,
+        ends_at: Duration,
+        first_call: Option<FirstCall>,
+    ) -> BoxFuture<'_, Result<Answered<Bytes>, ClientError>> {
+        Box::pin(self.search(request, plan, ends_at, first_call))
     }
 
     /// Returns the node that an operation calls first, and that node's cluster. Returns `None` if the client

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::channel::oneshot;
+use futures::future::BoxFuture;
 
 use super::call::{decode, encode, refused, without_effect};
 use super::leader_cache::RequiredNode;
@@ -183,7 +184,11 @@ impl Commands {
     async fn propose(&self, command: &SessionCommand) -> Result<Bytes, ClientError> {
         let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
         loop {
-            let id = self.open(ends_at).await?;
+            let known = lock(&self.state).id;
+            let id = match known {
+                Some(id) => id,
+                None => self.open(ends_at).await?,
+            };
             let Some((in_flight, request)) = self.begin(id, ends_at).await? else { continue };
             let request = command.to_request(request).map_err(refused)?;
             let answer = self.execute(in_flight.cluster, request, ends_at).await;
@@ -196,37 +201,38 @@ impl Commands {
         }
     }
 
-    async fn close(&self) -> Result<(), ClientError> {
-        // If the session was never opened, its state is empty, so `take` changes nothing.
-        let State { id, cluster, .. } = std::mem::take(&mut *lock(&self.state));
-        let Some(id) = id else { return Ok(()) };
-        let request = encode(Kind::CloseSession, &id)?;
-        let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
-        match self.execute(cluster, request, ends_at).await {
-            Ok(_) | Err(ClientError::SessionExpired) => Ok(()),
-            Err(error) => Err(error),
-        }
+    fn close(&self) -> BoxFuture<'_, Result<(), ClientError>> {
+        Box::pin(async move {
+            // If the session was never opened, its state is empty, so `take` changes nothing.
+            let State { id, cluster, .. } = std::mem::take(&mut *lock(&self.state));
+            let Some(id) = id else { return Ok(()) };
+            let request = encode(Kind::CloseSession, &id)?;
+            let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
+            match self.execute(cluster, request, ends_at).await {
+                Ok(_) | Err(ClientError::SessionExpired) => Ok(()),
+                Err(error) => Err(error),
+            }
+        })
     }
 
-    /// Returns the id of the session. Opens the session first if necessary.
-    async fn open(&self, ends_at: Duration) -> Result<SessionId, ClientError> {
-        if let Some(id) = lock(&self.state).id {
-            return Ok(id);
-        }
-        let opening = self.opening.lock();
-        let _opening = self.within(ends_at, opening, "the session is not open yet").await?;
-        if let Some(id) = lock(&self.state).id {
-            return Ok(id);
-        }
-        let request = encode(Kind::OpenSession, &())?;
-        let cluster = self.router.cluster(ends_at).await?;
-        // `Maybe` means that the answer was lost. If the request has opened a session, that session does no
-        // harm, and expires unused. So it is safe to open another session, and the error is reported as a
-        // definite failure.
-        let answer = self.execute(None, request, ends_at).await.map_err(without_effect)?;
-        let id = decode(&answer)?;
-        *lock(&self.state) = State { id: Some(id), cluster, ..State::default() };
-        Ok(id)
+    /// Opens the session, unless another command does so first. Returns its id.
+    fn open(&self, ends_at: Duration) -> BoxFuture<'_, Result<SessionId, ClientError>> {
+        Box::pin(async move {
+            let opening = self.opening.lock();
+            let _opening = self.within(ends_at, opening, "the session is not open yet").await?;
+            if let Some(id) = lock(&self.state).id {
+                return Ok(id);
+            }
+            let request = encode(Kind::OpenSession, &())?;
+            let cluster = self.router.cluster(ends_at).await?;
+            // `Maybe` means that the answer was lost. If the request has opened a session, that session does no
+            // harm, and expires unused. So it is safe to open another session, and the error is reported as a
+            // definite failure.
+            let answer = self.execute(None, request, ends_at).await.map_err(without_effect)?;
+            let id = decode(&answer)?;
+            *lock(&self.state) = State { id: Some(id), cluster, ..State::default() };
+            Ok(id)
+        })
     }
 
     /// Gives the next command of the session `id` its sequence number, as soon as few enough

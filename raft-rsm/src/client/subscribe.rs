@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
 use super::call::{decode, encode_for, without_effect};
@@ -106,17 +107,23 @@ impl Router {
     /// later answer is ambiguous, because the query itself may be slow. The client then sends the query
     /// without a wait, and the machine counts as ready only if this second query takes about as long as the
     /// first. The client measures twice, because one query may be slow by chance.
-    async fn was_ready(&self, requests: &Requests, took: Duration) -> Result<bool, ClientError> {
-        let wait = self.ready_wait();
-        if took >= wait {
-            for _ in 0..2 {
-                let (_, without_wait) = self.timed(&requests.at_once).await?;
-                if took.saturating_sub(without_wait) >= wait / 2 {
-                    return Ok(false);
+    fn was_ready<'a>(
+        &'a self,
+        requests: &'a Requests,
+        took: Duration,
+    ) -> BoxFuture<'a, Result<bool, ClientError>> {
+        Box::pin(async move {
+            let wait = self.ready_wait();
+            if took >= wait {
+                for _ in 0..2 {
+                    let (_, without_wait) = self.timed(&requests.at_once).await?;
+                    if took.saturating_sub(without_wait) >= wait / 2 {
+                        return Ok(false);
+                    }
                 }
             }
-        }
-        Ok(true)
+            Ok(true)
+        })
     }
 
     /// Sends a query to a node of an earlier release. Returns the answer, and how long it took.
@@ -135,11 +142,16 @@ impl Router {
     }
 
     /// Sends a read-only request, which the node may hold for up to `wait` before it answers.
-    async fn read(&self, request: Bytes, wait: Duration) -> Result<Bytes, ClientError> {
-        let mut plan = self.plan(RequiredNode::AnyMember, AfterMaybe::SendAgain);
-        plan.deadline = plan.deadline.saturating_add(wait);
-        plan.call_timeout = plan.call_timeout.saturating_add(wait);
-        self.execute(request, plan).await.map(|answered| answered.response).map_err(without_effect)
+    fn read(&self, request: Bytes, wait: Duration) -> BoxFuture<'_, Result<Bytes, ClientError>> {
+        Box::pin(async move {
+            let mut plan = self.plan(RequiredNode::AnyMember, AfterMaybe::SendAgain);
+            plan.deadline = plan.deadline.saturating_add(wait);
+            plan.call_timeout = plan.call_timeout.saturating_add(wait);
+            self.execute(request, plan)
+                .await
+                .map(|answered| answered.response)
+                .map_err(without_effect)
+        })
     }
 }
 

@@ -31,7 +31,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
 use self::silence::Silence;
@@ -194,45 +194,48 @@ impl HostClient {
     }
 
     /// One attempt at both phases of a creation. `hosts` is sorted.
-    async fn try_create(
-        &self,
+    fn try_create<'a>(
+        &'a self,
         id: GroupId,
-        machine: &str,
-        hosts: &[NodeId],
-    ) -> Result<(), GroupError> {
-        let mut reserved = Vec::new();
-        let mut has_moved = false;
-        for host in hosts {
-            let reserve = Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
-            match self.change(*host, id, reserve).await? {
-                Answer::Reserved(reservation) => reserved.push(reservation),
-                // The group already exists. Continue anyway, because an interrupted creation may not have
-                // started the founder on one of the other hosts.
-                Answer::Moved => has_moved = true,
-                Answer::Done | Answer::Statuses(_) | Answer::Joined(_) | Answer::Host(_) => {
-                    return Err(no_host(*host));
+        machine: &'a str,
+        hosts: &'a [NodeId],
+    ) -> BoxFuture<'a, Result<(), GroupError>> {
+        Box::pin(async move {
+            let mut reserved = Vec::new();
+            let mut has_moved = false;
+            for host in hosts {
+                let reserve =
+                    Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
+                match self.change(*host, id, reserve).await? {
+                    Answer::Reserved(reservation) => reserved.push(reservation),
+                    // The group already exists. Continue anyway, because an interrupted creation may not have
+                    // started the founder on one of the other hosts.
+                    Answer::Moved => has_moved = true,
+                    Answer::Done | Answer::Statuses(_) | Answer::Joined(_) | Answer::Host(_) => {
+                        return Err(no_host(*host));
+                    }
                 }
             }
-        }
-        let first = match reserved.iter().find_map(|it| it.first.clone()) {
-            Some(stored) => {
-                self.skip_removed_founders(id, &stored, has_moved, &mut reserved).await?;
-                stored
+            let first = match reserved.iter().find_map(|it| it.first.clone()) {
+                Some(stored) => {
+                    self.skip_removed_founders(id, &stored, has_moved, &mut reserved).await?;
+                    stored
+                }
+                None if has_moved => return Ok(()),
+                None => {
+                    self.refuse_used_id(id, hosts).await?;
+                    Configuration::of_members(reserved.iter().map(|it| it.member.clone()), [], [])
+                }
+            };
+            for reservation in reserved {
+                let machine = machine.to_owned();
+                let first = first.clone();
+                let token = reservation.token;
+                self.change(reservation.member.id, id, Change::Bootstrap { machine, first, token })
+                    .await?;
             }
-            None if has_moved => return Ok(()),
-            None => {
-                self.refuse_used_id(id, hosts).await?;
-                Configuration::of_members(reserved.iter().map(|it| it.member.clone()), [], [])
-            }
-        };
-        for reservation in reserved {
-            let machine = machine.to_owned();
-            let first = first.clone();
-            let token = reservation.token;
-            self.change(reservation.member.id, id, Change::Bootstrap { machine, first, token })
-                .await?;
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Removes from `reserved` each founder that is no longer a voter of the group.
@@ -274,28 +277,32 @@ impl HostClient {
     /// `reserved` lists the hosts on which the caller has just made reservations, and which had no replica
     /// then. If one of them has a replica now, a concurrent creation has started it. In that case the error
     /// is `Unavailable` instead of `Refused`, so that the caller tries again.
-    pub(super) async fn refuse_used_id(
-        &self,
+    pub(super) fn refuse_used_id<'a>(
+        &'a self,
         id: GroupId,
-        reserved: &[NodeId],
-    ) -> Result<(), GroupError> {
-        let ask = |host| async move { (host, self.statuses(host, Request::Describe(id)).await) };
-        let mut result = Ok(());
-        for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await {
-            match answer {
-                Ok(_) if reserved.contains(&host) => return Err(interfered(id)),
-                Ok(_) => {
-                    result = Err(GroupError::Refused(format!(
-                        "group {id} exists already, as host {host} knows; choose a new id"
-                    )))
-                }
-                Err(GroupError::Unknown(_) | GroupError::Unavailable(_)) => {}
-                Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
-                    return Err(error);
+        reserved: &'a [NodeId],
+    ) -> BoxFuture<'a, Result<(), GroupError>> {
+        Box::pin(async move {
+            let ask =
+                |host| async move { (host, self.statuses(host, Request::Describe(id)).await) };
+            let mut result = Ok(());
+            for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await
+            {
+                match answer {
+                    Ok(_) if reserved.contains(&host) => return Err(interfered(id)),
+                    Ok(_) => {
+                        result = Err(GroupError::Refused(format!(
+                            "group {id} exists already, as host {host} knows; choose a new id"
+                        )))
+                    }
+                    Err(GroupError::Unknown(_) | GroupError::Unavailable(_)) => {}
+                    Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
+                        return Err(error);
+                    }
                 }
             }
-        }
-        result
+            result
+        })
     }
 
     /// Moves a group so that its voters are on exactly these hosts. The group keeps serving requests
@@ -312,64 +319,73 @@ impl HostClient {
 
     /// One attempt at a move. It starts a replica on each new host, changes the membership, and then deletes
     /// the replicas on all other hosts.
-    async fn try_place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
-        let (leader, mut replicas, silent) = self.leader(id).await?;
-        let known = replicas[&leader].clone();
-        let mut voters = Vec::new();
-        for host in hosts {
-            let voter = known.configuration.voters().iter().find(|voter| voter.id == *host);
-            if let Some(voter) = voter
-                && !replicas.contains_key(host)
-                && !silent.contains_key(host)
-            {
-                self.start_founder(voter, &replicas).await?;
-            }
-            let answer = match (silent.get(host), voter) {
-                (Some(_), Some(voter)) => Answer::Joined(voter.clone()),
-                // Fail instead of sending `Join` to a new host that has not reported its status. The host may
-                // be reachable again by now, and may have an outdated replica. `is_left_over` below can
-                // detect an outdated replica only from its status.
-                (Some(problem), None) => {
-                    return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
+    fn try_place<'a>(
+        &'a self,
+        id: GroupId,
+        hosts: &'a [NodeId],
+    ) -> BoxFuture<'a, Result<(), GroupError>> {
+        Box::pin(async move {
+            let (leader, mut replicas, silent) = self.leader(id).await?;
+            let known = replicas[&leader].clone();
+            let mut voters = Vec::new();
+            for host in hosts {
+                let voter = known.configuration.voters().iter().find(|voter| voter.id == *host);
+                if let Some(voter) = voter
+                    && !replicas.contains_key(host)
+                    && !silent.contains_key(host)
+                {
+                    self.start_founder(voter, &replicas).await?;
                 }
-                (None, _) => {
-                    self.change(
-                        *host,
-                        id,
-                        Change::Join { machine: known.machine.clone(), origin: known.origin },
-                    )
-                    .await?
+                let answer = match (silent.get(host), voter) {
+                    (Some(_), Some(voter)) => Answer::Joined(voter.clone()),
+                    // Fail instead of sending `Join` to a new host that has not reported its status. The host may
+                    // be reachable again by now, and may have an outdated replica. `is_left_over` below can
+                    // detect an outdated replica only from its status.
+                    (Some(problem), None) => {
+                        return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
+                    }
+                    (None, _) => {
+                        self.change(
+                            *host,
+                            id,
+                            Change::Join { machine: known.machine.clone(), origin: known.origin },
+                        )
+                        .await?
+                    }
+                };
+                let Answer::Joined(member) = answer else { return Err(no_host(*host)) };
+                if let Some(old) = replicas.get(host).filter(|it| is_left_over(it, &member, &known))
+                {
+                    let at = self.committed_entry(id, &known.configuration).await?;
+                    self.change(*host, id, Change::Delete { run: old.run, at }).await?;
+                    return Err(GroupError::Unavailable(format!(
+                        "group {id}: host {host} has deleted an outdated replica, and needs a new one"
+                    )));
                 }
-            };
-            let Answer::Joined(member) = answer else { return Err(no_host(*host)) };
-            if let Some(old) = replicas.get(host).filter(|it| is_left_over(it, &member, &known)) {
-                let at = self.committed_entry(id, &known.configuration).await?;
-                self.change(*host, id, Change::Delete { run: old.run, at }).await?;
-                return Err(GroupError::Unavailable(format!(
-                    "group {id}: host {host} has deleted an outdated replica, and needs a new one"
-                )));
+                voters.push(member);
             }
-            voters.push(member);
-        }
-        let target = Configuration::of_members(voters, [], []);
-        let change = MembershipChange::To(target.clone());
-        let group = self.group::<()>(id);
-        // Go straight to the leader. If the client first tried another host that hangs, the change would wait
-        // there for its whole deadline.
-        group.remember_leader(leader);
-        let changed = group.change_membership(&change, self.options.deadline).await;
-        changed.map_err(|error| GroupError::Unavailable(format!("group {id}: {error}")))?;
-        replicas.retain(|host, _| !hosts.contains(host));
-        if !replicas.is_empty() {
-            let at = self.committed_entry(id, &target).await?;
-            for (host, GroupStatus { run, .. }) in replicas {
-                self.change(host, id, Change::Delete { run, at }).await?;
+            let target = Configuration::of_members(voters, [], []);
+            let change = MembershipChange::To(target.clone());
+            let group = self.group::<()>(id);
+            // Go straight to the leader. If the client first tried another host that hangs, the change would wait
+            // there for its whole deadline.
+            group.remember_leader(leader);
+            let changed = group.change_membership(&change, self.options.deadline).await;
+            changed.map_err(|error| GroupError::Unavailable(format!("group {id}: {error}")))?;
+            replicas.retain(|host, _| !hosts.contains(host));
+            if !replicas.is_empty() {
+                let at = self.committed_entry(id, &target).await?;
+                for (host, GroupStatus { run, .. }) in replicas {
+                    self.change(host, id, Change::Delete { run, at }).await?;
+                }
             }
-        }
-        // The configuration now has the requested voters. Still report an error if one of `hosts` has not
-        // answered, because that host may have lost its disk, and with it the voter.
-        hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
-            Err(GroupError::Unavailable(format!("group {id} has the wanted voters, but {problem}")))
+            // The configuration now has the requested voters. Still report an error if one of `hosts` has not
+            // answered, because that host may have lost its disk, and with it the voter.
+            hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
+                Err(GroupError::Unavailable(format!(
+                    "group {id} has the wanted voters, but {problem}"
+                )))
+            })
         })
     }
 
@@ -478,22 +494,25 @@ impl HostClient {
 
     /// Asks all hosts about the group. Returns the replicas that they have, and the hosts that have not
     /// answered.
-    async fn replicas(&self, id: GroupId) -> Result<(Replicas, Silent), GroupError> {
-        let mut replicas = Replicas::new();
-        let mut silent = Silent::new();
-        let ask = |host| async move { (host, self.describe(host, id).await) };
-        for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await {
-            match answer {
-                Ok(status) => drop(replicas.insert(host, status)),
-                Err(GroupError::Unknown(_)) => {}
-                Err(GroupError::Unavailable(problem)) => drop(silent.insert(host, problem)),
-                Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
-                    return Err(error);
+    fn replicas(&self, id: GroupId) -> BoxFuture<'_, Result<(Replicas, Silent), GroupError>> {
+        Box::pin(async move {
+            let mut replicas = Replicas::new();
+            let mut silent = Silent::new();
+            let ask = |host| async move { (host, self.describe(host, id).await) };
+            for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await
+            {
+                match answer {
+                    Ok(status) => drop(replicas.insert(host, status)),
+                    Err(GroupError::Unknown(_)) => {}
+                    Err(GroupError::Unavailable(problem)) => drop(silent.insert(host, problem)),
+                    Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
+                        return Err(error);
+                    }
                 }
             }
-        }
-        let origins = BTreeSet::from_iter(replicas.values().map(|it| it.origin));
-        if origins.len() > 1 { Err(GroupError::same_id(id)) } else { Ok((replicas, silent)) }
+            let origins = BTreeSet::from_iter(replicas.values().map(|it| it.origin));
+            if origins.len() > 1 { Err(GroupError::same_id(id)) } else { Ok((replicas, silent)) }
+        })
     }
 
     /// Validates a list of hosts, and returns it sorted.
@@ -549,33 +568,37 @@ impl HostClient {
         Ok(self.statuses(host, Request::Describe(id)).await?.pop())
     }
 
-    async fn statuses(
+    fn statuses(
         &self,
         host: NodeId,
         request: Request,
-    ) -> Result<Vec<GroupStatus>, GroupError> {
-        let timeout = self.options.call_timeout;
-        let runtime = &*self.runtime;
-        let outcome = if matches!(request, Request::Describe(_)) {
-            self.silence.guard(host, runtime, timeout, self.ask(host, request, timeout)).await
-        } else {
-            self.ask(host, request, timeout).await
-        };
-        match outcome? {
-            Answer::Statuses(statuses) => Ok(statuses),
-            Answer::Moved => Ok(Vec::new()),
-            Answer::Done | Answer::Reserved(_) | Answer::Joined(_) | Answer::Host(_) => {
-                Err(no_host(host))
+    ) -> BoxFuture<'_, Result<Vec<GroupStatus>, GroupError>> {
+        Box::pin(async move {
+            let timeout = self.options.call_timeout;
+            let runtime = &*self.runtime;
+            let outcome = if matches!(request, Request::Describe(_)) {
+                self.silence.guard(host, runtime, timeout, self.ask(host, request, timeout)).await
+            } else {
+                self.ask(host, request, timeout).await
+            };
+            match outcome? {
+                Answer::Statuses(statuses) => Ok(statuses),
+                Answer::Moved => Ok(Vec::new()),
+                Answer::Done | Answer::Reserved(_) | Answer::Joined(_) | Answer::Host(_) => {
+                    Err(no_host(host))
+                }
             }
-        }
+        })
     }
 
     async fn change(&self, host: NodeId, id: GroupId, change: Change) -> Outcome {
         self.ask(host, Request::Change(id, change), self.options.deadline).await
     }
 
-    async fn ask(&self, host: NodeId, request: Request, timeout: Duration) -> Outcome {
-        self.hosts.ask(host, &request, timeout).await.map(|(answer, _)| answer)
+    fn ask(&self, host: NodeId, request: Request, timeout: Duration) -> BoxFuture<'_, Outcome> {
+        Box::pin(
+            async move { self.hosts.ask(host, &request, timeout).await.map(|(answer, _)| answer) },
+        )
     }
 }
 

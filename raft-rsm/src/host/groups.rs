@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
@@ -142,19 +143,21 @@ impl Groups {
         within(&**self.parts.lane(GroupId(0)), WAIT_MAX, tried).await;
     }
 
-    pub(super) async fn shutdown(&self) {
-        self.stop_replicas().await;
-        self.parts.routes.stop().await;
-        let closed = async {
-            self.parts.log.close().await;
-            // Wait for the changes in progress, which may still use the directory.
-            let change_locks =
-                Vec::from_iter(lock(&self.change_locks).values().filter_map(Weak::upgrade));
-            for change_lock in change_locks {
-                change_lock.lock().await;
-            }
-        };
-        within(&**self.parts.lane(GroupId(0)), WAIT_MAX, closed).await;
+    pub(super) fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.stop_replicas().await;
+            self.parts.routes.stop().await;
+            let closed = async {
+                self.parts.log.close().await;
+                // Wait for the changes in progress, which may still use the directory.
+                let change_locks =
+                    Vec::from_iter(lock(&self.change_locks).values().filter_map(Weak::upgrade));
+                for change_lock in change_locks {
+                    change_lock.lock().await;
+                }
+            };
+            within(&**self.parts.lane(GroupId(0)), WAIT_MAX, closed).await;
+        })
     }
 
     /// Stops all replicas, at first only [`STOPPING_MAX`] at a time. If that takes too long, stops all
@@ -483,56 +486,61 @@ impl Groups {
     }
 
     /// Creates a group from the directory `backup`, with this host as its only voter.
-    pub(super) async fn restore(
-        &self,
+    pub(super) fn restore<'a>(
+        &'a self,
         group: GroupId,
-        machine: &str,
+        machine: &'a str,
         backup: PathBuf,
-    ) -> Result<(), GroupError> {
-        let _guard = self.lock_group(group).await?;
-        let host = self.parts.identity.node;
-        self.admit(group, machine)?;
-        if self.slot(group).is_some() {
-            return Err(GroupError::Refused(format!(
-                "group {group} exists already; choose a new id"
-            )));
-        }
-        let _place = self.take_place()?;
-        let storage = self.without_files(group).await?;
-        self.parts.tell(group, ReplicaEvent::Creating).await?;
-        let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
-        let members =
-            crate::Cluster::new([(host, &self.parts.address)]).map_err(|it| refused(&it))?;
-        let fs = &self.parts.fs;
-        let lane = self.parts.lane(group);
-        let dir = self.parts.log.dir_of(group);
-        let source = self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
-        let reader = Arc::clone(&source);
-        let path = backup.clone();
-        let label = self.backup_work(group, move || GroupLabel::read(&*reader, &path));
-        check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
-        let restored = async {
-            let target = Arc::clone(fs);
-            let to = dir.clone();
-            let copy =
-                move || Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target);
-            self.backup_work(group, copy).await?;
-            let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
-            let identity = recovery.begin_cluster_as(host, &members).await?.identity;
-            let machine = machine.to_owned();
-            let origin = identity.incarnation.0;
-            let record = Record::Replica(Stored { machine, origin, identity, first: None });
-            self.backup_work(group, move || storage.import(&record.encode()).map(|()| record)).await
-        };
-        let restored = restored.await;
-        // If restoring the backup has failed, remove the group's files, but only if the shared log still
-        // works. If the log has failed, the group label may have become durable despite the error, and the
-        // replica would need its files after a restart.
-        if restored.is_err() && self.parts.log.problem().is_none() {
-            let _ = self.without_files(group).await;
-        }
-        self.follow(group, restored.map_err(|error| refused(&error))?);
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), GroupError>> {
+        Box::pin(async move {
+            let _guard = self.lock_group(group).await?;
+            let host = self.parts.identity.node;
+            self.admit(group, machine)?;
+            if self.slot(group).is_some() {
+                return Err(GroupError::Refused(format!(
+                    "group {group} exists already; choose a new id"
+                )));
+            }
+            let _place = self.take_place()?;
+            let storage = self.without_files(group).await?;
+            self.parts.tell(group, ReplicaEvent::Creating).await?;
+            let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
+            let members =
+                crate::Cluster::new([(host, &self.parts.address)]).map_err(|it| refused(&it))?;
+            let fs = &self.parts.fs;
+            let lane = self.parts.lane(group);
+            let dir = self.parts.log.dir_of(group);
+            let source =
+                self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
+            let reader = Arc::clone(&source);
+            let path = backup.clone();
+            let label = self.backup_work(group, move || GroupLabel::read(&*reader, &path));
+            check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
+            let restored = async {
+                let target = Arc::clone(fs);
+                let to = dir.clone();
+                let copy = move || {
+                    Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target)
+                };
+                self.backup_work(group, copy).await?;
+                let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
+                let identity = recovery.begin_cluster_as(host, &members).await?.identity;
+                let machine = machine.to_owned();
+                let origin = identity.incarnation.0;
+                let record = Record::Replica(Stored { machine, origin, identity, first: None });
+                self.backup_work(group, move || storage.import(&record.encode()).map(|()| record))
+                    .await
+            };
+            let restored = restored.await;
+            // If restoring the backup has failed, remove the group's files, but only if the shared log still
+            // works. If the log has failed, the group label may have become durable despite the error, and the
+            // replica would need its files after a restart.
+            if restored.is_err() && self.parts.log.problem().is_none() {
+                let _ = self.without_files(group).await;
+            }
+            self.follow(group, restored.map_err(|error| refused(&error))?);
+            Ok(())
+        })
     }
 
     /// Deletes a replica that was not a member of its group as of the committed entry `at`.

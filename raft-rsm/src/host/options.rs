@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::oneshot;
+use futures::future::BoxFuture;
 use raft_core::NodeId;
 use tracing::Instrument;
 
@@ -19,16 +20,14 @@ use super::copy::refuse_copy;
 use super::events::{Listener, ReplicaEvent};
 use super::groups::{Groups, WAIT_MAX};
 use super::lanes::{Lanes, Threads};
-use super::replica::{Factory, GroupOptions, Need, Parts, factory};
+use super::replica::{Factory, GroupOptions, Need, Parts};
 use super::routes::Routes;
 use super::server::Server;
-use super::trial::MakeTrial;
 use super::{GroupId, Host, NO_NAME, Probe};
 use crate::host::link::HostParts;
 use crate::host::link::contacts::Contacts;
 use crate::host::log::SharedLog;
 use crate::identity::node_span;
-use crate::replica::applier::trial::Trial;
 use crate::runtime::{Job, within};
 #[cfg(feature = "tokio")]
 use crate::start::sockets::RuntimeKind;
@@ -65,8 +64,7 @@ pub struct HostOptions {
     id: NodeId,
     storage: FileStorageOptions,
     sockets: Sockets,
-    machines: Vec<(Option<&'static str>, Factory)>,
-    pub(super) trials: Vec<(Option<&'static str>, MakeTrial)>,
+    pub(super) machines: Vec<(Option<&'static str>, Factory)>,
     options: GroupOptions,
     groups_max: usize,
     tail_bytes_max: usize,
@@ -108,7 +106,6 @@ impl HostOptions {
             storage,
             sockets,
             machines,
-            trials: Vec::new(),
             options,
             groups_max: GROUPS_MAX,
             tail_bytes_max: TAIL_BYTES_MAX,
@@ -127,9 +124,7 @@ impl HostOptions {
         mut self,
         make: impl Fn(GroupId) -> M + Send + Sync + 'static,
     ) -> HostOptions {
-        let make = Arc::new(make);
-        self.machines.push((M::service_name(), factory(make.clone())));
-        self.trials.push((M::service_name(), Arc::new(move |group| Trial::of(make(group)))));
+        self.machines.push((M::service_name(), Arc::new(move |group| Box::new(make(group)))));
         self
     }
 
@@ -281,101 +276,109 @@ impl HostOptions {
         self.start(fs, ports, runtime, Threads::Simulated).await
     }
 
-    async fn start(
+    fn start(
         self,
         fs: Arc<dyn FileSystem>,
         ports: &dyn TransportFactory,
         runtime: Arc<dyn Runtime>,
         threads: Threads,
-    ) -> Result<Host, ServeError> {
-        let HostOptions {
-            cluster,
-            id,
-            storage,
-            sockets,
-            machines,
-            trials: _,
-            options,
-            groups_max,
-            tail_bytes_max,
-            turns_max,
-            listener,
-            heals,
-            reminds,
-            probe,
-        } = self;
-        let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
-            return Err(ServeError::NotAMember { id, cluster: sockets.cluster });
-        };
-        let options: GroupOptions = Arc::new(move |group| {
-            let mut options = options(group);
-            options.fit_to_election_timeout();
-            options
-        });
-        let machines = by_name(machines).map_err(StartError::Options)?;
-        let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
-        let log = open_log(&env).await?;
-        let records = Groups::records(&log, &env.options.dir)?;
-        let silence =
-            SILENCE_EACH.saturating_mul(records.len().try_into().unwrap_or(u32::MAX)).min(WAIT_MAX);
-        refuse_copy(log.identity, log.own_addresses(), silence, &*ports.connector(None), &*runtime)
+    ) -> BoxFuture<'_, Result<Host, ServeError>> {
+        Box::pin(async move {
+            let HostOptions {
+                cluster,
+                id,
+                storage,
+                sockets,
+                machines,
+                options,
+                groups_max,
+                tail_bytes_max,
+                turns_max,
+                listener,
+                heals,
+                reminds,
+                probe,
+            } = self;
+            let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
+                return Err(ServeError::NotAMember { id, cluster: sockets.cluster });
+            };
+            let options: GroupOptions = Arc::new(move |group| {
+                let mut options = options(group);
+                options.fit_to_election_timeout();
+                options
+            });
+            let machines = by_name(machines).map_err(StartError::Options)?;
+            let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
+            let log = open_log(&env).await?;
+            let records = Groups::records(&log, &env.options.dir)?;
+            let silence = SILENCE_EACH
+                .saturating_mul(records.len().try_into().unwrap_or(u32::MAX))
+                .min(WAIT_MAX);
+            refuse_copy(
+                log.identity,
+                log.own_addresses(),
+                silence,
+                &*ports.connector(None),
+                &*runtime,
+            )
             .await?;
 
-        let identity = log.identity;
-        let starting = Permits::new(STARTING_MAX);
-        let transport = ports.listen(identity).await?;
-        let contacts = Contacts::new(id, reminds, Arc::clone(&transport), Arc::clone(&runtime));
-        let shared = HostParts::new(contacts, tail_bytes_max, turns_max);
-        let routes = Routes::new(transport, &sockets.cluster, shared);
-        let hosts = Hosts::new(ports.connector(Some(cluster)));
-        let lanes = Lanes::start(&runtime, threads);
-        let parts = Parts {
-            identity,
-            address,
-            log,
-            starting,
-            fs,
-            lanes,
-            routes,
-            hosts,
-            machines,
-            options,
-            listener,
-            probe,
-        };
-        let groups = Arc::new(Groups::new(parts, groups_max));
-        groups.parts.log.start();
-        groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
-        // The task `watch` has two jobs. During startup, it shuts the host down if the caller drops this
-        // future, because that caller never receives a `Host` to stop. After startup, it watches for a
-        // failure of the shared log.
-        let host = Host(Arc::clone(&groups));
-        let (started, is_started) = oneshot::channel();
-        let watched = Arc::downgrade(&groups);
-        let failure = groups.parts.log.failure();
-        let unowned = host.clone();
-        let watch = async move {
-            if is_started.await.is_err() {
-                return unowned.shutdown().await;
+            let identity = log.identity;
+            let starting = Permits::new(STARTING_MAX);
+            let transport = ports.listen(identity).await?;
+            let contacts = Contacts::new(id, reminds, Arc::clone(&transport), Arc::clone(&runtime));
+            let shared = HostParts::new(contacts, tail_bytes_max, turns_max);
+            let routes = Routes::new(transport, &sockets.cluster, shared);
+            let hosts = Hosts::new(ports.connector(Some(cluster)));
+            let lanes = Lanes::start(&runtime, threads);
+            let parts = Parts {
+                identity,
+                address,
+                log,
+                starting,
+                fs,
+                lanes,
+                routes,
+                hosts,
+                machines,
+                options,
+                listener,
+                probe,
+            };
+            let groups = Arc::new(Groups::new(parts, groups_max));
+            groups.parts.log.start();
+            groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
+            // The task `watch` has two jobs. During startup, it shuts the host down if the caller drops this
+            // future, because that caller never receives a `Host` to stop. After startup, it watches for a
+            // failure of the shared log.
+            let host = Host(Arc::clone(&groups));
+            let (started, is_started) = oneshot::channel();
+            let watched = Arc::downgrade(&groups);
+            let failure = groups.parts.log.failure();
+            let unowned = host.clone();
+            let watch = async move {
+                if is_started.await.is_err() {
+                    return unowned.shutdown().await;
+                }
+                drop(unowned);
+                // If the log fails, stop all replicas. A sleeping replica writes nothing, and would not notice
+                // the failure by itself.
+                if let Some(groups) = failure.await.and_then(|_| watched.upgrade()) {
+                    groups.stop_replicas().await;
+                }
+            };
+            runtime.spawn("host", Box::pin(watch.in_current_span()));
+            within(&*runtime, silence, groups.all_tried()).await;
+            groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
+            super::beats::start(&groups.parts, &runtime);
+            super::tombstones::start(&groups, &*runtime);
+            if heals {
+                super::healing::start(&groups, host.client(), &runtime);
             }
-            drop(unowned);
-            // If the log fails, stop all replicas. A sleeping replica writes nothing, and would not notice
-            // the failure by itself.
-            if let Some(groups) = failure.await.and_then(|_| watched.upgrade()) {
-                groups.stop_replicas().await;
-            }
-        };
-        runtime.spawn("host", Box::pin(watch.in_current_span()));
-        within(&*runtime, silence, groups.all_tried()).await;
-        groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
-        super::beats::start(&groups.parts, &runtime);
-        super::tombstones::start(&groups, &*runtime);
-        if heals {
-            super::healing::start(&groups, host.client(), &runtime);
-        }
-        groups.all_tried().await;
-        let _ = started.send(());
-        Ok(host)
+            groups.all_tried().await;
+            let _ = started.send(());
+            Ok(host)
+        })
     }
 }
 

@@ -5,7 +5,7 @@
 //! replica is not running. The node's storage, transport, connector and runtime are all backed by the host's
 //! shared [`Parts`].
 
-use std::any::{Any, type_name};
+use std::any::type_name;
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
@@ -27,8 +27,10 @@ use super::{GroupError, GroupId, GroupStatus, Probe};
 use crate::host::log::SharedLog;
 use crate::panics::{catch, describe};
 use crate::replica::backups::Backups;
-use crate::replica::raft::Starting;
+use crate::replica::driver;
+use crate::replica::machine::Machine;
 use crate::replica::raft::database::last_in;
+use crate::replica::raft::{AnyRaft, Starting};
 use crate::runtime::{Job, within};
 use crate::start::restart::{await_source, other_nodes};
 use crate::storage::StorageError;
@@ -68,9 +70,8 @@ pub(super) struct Parts {
 
 pub(super) type GroupOptions = Arc<dyn Fn(GroupId) -> Options + Send + Sync>;
 
-/// A function that starts a replica. There is one for each registered state machine type.
-pub(super) type Factory =
-    Arc<dyn Fn(Arc<Parts>, Arc<Replica>) -> BoxFuture<'static, ()> + Send + Sync>;
+/// A function that creates the state machine of a group. There is one for each registered type.
+pub(super) type Factory = Arc<dyn Fn(GroupId) -> Box<dyn Machine> + Send + Sync>;
 
 impl Parts {
     pub(super) fn lane(&self, group: GroupId) -> &Arc<dyn Runtime> {
@@ -123,7 +124,7 @@ pub(super) enum Need {
 
 struct State {
     /// The node, once it has started. It stays here after it has stopped, so that its last status can be read.
-    raft: Option<Box<dyn AnyRaft>>,
+    raft: Option<AnyRaft>,
     /// Why the replica is not running, or `None` while it is running.
     problem: Option<String>,
     need: Need,
@@ -146,27 +147,6 @@ struct Progress {
     lacked_source: bool,
     must_stop: bool,
     has_ended: bool,
-}
-
-/// A [`Raft`] whose state machine type is erased.
-trait AnyRaft: Any + Send {
-    fn read_status(&self, read: &mut dyn FnMut(&Status));
-    fn mark_awaited(&self);
-    fn begin_shutdown(&self);
-}
-
-impl<M: StateMachine> AnyRaft for Raft<M> {
-    fn read_status(&self, read: &mut dyn FnMut(&Status)) {
-        Raft::read_status(self, read);
-    }
-
-    fn mark_awaited(&self) {
-        Raft::mark_awaited(self);
-    }
-
-    fn begin_shutdown(&self) {
-        Raft::begin_shutdown(self);
-    }
 }
 
 impl Replica {
@@ -195,8 +175,11 @@ impl Replica {
             progress: Arc::default(),
             host: Arc::clone(&parts.routes.host),
         });
-        if let Some(start) = parts.machines.get(&*replica.stored.machine) {
-            parts.lane(group).spawn("replica", start(Arc::clone(parts), Arc::clone(&replica)));
+        if let Some(make) = parts.machines.get(&*replica.stored.machine) {
+            let ending = Arc::clone(&replica);
+            let end = OnDrop(move || ending.reach(|it| it.has_ended = true));
+            let task = start(Arc::clone(make), Arc::clone(parts), Arc::clone(&replica), end);
+            parts.lane(group).spawn("replica", task.boxed());
         } else {
             replica.cannot_start("this program does not have its machine".to_owned());
             replica.reach(|it| it.has_ended = true);
@@ -213,7 +196,7 @@ impl Replica {
     /// when the replica has stopped.
     pub(super) fn stop(&self) -> impl Future<Output = ()> + use<> {
         self.reach(|it| it.must_stop = true);
-        if let Some(raft) = &lock(&self.state).raft {
+        if let Some(AnyRaft { raft, .. }) = &lock(&self.state).raft {
             raft.begin_shutdown();
         }
         self.until(|it| it.has_ended)
@@ -222,7 +205,7 @@ impl Replica {
     /// Lets the replica look for its leader without waiting for a turn, because an operation on the group is
     /// waiting for a leader.
     pub(super) fn mark_awaited(&self) {
-        if let Some(raft) = &lock(&self.state).raft {
+        if let Some(AnyRaft { raft, .. }) = &lock(&self.state).raft {
             raft.mark_awaited();
         }
     }
@@ -304,8 +287,7 @@ impl Replica {
     }
 
     pub(super) fn raft<M: StateMachine>(&self) -> Result<Raft<M>, GroupError> {
-        let found =
-            lock(&self.state).raft.as_deref().map(|it| (it as &dyn Any).downcast_ref().cloned());
+        let found = lock(&self.state).raft.clone().map(AnyRaft::downcast);
         let other =
             || GroupError::other_machine(self.group, &self.stored.machine, type_name::<M>());
         found.ok_or_else(|| self.not_running())?.ok_or_else(other)
@@ -349,7 +331,7 @@ impl Replica {
             status.last = it.last;
             status.commit = it.commit;
         };
-        if let Some(raft) = &state.raft {
+        if let Some(AnyRaft { raft, .. }) = &state.raft {
             raft.read_status(&mut copy);
         }
         status
@@ -379,7 +361,7 @@ impl Replica {
     pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
         let state = lock(&self.state);
         let mut health = Health::of_stopped(state.need);
-        if let Some(raft) = &state.raft {
+        if let Some(AnyRaft { raft, .. }) = &state.raft {
             let is_asleep = self.host.is_asleep(self.group);
             raft.read_status(&mut |status| {
                 read(status, is_asleep);
@@ -402,29 +384,14 @@ impl Replica {
     }
 }
 
-type Make<M> = Arc<dyn Fn(GroupId) -> M + Send + Sync>;
-
-pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
-    Arc::new(move |parts, replica| {
-        let ending = Arc::clone(&replica);
-        let end = OnDrop(move || ending.reach(|it| it.has_ended = true));
-        start(Arc::clone(&make), parts, replica, end).boxed()
-    })
-}
-
 /// Keeps trying to start the replica until a start succeeds or the replica is told to stop. A replica that
 /// later stops by itself is not started again, because its disk or its state machine has failed. The guard
 /// `end` marks the replica as ended when it is dropped. That happens when the started replica stops, or when
 /// this function returns without having started it.
-async fn start<M: StateMachine>(
-    make: Make<M>,
-    parts: Arc<Parts>,
-    replica: Arc<Replica>,
-    end: impl Send + 'static,
-) {
+async fn start(make: Factory, parts: Arc<Parts>, replica: Arc<Replica>, end: impl Send + 'static) {
     let group = replica.group;
     let stop = || replica.until(|it| it.must_stop);
-    let raft = loop {
+    let started = loop {
         let Either::Right((permit, _)) = select(stop(), parts.starting.acquire()).await else {
             return;
         };
@@ -433,7 +400,7 @@ async fn start<M: StateMachine>(
         // all its replicas wait there at once.
         let launched = launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed();
         match AssertUnwindSafe(launched).catch_unwind().await {
-            Ok(Ok(raft)) => break raft,
+            Ok(Ok(started)) => break started,
             Ok(Err(problem)) => replica.cannot_start(problem),
             Err(panic) => replica.cannot_start(describe("its machine", &panic)),
         }
@@ -441,13 +408,14 @@ async fn start<M: StateMachine>(
             return;
         }
     };
+    let raft = started.raft.clone();
     if let Some(probe) = &parts.probe {
         let raft = raft.clone();
         probe.started(group, Box::new(move |read| raft.read_status(read)));
     }
     {
         let mut state = lock(&replica.state);
-        state.raft = Some(Box::new(raft.clone()));
+        state.raft = Some(started);
         state.problem = None;
     }
     replica.reach(|it| it.is_tried = true);
@@ -479,12 +447,12 @@ async fn start<M: StateMachine>(
 
 /// Makes one attempt to start the replica: opens and verifies its data, repairs the data if necessary, and
 /// starts the node. `permit` comes from the semaphore [`Parts::starting`].
-async fn launch<M: StateMachine>(
-    make: Make<M>,
+async fn launch(
+    make: Factory,
     parts: &Parts,
     replica: &Replica,
     mut permit: Option<Permit>,
-) -> Result<Raft<M>, String> {
+) -> Result<AnyRaft, String> {
     let group = replica.group;
     let identity = replica.stored.identity;
     let runtime = Arc::clone(parts.lane(group));
@@ -494,8 +462,8 @@ async fn launch<M: StateMachine>(
     let open = move || {
         let storage = log.storage(group)?;
         let mut machine = make(group);
-        let has_database = machine.database().map(|it| it.share_process()).is_some();
-        let database = has_database.then(|| last_in(&mut machine, &storage.state_folder()));
+        machine.share_process();
+        let database = machine.commits().then(|| last_in(&mut *machine, &storage.state_folder()));
         let damage = storage.verify(database.transpose()?)?;
         Ok::<_, StorageError>((storage, damage, machine, options(group)))
     };
@@ -528,9 +496,10 @@ async fn launch<M: StateMachine>(
         let transport = parts.routes.transport_of(Arc::clone(&link));
         let worker = parts.lanes.next_worker();
         let mut starting =
-            Starting::on_worker(options, &machine, &runtime, worker, Some(OnHost::new(link)))?;
-        starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
-        Ok(starting.raft)
+            Starting::on_worker(options, &*machine, &runtime, worker, Some(OnHost::new(link)))?;
+        let parts = driver::Parts { storage, transport, connector: Some(connector), runtime };
+        starting.launch(machine, parts).await?;
+        Ok(starting.replica)
     };
     started.await.map_err(|error: ServeError| with_causes(&error))
 }

@@ -1,15 +1,11 @@
 //! Trial restores with the state machines of a host, for the command `inspect --try-restore`.
 
-use std::sync::Arc;
-
 use super::{GroupId, GroupLabel, HostDirectory, HostOptions};
 use crate::Quoted;
 use crate::panics::catch;
 use crate::replica::applier::trial::Trial;
 use crate::storage::export::Original;
 use crate::storage::{Inspection, StorageError};
-
-pub(super) type MakeTrial = Arc<dyn Fn(GroupId) -> Trial + Send + Sync>;
 
 impl HostOptions {
     /// Like [`Inspection::try_restore`], with the registered machine of this name. Returns `false` if that
@@ -41,13 +37,14 @@ impl HostOptions {
         data: &dyn Original,
     ) -> Result<bool, StorageError> {
         let refused = |problem: String| StorageError::refused(&data.place(), problem);
-        let Some((_, make)) = self.trials.iter().find(|(name, _)| *name == Some(machine)) else {
+        let Some((_, make)) = self.machines.iter().find(|(name, _)| *name == Some(machine)) else {
             return Err(refused(format!(
                 "this program does not have the machine {}",
                 Quoted(machine)
             )));
         };
-        let trial = catch("creating the state machine", || make(group)).map_err(refused)?;
+        let trial =
+            catch("creating the state machine", || Trial::of(make(group))).map_err(refused)?;
         Ok(trial.run(data)?.is_some())
     }
 }

@@ -133,6 +133,8 @@ pub(crate) fn fingerprint_for(known: Deduplicated<'_>, command: &impl Serialize)
 /// A [`StateMachine`] of any type. Each method does the same as the method of [`StateMachine`] with
 /// the same name.
 pub(crate) trait Machine: Any + Send {
+    /// Returns the checks of requests, for a node that runs the state machine version `own`.
+    fn gate(&self, own: u32) -> Arc<dyn Gate>;
     fn version(&self) -> u32;
     fn never_blocks(&self) -> bool;
     fn advance(&mut self, context: &Context);
@@ -170,13 +172,41 @@ pub(crate) trait Machine: Any + Send {
     fn uses_read_scopes(&mut self) -> bool;
     fn wants_commit(&mut self) -> bool;
     fn dated_versions(&mut self) -> Vec<u32>;
+    fn share_process(&mut self);
     fn reader(&mut self) -> Option<Reader>;
+}
+
+/// Holds a machine during the start. It is empty while another thread opens the machine's database.
+pub(crate) type MachineSlot = Option<Box<dyn Machine>>;
+
+/// Lends a machine to code that takes a [`MachineSlot`]. Dropping this value gives the machine back.
+pub(crate) struct Lent<'m, M: StateMachine> {
+    pub(crate) slot: MachineSlot,
+    owner: &'m mut Option<M>,
+}
+
+impl<'m, M: StateMachine> Lent<'m, M> {
+    pub(crate) fn new(owner: &'m mut Option<M>) -> Lent<'m, M> {
+        Lent { slot: owner.take().map(|machine| Box::new(machine) as _), owner }
+    }
+}
+
+impl<M: StateMachine> Drop for Lent<'_, M> {
+    fn drop(&mut self) {
+        let machine =
+            self.slot.take().and_then(|machine| (machine as Box<dyn Any>).downcast().ok());
+        *self.owner = machine.map(|machine| *machine);
+    }
 }
 
 /// The [`crate::Reader`] of any machine. It answers like [`Machine::query_with_time`].
 pub(crate) type Reader = crate::Reader<Value, Option<Value>>;
 
 impl<M: StateMachine> Machine for M {
+    fn gate(&self, own: u32) -> Arc<dyn Gate> {
+        MachineGate::of(self, own)
+    }
+
     fn version(&self) -> u32 {
         <M as StateMachine>::version()
     }
@@ -287,6 +317,12 @@ impl<M: StateMachine> Machine for M {
         self.database().is_some_and(|database| database.wants_commit())
     }
 
+    fn share_process(&mut self) {
+        if let Some(database) = self.database() {
+            database.share_process();
+        }
+    }
+
     fn reader(&mut self) -> Option<Reader> {
         let reader = self.database()?.reader()?;
         Some(Arc::new(move |query: Value, time| Some(Value::new(reader(query.take()?, time)))))
@@ -325,7 +361,7 @@ pub(crate) enum Sender<'s> {
 }
 
 /// Checks the commands and queries of remote clients before they reach the driver.
-pub(crate) trait Gate: Send + Sync {
+pub(crate) trait Gate: Any + Send + Sync {
     /// Fails if the machine has a service name that differs from `wanted`.
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection>;
 
@@ -357,6 +393,15 @@ pub(crate) struct MachineGate<M: StateMachine> {
     pub(crate) authorization: Authorization<M::Command>,
     /// The version of the machine at this node.
     own: u32,
+}
+
+impl MachineGate<()> {
+    /// Returns a gate that admits no command.
+    pub(crate) fn closed() -> Arc<MachineGate<()>> {
+        let admission: Admission<()> =
+            Arc::new(|()| Err("this handle does not know the state machine".to_owned()));
+        Arc::new(MachineGate { admission, authorization: ().authorization(), own: FIRST })
+    }
 }
 
 impl<M: StateMachine> MachineGate<M> {

@@ -1,6 +1,7 @@
 //! The handle of a replica.
 
 pub(crate) mod database;
+mod erased;
 mod forwarding;
 pub(crate) mod start;
 mod subscribe;
@@ -13,6 +14,7 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role};
 
+pub(crate) use self::erased::AnyRaft;
 pub use self::forwarding::Forwarding;
 pub(crate) use self::start::Starting;
 use crate::codec::check::check_request;
@@ -26,6 +28,7 @@ use crate::error::{
 use crate::membership::MembershipChange;
 use crate::options::Options;
 use crate::panics::catch;
+use crate::replica::driver::Parts;
 use crate::replica::handle::{Handle, StatusChanges};
 use crate::replica::intake::Completion;
 use crate::replica::leadership::{self, Leadership};
@@ -34,7 +37,7 @@ use crate::replica::metrics::Metrics;
 use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, Responder};
 use crate::status::{FollowerStatus, Refused, Remembered, Status};
-use crate::sync::{OnDrop, Watcher, lock};
+use crate::sync::{Watcher, lock};
 use crate::transport::Connector;
 use crate::{Runtime, StateMachine, Storage, Transport, versions};
 
@@ -45,21 +48,6 @@ use crate::{Runtime, StateMachine, Storage, Transport, versions};
 pub struct Raft<M: StateMachine> {
     handle: Arc<Handle>,
     gate: Arc<MachineGate<M>>,
-}
-
-impl<M: StateMachine> Raft<M> {
-    /// Reads the status without copying it.
-    pub(crate) fn read_status(&self, read: &mut dyn FnMut(&Status)) {
-        self.handle.published.read(read);
-    }
-
-    pub(crate) fn mark_awaited(&self) {
-        self.handle.mark_awaited();
-    }
-
-    pub(crate) fn take_foreign_peer(&self) -> Option<(crate::ClusterId, NodeId)> {
-        self.handle.transport()?.take_foreign_peer()
-    }
 }
 
 impl<M: StateMachine> Clone for Raft<M> {
@@ -98,9 +86,8 @@ impl<M: StateMachine> Raft<M> {
         transport: Arc<dyn Transport>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Raft<M>, StartError> {
-        let mut starting = Starting::new(options, &machine, &runtime)?;
-        starting.launch(machine, storage, transport, runtime, None).await?;
-        Ok(starting.raft)
+        let parts = Parts { storage, transport, connector: None, runtime };
+        start::with_parts(options, Box::new(machine), parts, None).await.map(AnyRaft::typed)
     }
 
     /// Does the same as [`Raft::start`], but the replica can also ask the other nodes for their status. Their
@@ -126,9 +113,8 @@ impl<M: StateMachine> Raft<M> {
         runtime: Arc<dyn Runtime>,
         connector: Arc<dyn Connector>,
     ) -> Result<Raft<M>, StartError> {
-        let mut starting = Starting::new(options, &machine, &runtime)?;
-        starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
-        Ok(starting.raft)
+        let parts = Parts { storage, transport, connector: Some(connector), runtime };
+        start::with_parts(options, Box::new(machine), parts, None).await.map(AnyRaft::typed)
     }
 
     /// Proposes `command`, and returns the state machine's response once the command is committed
@@ -443,37 +429,8 @@ impl<M: StateMachine> Raft<M> {
     /// Each of these steps takes at most one election timeout. Then all callers that still wait are answered
     /// at once, and the work in progress is ended.
     pub async fn shutdown(&self) {
-        self.begin_shutdown();
+        self.erased().begin_shutdown();
         self.stopped().await;
-    }
-
-    pub(crate) fn begin_shutdown(&self) {
-        let handle = Arc::clone(&self.handle);
-        let intake = Arc::clone(&handle.intake);
-        // Dropping `stop` tells the driver to stop. That happens at the end of this method, unless a task
-        // must first finish the forwarded commands.
-        let stop = OnDrop(move || intake.complete(Completion::Stop(StopReason::Shutdown)));
-        let must_finish = handle.forwarder.close();
-        if must_finish && let Some(runtime) = handle.runtime() {
-            let clock = Arc::clone(&runtime);
-            let finish = async move {
-                handle.forwarder.finish(&*clock).await;
-                drop(stop);
-            };
-            runtime.spawn("shutdown", finish.boxed());
-        }
-    }
-
-    /// Calls `callback` once the replica has stopped. A callback takes less memory than a task that waits for
-    /// the stop.
-    pub(crate) fn on_stop(&self, callback: impl FnOnce(StopReason) + Send + 'static) {
-        *lock(&self.handle.on_stop) = Some(Box::new(callback));
-        self.handle.call_back_if_stopped();
-    }
-
-    /// Begins to stop the replica without transferring its leadership.
-    pub(crate) fn abort(&self) {
-        self.handle.intake.complete(Completion::Stop(StopReason::Dropped));
     }
 
     /// Waits until the replica has stopped, and returns the reason.

@@ -26,6 +26,7 @@ mod round;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raft_core::{Configuration, Incarnation, NodeId};
 
 use self::decision::{Decision, Own};
@@ -78,24 +79,26 @@ impl Automatic {
 
     /// Opens the port and answers requests as an empty node, until [`Automatic::find_cluster`] has a result.
     /// Returns that result.
-    pub(super) async fn choose_cluster(
-        &self,
+    pub(super) fn choose_cluster<'a>(
+        &'a self,
         node: NodeId,
         incarnation: Incarnation,
         pinned: Option<ClusterId>,
-        waits_for: &(dyn Fn(String) + Sync),
-    ) -> Result<(ClusterId, Configuration), ServeError> {
-        let identity = Identity { cluster: ClusterId::NO_DATA, node, incarnation };
-        let own = Own { pinned, ..self.own(identity) };
-        let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
-        let transport = self.ports.listen(identity).await?;
-        transport.set_peers(&[]);
-        transport.start(Arc::clone(&empty) as _, Arc::clone(&empty) as _);
-        let (cluster, configuration) = self.find_cluster(&own, &empty, waits_for).await;
-        transport.shutdown().await;
-        drop(transport);
-        tracing::info!(node = %own.id, %cluster, incarnation = %own.incarnation, "creating the data directory");
-        Ok((cluster, configuration))
+        waits_for: &'a (dyn Fn(String) + Sync),
+    ) -> BoxFuture<'a, Result<(ClusterId, Configuration), ServeError>> {
+        Box::pin(async move {
+            let identity = Identity { cluster: ClusterId::NO_DATA, node, incarnation };
+            let own = Own { pinned, ..self.own(identity) };
+            let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
+            let transport = self.ports.listen(identity).await?;
+            transport.set_peers(&[]);
+            transport.start(Arc::clone(&empty) as _, Arc::clone(&empty) as _);
+            let (cluster, configuration) = self.find_cluster(&own, &empty, waits_for).await;
+            transport.shutdown().await;
+            drop(transport);
+            tracing::info!(node = %own.id, %cluster, incarnation = %own.incarnation, "creating the data directory");
+            Ok((cluster, configuration))
+        })
     }
 
     /// Returns the cluster of the node, and the configuration with which its log begins.

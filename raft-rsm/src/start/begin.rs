@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raft_core::{Configuration, LogIndex, NodeId};
 
+use crate::replica::machine::{Lent, Machine, MachineSlot};
 use crate::replica::raft::database::last_in;
 use crate::runtime::Job;
 use crate::start::copy::refuse_copy;
@@ -80,7 +82,7 @@ impl Begin {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, ServeError> {
-        self.storage_for(&mut None::<()>, cluster, options, connector, fs, runtime).await
+        self.open(&mut None, cluster, options, connector, fs, runtime).await
     }
 
     /// Like [`Begin::storage`], but a restart also checks the [`crate::Database`] of `machine`, and rebuilds
@@ -95,21 +97,36 @@ impl Begin {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, ServeError> {
-        let mut env = Env::new(options, fs, runtime);
-        if self != Begin::Again {
-            FileStorage::check_new(&env).await?;
-            let (id, members) = self.first_start(cluster, &env, connector).await?;
-            env.options.cluster = Some(id);
-            return Ok(FileStorage::create_as(&env, None, members).await?);
-        }
-        if env.options.cluster.is_none()
-            && let Some(id) = FileStorage::cluster_of(&env).await
-        {
-            env.options.cluster = cluster_of_others(env.options.node, id, cluster, connector).await;
-        }
-        let storage = reopen(machine, env, connector).await?;
-        refuse_copy(storage.identity(), &storage, cluster, connector).await?;
-        Ok(storage)
+        self.open(&mut Lent::new(machine).slot, cluster, options, connector, fs, runtime).await
+    }
+
+    pub(super) fn open<'a>(
+        self,
+        machine: &'a mut MachineSlot,
+        cluster: &'a Cluster,
+        options: FileStorageOptions,
+        connector: &'a dyn Connector,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> BoxFuture<'a, Result<FileStorage, ServeError>> {
+        Box::pin(async move {
+            let mut env = Env::new(options, fs, runtime);
+            if self != Begin::Again {
+                FileStorage::check_new(&env).await?;
+                let (id, members) = self.first_start(cluster, &env, connector).await?;
+                env.options.cluster = Some(id);
+                return Ok(FileStorage::create_as(&env, None, members).await?);
+            }
+            if env.options.cluster.is_none()
+                && let Some(id) = FileStorage::cluster_of(&env).await
+            {
+                env.options.cluster =
+                    cluster_of_others(env.options.node, id, cluster, connector).await;
+            }
+            let storage = reopen(machine, env, connector).await?;
+            refuse_copy(storage.identity(), &storage, cluster, connector).await?;
+            Ok(storage)
+        })
     }
 
     /// For a node that has no data yet, returns the id of its cluster and the configuration with which its
@@ -171,13 +188,13 @@ pub(super) async fn cluster_of_others(
 
 /// Opens the data directory of a replica that has run before, and begins to repair its log or its database if
 /// necessary.
-async fn reopen<M: StateMachine>(
-    machine: &mut Option<M>,
+async fn reopen(
+    machine: &mut MachineSlot,
     mut env: Env,
     connector: &dyn Connector,
 ) -> Result<FileStorage, StorageError> {
     env.database = if machine.is_some() {
-        let last = |machine: &mut M, env: &Env| {
+        let last = |machine: &mut dyn Machine, env: &Env| {
             StateFolder::while_locked(env, |folder| last_in(machine, folder))
         };
         with_database(machine, &env, last).await?
@@ -191,13 +208,13 @@ async fn reopen<M: StateMachine>(
 
 /// Runs `work` on a thread that may block, if `machine` has a [`crate::Database`]. On return, `machine` is
 /// still `Some`, unless the state machine has panicked.
-pub(super) async fn with_database<M: StateMachine, T: Send + 'static>(
-    machine: &mut Option<M>,
+pub(super) async fn with_database<T: Send + 'static>(
+    machine: &mut MachineSlot,
     env: &Env,
-    work: impl FnOnce(&mut M, &Env) -> Result<T, StorageError> + Send + 'static,
+    work: impl FnOnce(&mut dyn Machine, &Env) -> Result<T, StorageError> + Send + 'static,
 ) -> Result<Option<T>, StorageError> {
-    let Some(mut taken) = machine.take_if(|it| it.database().is_some()) else { return Ok(None) };
-    let work = move |env: &Env| Ok((work(&mut taken, env), taken));
+    let Some(mut taken) = machine.take_if(|it| it.commits()) else { return Ok(None) };
+    let work = move |env: &Env| Ok((work(&mut *taken, env), taken));
     let (result, taken) = env.run(Job::OpenDatabase, work).await?;
     *machine = Some(taken);
     result.map(Some).map_err(StorageError::at_start)

@@ -13,7 +13,9 @@ use tracing::Instrument;
 use super::own_storage::OwnStart;
 use super::sockets::{Prepared, retry_while_held};
 use crate::identity::node_span;
-use crate::replica::raft::Starting;
+use crate::replica::driver::Parts;
+use crate::replica::machine::{Machine, MachineSlot};
+use crate::replica::raft::{AnyRaft, Starting};
 use crate::replica::wait::{Wait, WaitKind};
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::own::{OWNER, OwnStorage};
@@ -22,8 +24,7 @@ use crate::storage::{
 };
 use crate::transport::TransportFactory;
 use crate::{
-    Automatic, Begin, Identity, Options, Raft, ServeError, StartError, StateMachine, Storage,
-    with_causes,
+    Automatic, Begin, Identity, Options, Raft, ServeError, StartError, Storage, with_causes,
 };
 
 /// An automatic start waits at least this long for an answer, even with a short election timeout.
@@ -58,22 +59,24 @@ impl Opened {
 impl Start {
     /// Returns as soon as the replica is running. Returns earlier if the start has to wait for other nodes or
     /// for disk space.
-    pub(super) async fn run<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
+    pub(super) async fn run(self, machine: Box<dyn Machine>) -> Result<AnyRaft, ServeError> {
         let runtime = Arc::clone(&self.connections.runtime);
-        let mut starting = Starting::new(self.options.clone(), &machine, &runtime)?;
+        let mut starting = Starting::new(self.options.clone(), &*machine, &runtime)?;
         if self.begin.is_none() {
             let has_state = machine.saved_bookmark().is_some_and(|saved| !saved.is_empty());
             self.check_automatic(&starting, has_state)?;
         }
         self.check_connector().await?;
         starting.set_tls(self.connections.sockets.tls.as_ref().map(|tls| tls.status()));
-        let raft = starting.raft.clone();
+        let replica = starting.replica.clone();
         let node = self.storage.node;
         let start = async move {
             let started = self.launch(&mut starting, machine).await;
             started.inspect_err(|error| starting.fail(with_causes(error)))
         };
-        match select(start.instrument(node_span(node)).boxed(), pin!(raft.begins_to_wait())).await {
+        match select(start.instrument(node_span(node)).boxed(), pin!(replica.raft.begins_to_wait()))
+            .await
+        {
             Either::Left((started, _)) => started?,
             // The start continues in the background. If it fails, the `Raft` handle reports the error.
             Either::Right(((), rest)) => {
@@ -83,17 +86,13 @@ impl Start {
                 runtime.spawn("start", rest.map(drop).boxed());
             }
         }
-        Ok(raft)
+        Ok(replica)
     }
 
     /// Runs some checks before an automatic start waits for its cluster, so that their errors are reported at
     /// once, and not only after the wait. `has_state` says whether the state machine has opened a database
     /// that already contains a state.
-    fn check_automatic<M: StateMachine>(
-        &self,
-        starting: &Starting<M>,
-        has_state: bool,
-    ) -> Result<(), StartError> {
+    fn check_automatic(&self, starting: &Starting, has_state: bool) -> Result<(), StartError> {
         let sockets = &self.connections.sockets;
         let has_frames = sockets.own_transport.is_none();
         starting.check_options(has_frames.then_some(sockets.limits.frame_bytes_max))?;
@@ -125,13 +124,13 @@ impl Start {
         Ok(())
     }
 
-    async fn launch<M: StateMachine>(
+    async fn launch(
         self,
-        starting: &mut Starting<M>,
-        machine: M,
+        starting: &mut Starting,
+        machine: Box<dyn Machine>,
     ) -> Result<(), ServeError> {
         let Prepared { sockets, runtime, .. } = &self.connections;
-        let raft = starting.raft.clone();
+        let raft = starting.replica.raft.clone();
         let automatic = Automatic {
             cluster: sockets.cluster.clone(),
             address: sockets.own_address(),
@@ -156,9 +155,10 @@ impl Start {
                 storage
             }
         };
-        let others = Some(self.connections.connector(Some(identity.cluster)));
+        let connector = Some(self.connections.connector(Some(identity.cluster)));
         let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
-        starting.launch(machine, storage, transport, Arc::clone(runtime), others).await?;
+        let parts = Parts { storage, transport, connector, runtime: Arc::clone(runtime) };
+        starting.launch(machine, parts).await?;
         // After an automatic start, `waits_for` stays set until `keep_place` sees that the node is a member.
         // The exception is a wait for disk space, which is over now that the replica is running.
         let has_waited_for_room = raft.wait_kind() == Some(WaitKind::Room);
@@ -173,11 +173,11 @@ impl Start {
     }
 
     /// Opens or creates the data directory, and keeps retrying while the disk is full.
-    async fn open_with_room<M: StateMachine>(
+    async fn open_with_room(
         &self,
-        machine: &Mutex<Option<M>>,
+        machine: &Mutex<MachineSlot>,
         automatic: &Automatic,
-        raft: &Raft<M>,
+        raft: &Raft<()>,
     ) -> Result<Opened, ServeError> {
         let waits_for = |text: String| raft.set_waits_for(Some(Wait::for_cluster(text)));
         let runtime = &*self.connections.runtime;
@@ -208,10 +208,10 @@ impl Start {
         }
     }
 
-    async fn open<M: StateMachine>(
+    async fn open(
         &self,
         begin: Option<Begin>,
-        machine: &Mutex<Option<M>>,
+        machine: &Mutex<MachineSlot>,
         automatic: &Automatic,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<Opened, ServeError> {
@@ -231,8 +231,8 @@ impl Start {
             let cluster = &automatic.cluster;
             let start = OwnStart { options, fs, runtime, factory, cluster, others };
             let storage = match begin {
-                None => start.automatic(automatic, machine, waits_for).await?,
-                Some(begin) => start.begin(begin, machine).await?,
+                None => start.open_automatically(automatic, machine, waits_for).await?,
+                Some(begin) => start.open(begin, machine).await?,
             };
             return Ok(Opened::Own(Arc::new(storage)));
         }
@@ -243,7 +243,7 @@ impl Start {
         }
         let begin = begin.unwrap_or(Begin::Again);
         let others = self.connections.connector(None);
-        let opened = begin.storage_for(machine, &automatic.cluster, options, &*others, fs, runtime);
+        let opened = begin.open(machine, &automatic.cluster, options, &*others, fs, runtime);
         opened.await.map(Arc::new).map(Opened::Files).map_err(|error| begin.explain(error))
     }
 }

@@ -3,9 +3,12 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+
 use super::begin::{cluster_of_others, with_database};
 use super::copy::refuse_copy;
 use super::restart::{await_source, other_nodes};
+use crate::replica::machine::{Lent, Machine, MachineSlot};
 use crate::replica::raft::database::last_in;
 use crate::storage::fs::FileSystem;
 use crate::storage::own::{Found, OwnStorage};
@@ -47,16 +50,27 @@ impl OwnStart<'_> {
         machine: &mut Option<M>,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<OwnStorage, ServeError> {
-        let FileStorageOptions { node, cluster: pinned, .. } = self.options;
-        match Found::open(&self.env(), Arc::clone(&self.factory), false).await? {
-            Found::Data(storage) => self.restart(storage, machine).await,
-            Found::Empty(dir) => {
-                let incarnation = dir.keep_incarnation().await?;
-                let chosen = automatic.choose_cluster(node, incarnation, pinned, waits_for);
-                let (cluster, members) = chosen.await?;
-                Ok(dir.create(Identity { cluster, node, incarnation }, members, true).await?)
+        self.open_automatically(automatic, &mut Lent::new(machine).slot, waits_for).await
+    }
+
+    pub(super) fn open_automatically<'a>(
+        &'a self,
+        automatic: &'a Automatic,
+        machine: &'a mut MachineSlot,
+        waits_for: &'a (dyn Fn(String) + Sync),
+    ) -> BoxFuture<'a, Result<OwnStorage, ServeError>> {
+        Box::pin(async move {
+            let FileStorageOptions { node, cluster: pinned, .. } = self.options;
+            match Found::open(&self.env(), Arc::clone(&self.factory), false).await? {
+                Found::Data(storage) => self.restart(storage, machine).await,
+                Found::Empty(dir) => {
+                    let incarnation = dir.keep_incarnation().await?;
+                    let chosen = automatic.choose_cluster(node, incarnation, pinned, waits_for);
+                    let (cluster, members) = chosen.await?;
+                    Ok(dir.create(Identity { cluster, node, incarnation }, members, true).await?)
+                }
             }
-        }
+        })
     }
 
     /// Opens or creates the storage, as `begin` says.
@@ -68,35 +82,46 @@ impl OwnStart<'_> {
         begin: Begin,
         machine: &mut Option<M>,
     ) -> Result<OwnStorage, ServeError> {
-        let env = self.env();
-        let found = Found::open(&env, Arc::clone(&self.factory), begin != Begin::Again).await?;
-        let refuse = |problem| Err(StorageError::refused(&self.options.dir, problem).into());
-        match (found, begin) {
-            (Found::Data(storage), Begin::Again) => self.restart(storage, machine).await,
-            (Found::Data(_), Begin::Anew | Begin::Join) => refuse(
-                "the storage has data already, because the node has run before; restart the node \
+        self.open(begin, &mut Lent::new(machine).slot).await
+    }
+
+    pub(super) fn open<'a>(
+        &'a self,
+        begin: Begin,
+        machine: &'a mut MachineSlot,
+    ) -> BoxFuture<'a, Result<OwnStorage, ServeError>> {
+        Box::pin(async move {
+            let env = self.env();
+            let found = Found::open(&env, Arc::clone(&self.factory), begin != Begin::Again).await?;
+            let refuse = |problem| Err(StorageError::refused(&self.options.dir, problem).into());
+            match (found, begin) {
+                (Found::Data(storage), Begin::Again) => self.restart(storage, machine).await,
+                (Found::Data(_), Begin::Anew | Begin::Join) => refuse(
+                    "the storage has data already, because the node has run before; restart the node \
                  with this data (`Begin::Again`)",
-            ),
-            (Found::Empty(_), Begin::Again) => refuse(
-                "the storage has no data; for the first start of a node in a new cluster, create it \
+                ),
+                (Found::Empty(_), Begin::Again) => refuse(
+                    "the storage has no data; for the first start of a node in a new cluster, create it \
                  (`Begin::Anew`); a node that is new in a running cluster, or has lost its data, \
                  must join (`Begin::Join`)",
-            ),
-            (Found::Empty(dir), Begin::Anew | Begin::Join) => {
-                let (cluster, members) = begin.first_start(self.cluster, &env, self.others).await?;
-                let incarnation = Incarnation(self.runtime.random());
-                let identity = Identity { cluster, node: self.options.node, incarnation };
-                Ok(dir.create(identity, members, false).await?)
+                ),
+                (Found::Empty(dir), Begin::Anew | Begin::Join) => {
+                    let (cluster, members) =
+                        begin.first_start(self.cluster, &env, self.others).await?;
+                    let incarnation = Incarnation(self.runtime.random());
+                    let identity = Identity { cluster, node: self.options.node, incarnation };
+                    Ok(dir.create(identity, members, false).await?)
+                }
             }
-        }
+        })
     }
 
     /// Checks the data of a node that ran before. If the node's database is lost, begins to rebuild the
     /// database.
-    async fn restart<M: StateMachine>(
+    async fn restart(
         &self,
         mut storage: OwnStorage,
-        machine: &mut Option<M>,
+        machine: &mut MachineSlot,
     ) -> Result<OwnStorage, ServeError> {
         let OwnStart { cluster, others, .. } = *self;
         let own = storage.identity();
@@ -106,7 +131,7 @@ impl OwnStart<'_> {
         }
         refuse_copy(own, &storage, cluster, others).await?;
         let folder = storage.state_folder();
-        let last = move |machine: &mut M, _: &Env| last_in(machine, &folder);
+        let last = move |machine: &mut dyn Machine, _: &Env| last_in(machine, &folder);
         if let Some(database) = with_database(machine, &self.env(), last).await?
             && let Some(loss) = storage.find_loss(database).await?
         {

@@ -4,10 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use raft_core::NodeId;
 
 use super::launch::Start;
 use super::sockets::{RuntimeKind, Sockets};
+use crate::replica::machine::Machine;
+use crate::replica::raft::AnyRaft;
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
 use crate::storage::{FileStorageOptions, StorageFactory};
@@ -214,11 +217,17 @@ impl ServeOptions {
     /// # Errors
     /// The same as those of [`serve`].
     pub async fn serve<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
-        let ServeOptions { begin, mut options, storage, own_storage, mut sockets } = self;
-        options.fit_to_election_timeout();
-        sockets.fit_to(options.core.election_timeout);
-        let connections = sockets.prepare()?;
-        Start { begin, options, storage, own_storage, connections }.run(machine).await
+        self.start(Box::new(machine)).await.map(AnyRaft::typed)
+    }
+
+    fn start(self, machine: Box<dyn Machine>) -> BoxFuture<'static, Result<AnyRaft, ServeError>> {
+        Box::pin(async move {
+            let ServeOptions { begin, mut options, storage, own_storage, mut sockets } = self;
+            options.fit_to_election_timeout();
+            sockets.fit_to(options.core.election_timeout);
+            let connections = sockets.prepare()?;
+            Start { begin, options, storage, own_storage, connections }.run(machine).await
+        })
     }
 }
 

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::executor::block_on;
+use futures::future::{BoxFuture, Either, select, select_all};
 use raft_core::{Configuration, Incarnation, Member, NodeId, Role};
 
 use super::Counter;
@@ -157,7 +159,7 @@ impl Nodes<'_> {
 
     /// Repeats `attempt` until it succeeds. If `at_leader` is set, the attempts run on the leader. Otherwise
     /// they run on a node that is not the leader.
-    fn repeat<E: ToString, F: Future<Output = Result<(), E>> + Send + 'static>(
+    fn repeat<E: ToString + 'static, F: Future<Output = Result<(), E>> + Send + 'static>(
         &self,
         what: &str,
         at_leader: bool,
@@ -169,12 +171,22 @@ impl Nodes<'_> {
             let has_role =
                 |raft: &&Raft<Counter>| (raft.status().role == Role::Leader) == at_leader;
             let Some(raft) = self.running.values().find(has_role) else { return false };
-            let attempt = attempt(raft.clone());
-            let run = move || block_on(attempt).map_err(|error| error.to_string());
+            // The attempt might wait in vain for a node that has stopped.
+            let first = select(attempt(raft.clone()).boxed(), self.any_stop());
+            let run = move || match block_on(first) {
+                Either::Left((result, _)) => result.map_err(|error| error.to_string()),
+                Either::Right(_) => Err("a node has stopped".to_owned()),
+            };
             let result = ends_within(self.patience, run).unwrap_or(Err("no answer".to_owned()));
             result.map_err(|error| problem = error).is_ok()
         });
         assert!(has_succeeded, "{what}: {problem}");
+    }
+
+    /// Completes when any of the running nodes stops.
+    fn any_stop(&self) -> BoxFuture<'static, ()> {
+        let stop = |raft: Raft<Counter>| async move { raft.stopped().await }.boxed();
+        select_all(self.running.values().cloned().map(stop)).map(drop).boxed()
     }
 
     fn assert_running(&self, what: &str) {
@@ -240,6 +252,6 @@ impl Drop for Nodes<'_> {
     /// Aborts the nodes without waiting. After a failed check, a shutdown of the storage or transport under
     /// test might hang.
     fn drop(&mut self) {
-        self.running.values().for_each(Raft::abort);
+        self.running.values().for_each(|raft| raft.erased().abort());
     }
 }

@@ -148,7 +148,7 @@ impl<M: StateMachine> TestCluster<M> {
     #[track_caller]
     pub fn stop(&mut self, id: NodeId) {
         let Some(raft) = self.existing(id).raft.clone() else { return };
-        raft.abort();
+        raft.erased().abort();
         self.wait_for(&format!("the stop of node {id}"), raft.stopped());
         self.nodes.entry(id).and_modify(|node| {
             node.raft = None;
@@ -318,7 +318,7 @@ impl<M: StateMachine> fmt::Debug for TestCluster<M> {
 impl<M: StateMachine> Drop for TestCluster<M> {
     fn drop(&mut self) {
         let running = || self.nodes.values().filter_map(|node| node.raft.as_ref());
-        running().for_each(Raft::abort);
+        running().for_each(|raft| raft.erased().abort());
         // Do not wait during a panic: the wait could panic too, which would abort the process.
         if !thread::panicking() {
             self.wait_for(

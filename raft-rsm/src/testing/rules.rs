@@ -4,9 +4,11 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use super::channel::channel;
 
 /// The default time after which a check gives up waiting. It is long enough for a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
@@ -70,8 +72,8 @@ pub(super) fn ends_within<T: Send + 'static>(
     patience: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let (sender, result) = mpsc::channel();
-    let thread = thread::spawn(move || drop(sender.send(work())));
+    let (sender, result) = channel();
+    let thread = thread::spawn(move || sender.send(work()));
     match result.recv_timeout(patience) {
         Ok(result) => Some(result),
         Err(RecvTimeoutError::Timeout) => None,

@@ -5,7 +5,6 @@
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 
 use std::collections::BTreeSet;
-use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use futures::executor::block_on;
 
 use crate::Runtime;
 use crate::runtime::{WorkLost, blocking};
+use crate::testing::channel::{Receiver, channel};
 
 /// The time after which a check that hangs fails.
 const HANG: Duration = Duration::from_secs(30);
@@ -66,7 +66,7 @@ pub fn a_task_runs_until_it_completes(runtime: Arc<dyn Runtime>) {
     let task = async move {
         for i in 0..3 {
             inner.sleep(Duration::from_millis(1)).await;
-            let _ = sender.send(i);
+            sender.send(i);
         }
     };
     runtime.spawn("task", task.boxed());
@@ -84,7 +84,7 @@ pub fn tasks_run_beside_the_caller_and_each_other(runtime: Arc<dyn Runtime>) {
     // caller.
     let (mut upstream, end) = oneshot::channel::<usize>();
     let task = async move {
-        let _ = done.send(end.await);
+        done.send(end.await);
     };
     runtime.spawn("end", task.boxed());
     for _ in 0..TASKS {
@@ -106,7 +106,7 @@ pub fn a_task_that_waits_is_woken_from_any_thread(runtime: Arc<dyn Runtime>) {
     let (wake, woken) = oneshot::channel();
     let (sender, receiver) = channel();
     let task = async move {
-        let _ = sender.send(woken.await);
+        sender.send(woken.await);
     };
     runtime.spawn("waiter", task.boxed());
     let work = move || {
@@ -127,7 +127,7 @@ pub fn blocking_work_waits_for_no_other(runtime: Arc<dyn Runtime>) {
         let sender = sender.clone();
         let work = move || {
             all.wait();
-            let _ = sender.send(i);
+            sender.send(i);
         };
         runtime.spawn_blocking("work", Box::new(work));
     }
@@ -219,7 +219,7 @@ pub fn random_numbers_do_not_repeat(runtime: Arc<dyn Runtime>) {
         let inner = Arc::clone(&runtime);
         let work = move || {
             let numbers: Vec<u64> = (0..1_000).map(|_| inner.random()).collect();
-            let _ = sender.send(numbers);
+            sender.send(numbers);
         };
         runtime.spawn_blocking("draw", Box::new(work));
     }
@@ -252,7 +252,7 @@ fn on_task<T: Send + 'static>(
     task: impl Future<Output = T> + Send + 'static,
 ) -> T {
     let (sender, receiver) = channel();
-    runtime.spawn("sleeper", task.map(move |result| drop(sender.send(result))).boxed());
+    runtime.spawn("sleeper", task.map(move |result| sender.send(result)).boxed());
     receive(&receiver)
 }
 

@@ -118,7 +118,7 @@ fn describe_command(command: Command, path: &[String], has_global_config: bool) 
         let Some((_, name)) = variables.iter().find(|(id, _)| id == arg.get_id()) else {
             return arg;
         };
-        let longer = |help: &StyledStr| format!("{help} [env: {name}]");
+        let longer = |help: &StyledStr| format!("{} [env: {name}]", without_styles(help));
         let help = longer(&arg.get_help().cloned().unwrap_or_default());
         match arg.get_long_help().map(longer) {
             Some(long) => arg.help(help).long_help(long),
@@ -138,6 +138,13 @@ fn describe_command(command: Command, path: &[String], has_global_config: bool) 
         let path = [path, &[subcommand.get_name().to_owned()]].concat();
         describe_command(subcommand, &path, has_global)
     })
+}
+
+/// Does the same as `to_string`, which passes each byte through a parser of escape sequences. For all help
+/// texts together, that parser would take a quarter of the start of an unoptimised program.
+fn without_styles(help: &StyledStr) -> String {
+    let text = help.ansi().to_string();
+    if text.contains('\x1b') { help.to_string() } else { text }
 }
 
 /// Returns values for those options of `command` that are not `given` on the command line.

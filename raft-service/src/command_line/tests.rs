@@ -45,6 +45,16 @@ fn definition_is_valid_and_each_command_has_json() {
 }
 
 #[test]
+fn help_names_the_variable_and_has_no_styles() {
+    for help in ["A size", "A \x1b[1msize"] {
+        let command = Command::new("p").arg(Arg::new("size").long("size").help(help));
+        let command = sources::describe(command);
+        let help = command.get_arguments().next().unwrap().get_help().unwrap();
+        assert_eq!(help.ansi().to_string(), "A size [env: RAFT_SIZE]");
+    }
+}
+
+#[test]
 fn flag_beats_variable_which_beats_file() {
     let file = "\u{feff}cluster = ['a:1', 'b:2']\r\ntimeout = 1\r\n[members]\r\njson = true\r\n";
     let members = |line, variables| completed(line, variables, file).unwrap();

@@ -1,6 +1,6 @@
 //! The extractor through which a handler uses the replica.
 
-use std::any::{Any, type_name};
+use std::any::type_name;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,8 +201,7 @@ impl<M: StateMachine, S: Sync> FromRequestParts<S> for Caller<M> {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Caller<M>, HttpError> {
         let context = Context::of(&parts.extensions)?;
-        let replica: &dyn Any = &*context.node.replica;
-        let Some(raft) = replica.downcast_ref().cloned() else {
+        let Some(raft) = context.node.typed_replica.downcast_ref().cloned() else {
             let message = format!("the state machine of this node is not `{}`", type_name::<M>());
             return Err(HttpError::internal(message));
         };

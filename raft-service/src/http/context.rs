@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{Extensions, HeaderMap, StatusCode};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use raft_rsm::{Principal, ProposeError, QueryError, Status};
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedSemaphorePermit;
@@ -102,23 +103,25 @@ impl Context {
     }
 
     pub async fn read_error(&self, error: QueryError) -> HttpError {
-        self.with_effect(Box::pin(HttpError::of_read(error, &self.node)).await)
+        self.with_effect(HttpError::of_read(error, &self.node).await)
     }
 
     pub(super) async fn write_error(&self, error: ProposeError) -> HttpError {
         if error.may_take_effect() {
             self.note_effect();
         }
-        self.with_effect(Box::pin(HttpError::of_write(error, &self.node)).await)
+        self.with_effect(HttpError::of_write(error, &self.node).await)
     }
 
     /// Waits up to [`LEADER_WAIT_MAX`] for the node to learn of a leader. Returns early if the node stops.
-    pub(super) async fn wait_for_leader(&self) -> Result<(), HttpError> {
-        let has_none = |status: &Status| status.running && status.leader.is_none();
-        let mut changes = self.node.replica.status_changes();
-        let found = async { while changes.next().await.as_ref().is_some_and(has_none) {} };
-        let found = Box::pin(tokio::time::timeout(LEADER_WAIT_MAX, found)).await;
-        found.map_err(|_| self.with_effect(HttpError::no_leader(&self.node.replica.status())))
+    pub(super) fn wait_for_leader(&self) -> BoxFuture<'_, Result<(), HttpError>> {
+        Box::pin(async move {
+            let has_none = |status: &Status| status.running && status.leader.is_none();
+            let mut changes = self.node.replica.status_changes();
+            let found = async { while changes.next().await.as_ref().is_some_and(has_none) {} };
+            let found = tokio::time::timeout(LEADER_WAIT_MAX, found).await;
+            found.map_err(|_| self.with_effect(HttpError::no_leader(&self.node.replica.status())))
+        })
     }
 
     /// Counts and logs that the client lacks a right, and returns the error.

@@ -3,6 +3,7 @@
 use axum::http::header::{ETAG, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
 use raft_rsm::{NodeId, ProposeError, QueryError, Remembered, Status};
 use serde_json::{Map, Value, json};
 
@@ -148,61 +149,65 @@ impl HttpError {
         HttpError::new(StatusCode::CONFLICT, "carried-out", message).maybe()
     }
 
-    pub(super) async fn of_write(error: ProposeError, node: &Node) -> HttpError {
-        let message = error.to_string();
-        match error {
-            ProposeError::NotLeader { leader } => node.not_leader(leader).await,
-            ProposeError::Busy | ProposeError::SessionBusy => {
-                HttpError::unavailable("busy", message)
+    pub(super) fn of_write(error: ProposeError, node: &Node) -> BoxFuture<'_, HttpError> {
+        Box::pin(async move {
+            let message = error.to_string();
+            match error {
+                ProposeError::NotLeader { leader } => node.not_leader(leader).await,
+                ProposeError::Busy | ProposeError::SessionBusy => {
+                    HttpError::unavailable("busy", message)
+                }
+                ProposeError::DiskFull => {
+                    HttpError::new(StatusCode::INSUFFICIENT_STORAGE, "disk-full", message)
+                }
+                ProposeError::Superseded => HttpError::unavailable("superseded", message),
+                ProposeError::Stopped => HttpError::unavailable("stopped", message),
+                // HTTP requests use no sessions, so this error can only mean that the table of
+                // idempotency keys is full.
+                ProposeError::SessionsFull => {
+                    node.port.metrics.idempotency_key_refused();
+                    HttpError::idempotency_full(&node.replica.status().remembered)
+                }
+                ProposeError::NameTaken => HttpError::new(
+                    StatusCode::UNPROCESSABLE_ENTITY,
+                    "idempotency-key-taken",
+                    "another request was sent with this Idempotency-Key",
+                ),
+                // This error means that the request was carried out before, but its response was not
+                // kept.
+                ProposeError::ResponseForgotten => HttpError::carried_out(
+                    "a request with this Idempotency-Key was carried out before, but its response was not kept; read the current state",
+                ),
+                ProposeError::NoResponse { .. } => HttpError::carried_out(&message),
+                ProposeError::TooLarge { .. } => {
+                    HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", message)
+                }
+                ProposeError::NotAdmitted { .. } => HttpError::bad("not-admitted", message),
+                ProposeError::Maybe(_) => {
+                    HttpError::new(StatusCode::GATEWAY_TIMEOUT, "maybe", message).maybe()
+                }
+                ProposeError::Serialize { .. } => HttpError::internal(message),
+                // HTTP requests use no sessions, so `SessionExpired` cannot occur. A later version of
+                // `raft-rsm` may add errors, whose outcome is unknown here.
+                ProposeError::SessionExpired | _ => HttpError::internal(message).maybe(),
             }
-            ProposeError::DiskFull => {
-                HttpError::new(StatusCode::INSUFFICIENT_STORAGE, "disk-full", message)
-            }
-            ProposeError::Superseded => HttpError::unavailable("superseded", message),
-            ProposeError::Stopped => HttpError::unavailable("stopped", message),
-            // HTTP requests use no sessions, so this error can only mean that the table of
-            // idempotency keys is full.
-            ProposeError::SessionsFull => {
-                node.port.metrics.idempotency_key_refused();
-                HttpError::idempotency_full(&node.replica.status().remembered)
-            }
-            ProposeError::NameTaken => HttpError::new(
-                StatusCode::UNPROCESSABLE_ENTITY,
-                "idempotency-key-taken",
-                "another request was sent with this Idempotency-Key",
-            ),
-            // This error means that the request was carried out before, but its response was not
-            // kept.
-            ProposeError::ResponseForgotten => HttpError::carried_out(
-                "a request with this Idempotency-Key was carried out before, but its response was not kept; read the current state",
-            ),
-            ProposeError::NoResponse { .. } => HttpError::carried_out(&message),
-            ProposeError::TooLarge { .. } => {
-                HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", message)
-            }
-            ProposeError::NotAdmitted { .. } => HttpError::bad("not-admitted", message),
-            ProposeError::Maybe(_) => {
-                HttpError::new(StatusCode::GATEWAY_TIMEOUT, "maybe", message).maybe()
-            }
-            ProposeError::Serialize { .. } => HttpError::internal(message),
-            // HTTP requests use no sessions, so `SessionExpired` cannot occur. A later version of
-            // `raft-rsm` may add errors, whose outcome is unknown here.
-            ProposeError::SessionExpired | _ => HttpError::internal(message).maybe(),
-        }
+        })
     }
 
-    pub(super) async fn of_read(error: QueryError, node: &Node) -> HttpError {
-        let message = error.to_string();
-        match error {
-            QueryError::NotLeader { leader } => node.not_leader(leader).await,
-            QueryError::Busy => HttpError::unavailable("busy", message),
-            QueryError::Superseded => HttpError::unavailable("superseded", message),
-            QueryError::Stopped => HttpError::unavailable("stopped", message),
-            QueryError::Failed { .. } => HttpError::failed(message),
-            QueryError::TimedOut | _ => {
-                HttpError::new(StatusCode::GATEWAY_TIMEOUT, "timed-out", message)
+    pub(super) fn of_read(error: QueryError, node: &Node) -> BoxFuture<'_, HttpError> {
+        Box::pin(async move {
+            let message = error.to_string();
+            match error {
+                QueryError::NotLeader { leader } => node.not_leader(leader).await,
+                QueryError::Busy => HttpError::unavailable("busy", message),
+                QueryError::Superseded => HttpError::unavailable("superseded", message),
+                QueryError::Stopped => HttpError::unavailable("stopped", message),
+                QueryError::Failed { .. } => HttpError::failed(message),
+                QueryError::TimedOut | _ => {
+                    HttpError::new(StatusCode::GATEWAY_TIMEOUT, "timed-out", message)
+                }
             }
-        }
+        })
     }
 
     pub(super) fn to_json(&self) -> Value {

@@ -105,7 +105,7 @@ impl Drop for InFlight {
 }
 
 pub(super) async fn get(State(node): State<Arc<Node>>) -> Exporter {
-    let mut text = node.replica.exporter();
+    let mut text = Exporter::of_replica(&node.replica);
     let status = node.replica.status();
     let age = snapshot_age(&node, &status).await.map(|age| ([("", ""); 0], age.as_secs()));
     let help = "Seconds since this node wrote or received its newest snapshot.";

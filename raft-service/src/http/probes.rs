@@ -31,7 +31,7 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     // Only a linearizable query proves that a follower has caught up with the leader. But such a query
     // costs a heartbeat round. So after one success in a term, later probes use a stale query, which checks
     // only that the state machine answers.
-    let (consistency, problem) = if node.replica.leads()
+    let (consistency, problem) = if node.replica.leadership().is_some()
         || node.caught_up_in_term.load(Ordering::Relaxed) == status.term.0
     {
         (Consistency::Stale, "the state machine does not keep up")
@@ -62,7 +62,7 @@ fn leader_if_taking_part(status: &Status) -> Result<NodeId, HttpError> {
 /// Succeeds if the node leads. A leader that is cut off steps down within an election timeout.
 pub(super) async fn leaderz(State(node): State<Arc<Node>>) -> Result<Response, HttpError> {
     let status = node.replica.status();
-    if node.replica.leads() {
+    if node.replica.leadership().is_some() {
         return Ok(json_response(StatusCode::OK, &json!({ "leader": status.id.0 })));
     }
     // With TLS, do not name the leader or its address. Any client may send a probe, even without a role,

@@ -17,14 +17,10 @@ use axum::http::StatusCode;
 use axum::http::header::HOST;
 use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
-use futures::future::BoxFuture;
-use raft_dashboard::{Exporter, Page};
+use raft_dashboard::Page;
 use raft_rsm::host::Host;
 use raft_rsm::transport::{self, BindError, ConnectionBudget, Tls};
-use raft_rsm::{
-    Client, Cluster, ClusterId, Consistency, NodeId, QueryError, Raft, StateMachine, Status,
-    StatusChanges, TlsStatus, host_in,
-};
+use raft_rsm::{Client, Cluster, NodeId, Raft, StateMachine, TlsStatus, host_in};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -261,10 +257,16 @@ impl Server {
     ) -> Serving {
         let page = Page::of_cluster(&raft, client);
         let routes = routes.bind(&raft);
-        self.serve_replica(Box::new(raft), page, routes)
+        self.serve_replica(raft.erased(), Box::new(raft), page, routes)
     }
 
-    fn serve_replica(self, replica: Box<dyn Replica>, page: Page, routes: Bound) -> Serving {
+    fn serve_replica(
+        self,
+        replica: Raft<()>,
+        typed_replica: Box<dyn Any + Send + Sync>,
+        page: Page,
+        routes: Bound,
+    ) -> Serving {
         let Server { listener, budget, guard, mut options, .. } = self;
         let fit = budget.connections_max();
         // A connection with a stream is never idle, so the server cannot close it to make room. Limit the
@@ -278,6 +280,7 @@ impl Server {
         let node = Arc::new(Node {
             port,
             replica,
+            typed_replica,
             caught_up_in_term: AtomicU64::new(0),
             page,
             added_metrics,
@@ -366,7 +369,9 @@ impl Serving {
 
 /// The state that all requests share.
 pub(super) struct Node {
-    pub(super) replica: Box<dyn Replica>,
+    pub(super) replica: Raft<()>,
+    /// The same handle with the type of its state machine, for a [`super::Caller`].
+    pub(super) typed_replica: Box<dyn Any + Send + Sync>,
     /// The term in which `/readyz` last found this node caught up with the leader. 0 means none, because no
     /// leader has the term 0.
     pub(super) caught_up_in_term: AtomicU64,
@@ -388,42 +393,4 @@ pub(super) struct Node {
     pub(super) streams_max: usize,
     /// The data directory of the node, if it is known.
     pub(super) data: Option<PathBuf>,
-}
-
-/// A [`Raft`] with the type of its state machine erased. The server uses this trait instead of a type
-/// parameter, so that it is compiled only once, and not for each state machine.
-pub(super) trait Replica: Any + Send + Sync {
-    fn status(&self) -> Status;
-    fn status_changes(&self) -> StatusChanges;
-    fn cluster_id(&self) -> Option<ClusterId>;
-    fn exporter(&self) -> Exporter;
-    /// Returns whether the node leads and has applied all entries of earlier leaders.
-    fn leads(&self) -> bool;
-    fn query_nothing(&self, consistency: Consistency) -> BoxFuture<'_, Result<(), QueryError>>;
-}
-
-impl<M: StateMachine> Replica for Raft<M> {
-    fn status(&self) -> Status {
-        Raft::status(self)
-    }
-
-    fn status_changes(&self) -> StatusChanges {
-        Raft::status_changes(self)
-    }
-
-    fn cluster_id(&self) -> Option<ClusterId> {
-        Raft::cluster_id(self)
-    }
-
-    fn exporter(&self) -> Exporter {
-        Exporter::of_replica(self)
-    }
-
-    fn leads(&self) -> bool {
-        self.leadership().is_some()
-    }
-
-    fn query_nothing(&self, consistency: Consistency) -> BoxFuture<'_, Result<(), QueryError>> {
-        Box::pin(Raft::query_nothing(self, consistency))
-    }
 }

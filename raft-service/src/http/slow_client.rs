@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     /// Simulates a client that reads an endless response at this rate. Returns the time after which
-    /// the client is disconnected, or an hour if it stays connected. Like hyper, the test writes a
+    /// the client is disconnected, or [`test_length`] if it stays connected. Like hyper, the test writes a
     /// part of the response only when the client has taken the previous part.
     async fn lasts(bytes_a_second: usize) -> Duration {
         let (stream, mut reader) = tokio::io::duplex(1024);
@@ -136,18 +136,20 @@ mod tests {
             biased;
             kind = writing => assert_eq!(kind, io::ErrorKind::TimedOut),
             () = reading => {}
-            () = tokio::time::sleep(HOUR) => {}
+            () = tokio::time::sleep(test_length()) => {}
         }
         begun.elapsed()
     }
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    fn test_length() -> Duration {
+        test_support::short_or_long(10 * WRITE_TIMEOUT, Duration::from_secs(3600))
+    }
 
     #[tokio::test(start_paused = true)]
     async fn slow_reader_times_out_and_fast_reader_does_not() {
         assert_eq!(lasts(1).await.as_secs(), 30);
         let slow = lasts(4 * 1024).await;
         assert!(slow > WRITE_TIMEOUT && slow < 2 * WRITE_TIMEOUT, "{slow:?}");
-        assert_eq!(lasts(40 * 1024).await, HOUR);
+        assert_eq!(lasts(40 * 1024).await, test_length());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -16,7 +17,7 @@ use super::systemd::notify;
 use crate::client::{for_each_node, on_current_runtime};
 use crate::command_line::program;
 use crate::failure::Failure;
-use crate::http::{Routes, Server};
+use crate::http::{Routes, Server, Serving};
 use crate::stdio::{log_as_json, log_to_stderr, say};
 
 /// The minimum timeout for the requests that the HTTP server sends to other nodes, such as status requests.
@@ -24,6 +25,9 @@ const QUESTION_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// Starts work that runs beside the replica.
 pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
+
+type Serve = Box<dyn FnOnce(Server) -> Serving + Send>;
+type SyncFuture<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
 
 /// The process of a node, after it has bound its HTTP port and before it starts its replica.
 ///
@@ -58,32 +62,40 @@ impl NodeProcess {
     /// # Errors
     /// The process cannot listen for signals, or the HTTP server cannot start.
     pub async fn prepare(settings: NodeSettings) -> Result<Option<NodeProcess>, Failure> {
-        match settings.logs_json {
-            true => log_as_json("info"),
-            false => log_to_stderr("info"),
-        }
-        allow_open_files();
-        // Install the signal handlers before the line `ready: ...` is printed. A process that waits
-        // for that line may send a signal as soon as it has read it.
-        let mut signals = reload_at_hangup(settings.tls.clone())
-            .and_then(|()| Signals::new())
-            .map_err(|error| Failure::environment(format!("cannot listen for signals: {error}")))?;
-        let mut server = None;
-        if let Some(mut http) = settings.http.clone() {
-            let NodeSettings { id, cluster, listen, advertise, data, tls, start, options, .. } =
-                &settings;
-            http.tls = tls.clone().filter(|_| !settings.is_http_plain);
-            http.data = Some(data.clone());
-            http.own_addresses = listen.iter().chain(advertise).cloned().collect();
-            http.command_bytes_max = options.core.limits.command_bytes_max;
-            tokio::select! {
-                bound = Server::bind_for_node(http, *id, cluster, start.auto) => {
-                    server = Some(bound.map_err(Failure::caused)?);
-                }
-                _ = signals.next() => return Ok(None),
+        NodeProcess::bind(settings).await
+    }
+
+    fn bind(settings: NodeSettings) -> SyncFuture<Result<Option<NodeProcess>, Failure>> {
+        Box::pin(async move {
+            match settings.logs_json {
+                true => log_as_json("info"),
+                false => log_to_stderr("info"),
             }
-        }
-        Ok(Some(NodeProcess { settings, signals, server }))
+            allow_open_files();
+            // Install the signal handlers before the line `ready: ...` is printed. A process that waits
+            // for that line may send a signal as soon as it has read it.
+            let mut signals =
+                reload_at_hangup(settings.tls.clone()).and_then(|()| Signals::new()).map_err(
+                    |error| Failure::environment(format!("cannot listen for signals: {error}")),
+                )?;
+            let mut server = None;
+            if let Some(mut http) = settings.http.clone() {
+                let NodeSettings {
+                    id, cluster, listen, advertise, data, tls, start, options, ..
+                } = &settings;
+                http.tls = tls.clone().filter(|_| !settings.is_http_plain);
+                http.data = Some(data.clone());
+                http.own_addresses = listen.iter().chain(advertise).cloned().collect();
+                http.command_bytes_max = options.core.limits.command_bytes_max;
+                tokio::select! {
+                    bound = Server::bind_for_node(http, *id, cluster, start.auto) => {
+                        server = Some(bound.map_err(Failure::caused)?);
+                    }
+                    _ = signals.next() => return Ok(None),
+                }
+            }
+            Ok(Some(NodeProcess { settings, signals, server }))
+        })
     }
 
     /// Returns the address at which clients reach the HTTP server, if it is known.
@@ -137,48 +149,63 @@ impl NodeProcess {
         routes: Routes<M>,
         tasks: Vec<Task<M>>,
     ) -> Result<(), Failure> {
-        let http = self.http_address();
-        let NodeProcess { settings, mut signals, server } = self;
-        let raft = settings.start(machine).await?;
-        if let Some(folder) = &settings.tls_folder {
-            tracing::info!(folder = %folder.display(), "uses the certificate in this folder");
-        }
-        let serving = server.map(|server| server.serve(raft.clone(), client, routes));
-        let mut tasks: JoinSet<()> = tasks.into_iter().map(|task| task(raft.clone())).collect();
-        let runs = async {
-            takes_part(&raft).await;
-            say_ready(&settings, &raft.status(), raft.local_address(), http)?;
-            Ok::<_, Failure>(raft.stopped().await)
-        };
-        let mut problem = None;
-        tokio::select! {
-            biased;
-            reason = runs => drop(reason?),
-            _ = raft.stopped() => {}
-            signal = signals.next() => tracing::info!(signal, "stopping"),
-            Some(Err(panic)) = tasks.join_next() => {
-                problem = Some(format!("the work of the leader has failed: {panic}"));
+        let raft = self.settings.start(machine).await?;
+        let tasks = tasks.into_iter().map(|task| task(raft.clone())).collect();
+        let erased = raft.erased();
+        self.supervise(erased, Box::new(|server| server.serve(raft, client, routes)), tasks).await
+    }
+
+    /// Serves HTTP and runs the tasks, until the node stops.
+    fn supervise(
+        self,
+        raft: Raft<()>,
+        serve: Serve,
+        tasks: Vec<BoxFuture<'static, ()>>,
+    ) -> BoxFuture<'static, Result<(), Failure>> {
+        Box::pin(async move {
+            let http = self.http_address();
+            let NodeProcess { settings, mut signals, server } = self;
+            if let Some(folder) = &settings.tls_folder {
+                tracing::info!(folder = %folder.display(), "uses the certificate in this folder");
             }
-        }
-        if settings.notifies_systemd {
-            notify("STOPPING=1");
-        }
-        tasks.abort_all();
-        raft.shutdown().await;
-        let reason = raft.stopped().await;
-        // All requests that waited for the replica now have an answer, but the HTTP server may still
-        // have to send these answers.
-        if let Some(serving) = serving {
-            serving.stop().await;
-        }
-        if reason == StopReason::Shutdown && problem.is_none() {
-            tracing::info!("stopped");
-            return Ok(());
-        }
-        let id = settings.id;
-        let data = settings.data.display();
-        let reason = problem.unwrap_or_else(|| reason.to_string());
-        Err(settings.reword(&format!("node {id} with data directory {data} has stopped: {reason}")))
+            let serving = server.map(serve);
+            let mut tasks = JoinSet::from_iter(tasks);
+            let runs = async {
+                takes_part(&raft).await;
+                say_ready(&settings, &raft.status(), raft.local_address(), http)?;
+                Ok::<_, Failure>(raft.stopped().await)
+            };
+            let mut problem = None;
+            tokio::select! {
+                biased;
+                reason = runs => drop(reason?),
+                _ = raft.stopped() => {}
+                signal = signals.next() => tracing::info!(signal, "stopping"),
+                Some(Err(panic)) = tasks.join_next() => {
+                    problem = Some(format!("the work of the leader has failed: {panic}"));
+                }
+            }
+            if settings.notifies_systemd {
+                notify("STOPPING=1");
+            }
+            tasks.abort_all();
+            raft.shutdown().await;
+            let reason = raft.stopped().await;
+            // All requests that waited for the replica now have an answer, but the HTTP server may still
+            // have to send these answers.
+            if let Some(serving) = serving {
+                serving.stop().await;
+            }
+            if reason == StopReason::Shutdown && problem.is_none() {
+                tracing::info!("stopped");
+                return Ok(());
+            }
+            let id = settings.id;
+            let data = settings.data.display();
+            let reason = problem.unwrap_or_else(|| reason.to_string());
+            Err(settings
+                .reword(&format!("node {id} with data directory {data} has stopped: {reason}")))
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 use futures::StreamExt;
-use raft_rsm::{Advice, Begin, Cluster, ClusterId, NodeId, Raft, ServeOptions, StateMachine};
+use raft_rsm::{Advice, Begin, Cluster, ClusterId, NodeId, Raft, ServeOptions};
 
 /// The options that decide how a node finds its cluster.
 #[derive(Args, Copy, Clone, Debug, Default)]
@@ -58,7 +58,7 @@ impl StartArgs {
 
 /// Completes when the node has become a working member of its cluster. Never completes if the node
 /// stops before that.
-pub(super) async fn takes_part<M: StateMachine>(raft: &Raft<M>) {
+pub(super) async fn takes_part(raft: &Raft<()>) {
     let mut changes = raft.status_changes();
     while let Some(status) = changes.next().await {
         if status.waits_for.is_none() {

@@ -80,11 +80,7 @@ impl Seen {
 impl AnyCluster {
     /// Reports what changed in a node's status since the last call. Returns the node's handle, and
     /// whether the node is running. Returns `None` if the node has not finished its start.
-    pub(super) fn look(
-        &self,
-        id: NodeId,
-        process: ProcessId,
-    ) -> Option<(Arc<dyn AnyReplica>, bool)> {
+    pub(super) fn look(&self, id: NodeId, process: ProcessId) -> Option<(Arc<AnyReplica>, bool)> {
         let mut nodes = self.nodes();
         let life = nodes.get_mut(&id)?.life.as_mut().filter(|life| life.process == process)?;
         let replica = Arc::clone(&life.ready.as_ref()?.replica);

@@ -2,16 +2,12 @@
 //! and queries.
 
 use std::any::Any;
+use std::ops::Deref;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use raft_rsm::raft_core::{Configuration, EntryId, LogIndex, NodeId};
-use raft_rsm::{
-    Client, Consistency, Leadership, MembershipChange, MembershipError, QueryError, Raft,
-    SnapshotError, StateMachine, Status, StopReason, Subscription, SubscriptionError,
-    TransferError,
-};
+use raft_rsm::{Client, LogIndex, Raft, StateMachine, Subscription, SubscriptionError};
 use serde::Serialize;
 
 use crate::event::Digest;
@@ -19,85 +15,45 @@ use crate::event::Digest;
 /// A subscription that yields the index and the digest of each answer.
 pub(crate) type Items = BoxStream<'static, Result<(LogIndex, Digest), SubscriptionError>>;
 
-type LeaderWork<'a> = Box<dyn FnMut(Leadership) -> BoxFuture<'a, ()> + Send + 'a>;
-
-/// The methods of [`Raft`] that the simulator calls.
-pub(crate) trait AnyReplica: Any + Send + Sync {
-    fn status(&self) -> Status;
-
-    fn change_membership(
-        &self,
-        change: MembershipChange,
-    ) -> BoxFuture<'_, Result<Configuration, MembershipError>>;
-
-    fn transfer_leadership(
-        &self,
-        to: Option<NodeId>,
-    ) -> BoxFuture<'_, Result<NodeId, TransferError>>;
-
-    fn snapshot(&self) -> BoxFuture<'_, Result<EntryId, SnapshotError>>;
-
-    fn query_nothing(&self, consistency: Consistency) -> BoxFuture<'_, Result<(), QueryError>>;
-
-    fn while_leading<'a>(&'a self, work: LeaderWork<'a>) -> BoxFuture<'a, ()>;
-
-    /// Returns `None` if the query cannot be decoded.
-    fn subscribe(&self, query: &[u8], after: LogIndex) -> Option<Items>;
-
-    fn shutdown(&self) -> BoxFuture<'_, ()>;
-
-    fn stopped(&self) -> BoxFuture<'_, StopReason>;
+/// A [`Raft`] of any state machine. It dereferences to the methods that take no command and no query.
+pub(crate) struct AnyReplica {
+    erased: Raft<()>,
+    typed: Box<dyn Subscribe>,
 }
 
-impl<M: StateMachine> AnyReplica for Raft<M> {
-    fn status(&self) -> Status {
-        Raft::status(self)
+impl AnyReplica {
+    pub(super) fn new<M: StateMachine>(raft: Raft<M>) -> AnyReplica {
+        AnyReplica { erased: raft.erased(), typed: Box::new(raft) }
     }
 
-    fn change_membership(
-        &self,
-        change: MembershipChange,
-    ) -> BoxFuture<'_, Result<Configuration, MembershipError>> {
-        Box::pin(Raft::change_membership(self, change))
+    /// Returns `None` if the query cannot be decoded.
+    pub(crate) fn subscribe(&self, query: &[u8], after: LogIndex) -> Option<Items> {
+        self.typed.subscribe(query, after)
     }
 
-    fn transfer_leadership(
-        &self,
-        to: Option<NodeId>,
-    ) -> BoxFuture<'_, Result<NodeId, TransferError>> {
-        Box::pin(Raft::transfer_leadership(self, to))
+    #[expect(clippy::expect_used, reason = "a cluster has one type of state machine")]
+    pub(super) fn typed<M: StateMachine>(&self) -> Raft<M> {
+        let typed: &dyn Any = &*self.typed;
+        typed.downcast_ref().cloned().expect("the node runs the cluster's state machine")
     }
+}
 
-    fn snapshot(&self) -> BoxFuture<'_, Result<EntryId, SnapshotError>> {
-        Box::pin(Raft::snapshot(self))
+impl Deref for AnyReplica {
+    type Target = Raft<()>;
+
+    fn deref(&self) -> &Raft<()> {
+        &self.erased
     }
+}
 
-    fn query_nothing(&self, consistency: Consistency) -> BoxFuture<'_, Result<(), QueryError>> {
-        Box::pin(Raft::query_nothing(self, consistency))
-    }
+trait Subscribe: Any + Send + Sync {
+    fn subscribe(&self, query: &[u8], after: LogIndex) -> Option<Items>;
+}
 
-    fn while_leading<'a>(&'a self, work: LeaderWork<'a>) -> BoxFuture<'a, ()> {
-        Box::pin(Raft::while_leading(self, work))
-    }
-
+impl<M: StateMachine> Subscribe for Raft<M> {
     fn subscribe(&self, query: &[u8], after: LogIndex) -> Option<Items> {
         let query = postcard::from_bytes(query).ok()?;
         Some(items(Raft::subscribe(self, &query).after(after)))
-    }
-
-    fn shutdown(&self) -> BoxFuture<'_, ()> {
-        Box::pin(Raft::shutdown(self))
-    }
-
-    fn stopped(&self) -> BoxFuture<'_, StopReason> {
-        Box::pin(Raft::stopped(self))
-    }
-}
-
-impl dyn AnyReplica {
-    #[expect(clippy::expect_used, reason = "a cluster has one type of state machine")]
-    pub(super) fn typed<M: StateMachine>(&self) -> Raft<M> {
-        <dyn Any>::downcast_ref(self).cloned().expect("the node runs the cluster's state machine")
     }
 }
 

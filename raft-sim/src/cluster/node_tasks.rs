@@ -11,7 +11,7 @@ use crate::event::{Event, OWN_PROCESS, RequestKind};
 use crate::names::SERVICE_TASK;
 
 pub(super) type NodeTask =
-    Arc<dyn Fn(NodeId, Arc<dyn AnyReplica>) -> BoxFuture<'static, ()> + Send + Sync>;
+    Arc<dyn Fn(NodeId, Arc<AnyReplica>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl AnyCluster {
     pub(crate) fn spawn_on_each_node(&self, task: NodeTask) {

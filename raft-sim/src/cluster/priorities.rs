@@ -104,7 +104,7 @@ impl AnyCluster {
         self.priorities().problem = Some(problem);
     }
 
-    /// Returns the violation that [`Cluster::settle_leadership`] has found.
+    /// Returns the violation that [`AnyCluster::settle_leadership`] has found.
     pub(crate) fn unsettled_leadership(&self) -> Option<String> {
         self.priorities().problem.clone()
     }

@@ -18,7 +18,7 @@ use raft_rsm::{
 
 use super::automatic::create_empty_directory;
 use super::own_storage::own_start;
-use super::{AnyCluster, NodeSetup, Ready};
+use super::{AnyCluster, AnyReplica, NodeSetup, Ready};
 use crate::disk::Disk;
 use crate::executor::ProcessId;
 use crate::observed::{ObservedMachine, ObservedStorage, Observer};
@@ -234,7 +234,7 @@ impl Launch {
         if let Some(automatic) = automatic {
             automatic.keep_place(replica.clone(), identity);
         }
-        Ok(Ready { replica: Arc::new(replica), machine })
+        Ok(Ready { replica: Arc::new(AnyReplica::new(replica)), machine })
     }
 }
 

@@ -91,7 +91,7 @@ impl Nemesis {
     }
 
     /// Starts a task that requests these changes at the same time and waits for the answers.
-    pub(super) fn ask_to_change(&self, wishes: Vec<(Arc<dyn AnyReplica>, MembershipChange)>) {
+    pub(super) fn ask_to_change(&self, wishes: Vec<(Arc<AnyReplica>, MembershipChange)>) {
         self.operator().changing += 1;
         let nemesis = self.clone();
         let task = async move {
@@ -102,7 +102,7 @@ impl Nemesis {
         self.cluster.executor().spawn(WORLD, "operator", task.boxed());
     }
 
-    async fn ask(&self, replica: Arc<dyn AnyReplica>, wish: MembershipChange) -> bool {
+    async fn ask(&self, replica: Arc<AnyReplica>, wish: MembershipChange) -> bool {
         let change_timeout = self.change_timeout(&*replica);
         let what = describe(&wish);
         let added = added_member(&wish);
@@ -143,7 +143,7 @@ impl Nemesis {
     /// Returns how long a leader might continue with a change after it has reported an unknown
     /// outcome. A leader gives up after `catch_up_max` by its own clock. The result is twice that
     /// time, because the leader's clock can be slow.
-    fn change_timeout(&self, replica: &dyn AnyReplica) -> Duration {
+    fn change_timeout(&self, replica: &AnyReplica) -> Duration {
         let mut catch_up_max = Duration::ZERO;
         self.cluster.set_up(replica.status().id, |setup| {
             catch_up_max = setup.options.core.catch_up_max;
@@ -405,7 +405,7 @@ impl Nemesis {
         (is_committed && !leader.configuration.is_joint()).then_some(leader.configuration)
     }
 
-    pub(super) fn leading(&self) -> Option<(NodeId, Arc<dyn AnyReplica>)> {
+    pub(super) fn leading(&self) -> Option<(NodeId, Arc<AnyReplica>)> {
         let leader = self.cluster.leader()?;
         Some((leader, self.cluster.replica(leader)?))
     }

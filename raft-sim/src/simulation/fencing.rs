@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::FutureExt;
 use raft_rsm::Leadership;
 use raft_rsm::raft_core::{NodeId, Role, Term};
 
@@ -83,8 +82,8 @@ impl Fencing {
         cluster.spawn_on_each_node(Arc::new(move |id, replica| {
             let (fencing, cluster) = parts.clone();
             Box::pin(async move {
-                let work = |leadership| fencing.work(&cluster, id, &*replica, leadership).boxed();
-                replica.while_leading(Box::new(work)).await;
+                let work = |leadership| fencing.work(&cluster, id, &replica, leadership);
+                replica.while_leading(work).await;
             })
         }));
     }
@@ -97,7 +96,7 @@ impl Fencing {
         &self,
         cluster: &AnyCluster,
         id: NodeId,
-        replica: &dyn AnyReplica,
+        replica: &AnyReplica,
         leadership: Leadership,
     ) {
         let term = replica.status().term;

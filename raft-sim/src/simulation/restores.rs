@@ -127,7 +127,7 @@ impl Restores {
                     // its folder can be backed up only after such a snapshot.
                     if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
                         cluster.snapshot_is_requested(node);
-                        select(replica.snapshot(), cluster.sleep(OPERATOR_WAIT)).await;
+                        select(Box::pin(replica.snapshot()), cluster.sleep(OPERATOR_WAIT)).await;
                     }
                     ("backup", Backup::of(&cluster, node))
                 };

@@ -224,7 +224,7 @@ fn full(session: &Session<Counter>) -> (SessionId, Vec<InFlight<'_>>) {
 
 type Began<'s> = Result<Option<(InFlight<'s>, SessionRequest)>, ClientError>;
 
-fn begin(session: &Session<Counter>, id: SessionId) -> futures::future::BoxFuture<'_, Began<'_>> {
+fn begin(session: &Session<Counter>, id: SessionId) -> BoxFuture<'_, Began<'_>> {
     let ends_at = session.commands.router.runtime.now() + Duration::from_secs(60);
     session.commands.begin(id, ends_at).boxed()
 }

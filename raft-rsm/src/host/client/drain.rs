@@ -13,6 +13,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use raft_core::NodeId;
 
@@ -118,34 +119,36 @@ impl HostClient {
         ))
     }
 
-    async fn search(&self, drained: &[NodeId]) -> Result<Search, GroupError> {
-        let mut search = Search::default();
-        for host in self.sorted(&self.hosts.listed)? {
-            let is_drained = drained.contains(&host);
-            let mut count = 0;
-            let visit = |it: GroupStatus| {
-                count += 1;
-                if is_drained || drained.iter().any(|host| it.configuration.contains(*host)) {
-                    search.affected.insert(it.id);
+    fn search<'a>(&'a self, drained: &'a [NodeId]) -> BoxFuture<'a, Result<Search, GroupError>> {
+        Box::pin(async move {
+            let mut search = Search::default();
+            for host in self.sorted(&self.hosts.listed)? {
+                let is_drained = drained.contains(&host);
+                let mut count = 0;
+                let visit = |it: GroupStatus| {
+                    count += 1;
+                    if is_drained || drained.iter().any(|host| it.configuration.contains(*host)) {
+                        search.affected.insert(it.id);
+                    }
+                };
+                let listed = self.visit_groups(host, !is_drained, visit).await;
+                if is_drained {
+                    if let Err(error) = listed {
+                        search.silent.insert(host, error);
+                    }
+                    continue;
                 }
-            };
-            let listed = self.visit_groups(host, !is_drained, visit).await;
-            if is_drained {
-                if let Err(error) = listed {
-                    search.silent.insert(host, error);
+                let status = match listed {
+                    Ok(()) => self.repeat(|| self.status(host)).await,
+                    Err(error) => Err(error),
+                };
+                match status {
+                    Ok(it) => _ = search.targets.insert(host, HostStatus { replicas: count, ..it }),
+                    Err(error) => _ = search.error.get_or_insert(error),
                 }
-                continue;
             }
-            let status = match listed {
-                Ok(()) => self.repeat(|| self.status(host)).await,
-                Err(error) => Err(error),
-            };
-            match status {
-                Ok(it) => _ = search.targets.insert(host, HostStatus { replicas: count, ..it }),
-                Err(error) => _ = search.error.get_or_insert(error),
-            }
-        }
-        Ok(search)
+            Ok(search)
+        })
     }
 
     /// Returns whether one of the silent hosts answers before the time `until`.
@@ -211,38 +214,40 @@ impl HostClient {
     }
 
     /// Moves each of the group's voters that is on one of the drained `hosts` to one of the `targets`.
-    async fn move_away(
-        &self,
+    fn move_away<'a>(
+        &'a self,
         id: GroupId,
-        hosts: &[NodeId],
-        targets: &Mutex<Targets>,
-    ) -> Result<(), GroupError> {
-        let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
-        let mut voters = ids(&replicas[&leader].configuration);
-        while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
-            let mut targets = lock(targets);
-            // Choose the target. The first choice is a host that already has a replica of the group, which an
-            // interrupted call may have started. After that, ready hosts come before unready ones, and then
-            // hosts with fewer replicas before those with more.
-            let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
-            let free = targets.values_mut().filter(|it| {
-                !voters.contains(&it.id)
-                    && it.takes_replicas()
-                    && it.machines.contains(&replicas[&leader].machine)
-                    && (it.replicas < it.replicas_max || has_replica(it))
-            });
-            let best =
-                free.min_by_key(|it| (!has_replica(it), it.waits_for.is_some(), it.replicas));
-            let target = best.ok_or_else(|| {
+        hosts: &'a [NodeId],
+        targets: &'a Mutex<Targets>,
+    ) -> BoxFuture<'a, Result<(), GroupError>> {
+        Box::pin(async move {
+            let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
+            let mut voters = ids(&replicas[&leader].configuration);
+            while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
+                let mut targets = lock(targets);
+                // Choose the target. The first choice is a host that already has a replica of the group, which an
+                // interrupted call may have started. After that, ready hosts come before unready ones, and then
+                // hosts with fewer replicas before those with more.
+                let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
+                let free = targets.values_mut().filter(|it| {
+                    !voters.contains(&it.id)
+                        && it.takes_replicas()
+                        && it.machines.contains(&replicas[&leader].machine)
+                        && (it.replicas < it.replicas_max || has_replica(it))
+                });
+                let best =
+                    free.min_by_key(|it| (!has_replica(it), it.waits_for.is_some(), it.replicas));
+                let target = best.ok_or_else(|| {
                 GroupError::Refused(format!(
                     "no other host works, and has the machine and the room for group {id}; add a host"
                 ))
             })?;
-            if !has_replica(target) {
-                target.replicas += 1;
+                if !has_replica(target) {
+                    target.replicas += 1;
+                }
+                voters[at] = target.id;
             }
-            voters[at] = target.id;
-        }
-        self.place(id, &voters).await
+            self.place(id, &voters).await
+        })
     }
 }

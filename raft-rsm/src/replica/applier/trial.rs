@@ -53,7 +53,7 @@ impl Inspection {
     /// or a command, or panics. A machine with a [database](StateMachine::database) is refused, and its
     /// database is neither opened nor changed.
     pub fn try_restore<M: StateMachine>(&self, machine: M) -> Result<M, StorageError> {
-        let restored = self.restore_any(M::service_name(), Trial::of(machine))?;
+        let restored = self.restore_any(M::service_name(), Trial::of(Box::new(machine)))?;
         restored.downcast().map(|machine| *machine).map_err(|_| StorageError::Stopped)
     }
 
@@ -70,8 +70,8 @@ impl Inspection {
 }
 
 impl Trial {
-    pub(crate) fn of(machine: impl StateMachine) -> Trial {
-        Trial { machine: Box::new(machine) }
+    pub(crate) fn of(machine: Box<dyn Machine>) -> Trial {
+        Trial { machine }
     }
 
     /// Returns the machine with the state of `data`, or `None` if the machine has a database.

@@ -10,14 +10,14 @@ use futures::future::{BoxFuture, Either, select};
 use raft_core::{Configuration, Node, Restored};
 
 use super::database::Loaded;
-use super::{Raft, first_status};
+use super::{AnyRaft, Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::backups::Backups;
 use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, was_member};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::{Batch, Completion};
-use crate::replica::machine::MachineGate;
+use crate::replica::machine::Machine;
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
 use crate::replica::wait::{Wait, WaitKind};
@@ -30,8 +30,8 @@ use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
 
 /// A replica that has a handle, but no driver yet. If this value is dropped before the driver runs,
 /// the handle reports that the replica has stopped.
-pub(crate) struct Starting<M: StateMachine> {
-    pub(crate) raft: Raft<M>,
+pub(crate) struct Starting {
+    pub(crate) replica: AnyRaft,
     options: Options,
     own_storage: Option<Arc<OwnStorage>>,
     /// The worker that will run the driver. `None` once the driver has been handed to it.
@@ -44,12 +44,12 @@ pub(crate) struct Starting<M: StateMachine> {
     stop: Option<StopGuard>,
 }
 
-impl<M: StateMachine> Starting<M> {
+impl Starting {
     pub(crate) fn new(
         options: Options,
-        machine: &M,
+        machine: &dyn Machine,
         runtime: &Arc<dyn Runtime>,
-    ) -> Result<Starting<M>, StartError> {
+    ) -> Result<Starting, StartError> {
         let (own_worker, worker) = Worker::new(Arc::clone(runtime));
         let starting = Starting::on_worker(options, machine, runtime, worker, None)?;
         Ok(Starting { own_worker: Some(own_worker), ..starting })
@@ -58,21 +58,21 @@ impl<M: StateMachine> Starting<M> {
     /// Like [`Starting::new`], for a replica that shares a running worker with others.
     pub(crate) fn on_worker(
         options: Options,
-        machine: &M,
+        machine: &dyn Machine,
         runtime: &Arc<dyn Runtime>,
         worker: WorkerHandle,
         hosting: Option<Box<dyn Hosting>>,
-    ) -> Result<Starting<M>, StartError> {
-        let own_version = M::version().min(options.version_max);
+    ) -> Result<Starting, StartError> {
+        let own_version = machine.version().min(options.version_max);
         let node = empty_node(raft_core::Options::new(options.core.id))?;
         let mut status = first_status(&node, None, 0, &options);
         status.version_known = own_version;
-        let gate = MachineGate::of(machine, own_version);
+        let gate = machine.gate(own_version);
         let handle = Handle::new(&options, status, worker.new_intake(&options), hosting.is_some());
         handle.runtime.get_or_init(|| Arc::downgrade(runtime));
         let stop = Some(StopGuard { handle: Arc::clone(&handle), reason: StopReason::Dropped });
         Ok(Starting {
-            raft: Raft { handle, gate },
+            replica: AnyRaft::new(handle, gate),
             options,
             own_storage: None,
             worker: Some(worker),
@@ -90,7 +90,7 @@ impl<M: StateMachine> Starting<M> {
 
     /// Sets [`crate::Status::tls`] for the time before the replica has its transport.
     pub(crate) fn set_tls(&self, tls: Option<TlsStatus>) {
-        self.raft.handle.published.change(|status| {
+        self.replica.raft.handle.published.change(|status| {
             status.tls = tls;
             false
         });
@@ -98,7 +98,7 @@ impl<M: StateMachine> Starting<M> {
 
     /// Records the results of [`Raft::local_address`] and [`Raft::cluster_id`].
     pub(crate) fn listens_on(&self, address: Option<SocketAddr>, cluster: crate::ClusterId) {
-        self.raft.handle.listens.get_or_init(|| (address, cluster));
+        self.replica.raft.handle.listens.get_or_init(|| (address, cluster));
     }
 
     /// Lets [`Starting::launch`] use the data directory of `storage`, for a database and for backups.
@@ -109,7 +109,7 @@ impl<M: StateMachine> Starting<M> {
     /// Runs `work`, and meanwhile refuses all requests to the handle. Returns `None` if [`Raft::shutdown`] is
     /// called before `work` completes.
     pub(crate) async fn refuse_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let intake = Arc::clone(&self.raft.handle.intake);
+        let intake = Arc::clone(&self.replica.raft.handle.intake);
         let refusing = async move {
             let mut batch = Box::<Batch>::default();
             loop {
@@ -144,28 +144,25 @@ impl<M: StateMachine> Starting<M> {
         }
     }
 
-    /// Reads the storage, and starts the transport and the driver. The arguments are those of
-    /// [`Raft::start_with_connector`].
+    /// Reads the storage, and starts the transport and the driver.
     pub(crate) async fn launch(
         &mut self,
-        machine: M,
-        storage: Arc<dyn Storage>,
-        transport: Arc<dyn Transport>,
-        runtime: Arc<dyn Runtime>,
-        connector: Option<Arc<dyn Connector>>,
+        machine: Box<dyn Machine>,
+        parts: Parts,
     ) -> Result<(), StartError> {
+        let Parts { storage, transport, connector, runtime } = parts;
         let own_storage = self.own_storage.take();
-        let handle = &self.raft.handle;
+        let handle = &self.replica.raft.handle;
         let options = self.options.clone();
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (mut restored, lost) = storage.load_partial().await?;
         let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
-        let own_version = M::version().min(options.version_max);
+        let own_version = machine.version().min(options.version_max);
         let log = (&mut restored, lost);
         let folder = own_storage.as_ref().map(|own| own.state_folder());
         let folder = folder.or_else(|| StateFolder::of(&*storage));
         let Loaded { machine, database, home } =
-            Loaded::open(Box::new(machine), own_version, &storage, folder, &*runtime, log).await?;
+            Loaded::open(machine, own_version, &storage, folder, &*runtime, log).await?;
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
@@ -191,7 +188,7 @@ impl<M: StateMachine> Starting<M> {
         if let Some(connector) = &connector {
             handle.forwarder.connector.get_or_init(|| Arc::downgrade(connector));
         }
-        let gate = Arc::clone(&self.raft.gate);
+        let gate = Arc::clone(&self.replica.gate);
         let backups = Backups::new(&*storage, own_storage.as_ref(), &options);
         let server =
             Server { handle: Arc::clone(handle), gate, backups, has_refused_forward: false.into() };
@@ -217,7 +214,22 @@ impl<M: StateMachine> Starting<M> {
     }
 }
 
-/// `work` is boxed, so that the future is small, and is compiled only once for all state machines.
+/// Starts a single node whose storage and transport are open already.
+pub(super) fn with_parts(
+    options: Options,
+    machine: Box<dyn Machine>,
+    parts: Parts,
+    own_storage: Option<Arc<OwnStorage>>,
+) -> BoxFuture<'static, Result<AnyRaft, StartError>> {
+    Box::pin(async move {
+        let mut starting =
+            Starting { own_storage, ..Starting::new(options, &*machine, &parts.runtime)? };
+        starting.launch(machine, parts).await?;
+        Ok(starting.replica)
+    })
+}
+
+/// `work` is boxed, so that the future is small.
 fn run_after(
     first: BoxFuture<'static, ()>,
     work: Box<dyn FnOnce() + Send>,
@@ -254,14 +266,12 @@ impl OwnStorage {
         runtime: Arc<dyn Runtime>,
         connector: Arc<dyn Connector>,
     ) -> Result<Raft<M>, StartError> {
-        let mut starting = Starting::new(options, &machine, &runtime)?;
-        starting.use_own_storage(self);
-        starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
-        Ok(starting.raft)
+        let parts = Parts { storage, transport, connector: Some(connector), runtime };
+        with_parts(options, Box::new(machine), parts, Some(self)).await.map(AnyRaft::typed)
     }
 }
 
-impl<M: StateMachine> Raft<M> {
+impl Raft<()> {
     /// Sets [`crate::Status::waits_for`] for a task in `start/`, and logs each change. The call has no effect
     /// while the driver reports a wait of its own.
     pub(crate) fn set_waits_for(&self, wait: Option<Wait>) {

@@ -15,6 +15,7 @@ use shuttle::future::block_on;
 use shuttle::thread::{self, ThreadId};
 
 use super::{SHRINK_EACH, Worker, WorkerHandle};
+use crate::replica::driver::Parts;
 use crate::replica::intake::Completion;
 use crate::replica::raft::Starting;
 use crate::storage::MemoryStorage;
@@ -59,10 +60,11 @@ async fn start(worker: WorkerHandle) -> Raft<Counter> {
     let storage = Arc::new(MemoryStorage::new(Configuration::new([ID], [])));
     let machine = Counter::default();
     let mut starting = Starting::on_worker(options, &machine, &runtime, worker, None).unwrap();
-    starting.launch(machine, storage, Arc::new(NoPeers), runtime, None).await.unwrap();
-    let mut changes = starting.raft.status_changes();
+    let parts = Parts { storage, transport: Arc::new(NoPeers), connector: None, runtime };
+    starting.launch(Box::new(machine), parts).await.unwrap();
+    let mut changes = starting.replica.raft.status_changes();
     while changes.next().await.unwrap().leader.is_none() {}
-    starting.raft
+    starting.replica.typed()
 }
 
 /// Two callers use a replica at the same time. A snapshot and a shutdown follow.
@@ -170,8 +172,9 @@ fn lone_follower(clock: &Arc<Suspended>) -> (Worker, Raft<Counter>) {
     let machine = Counter::default();
     let mut starting =
         Starting::on_worker(Options::new(ID), &machine, &runtime, handle, None).unwrap();
-    crate::block_on(starting.launch(machine, storage, Arc::new(NoPeers), runtime, None)).unwrap();
-    (worker, starting.raft)
+    let parts = Parts { storage, transport: Arc::new(NoPeers), connector: None, runtime };
+    crate::block_on(starting.launch(Box::new(machine), parts)).unwrap();
+    (worker, starting.replica.typed())
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::Automatic;
 use super::decision::founding_id;
 use super::rejoin::{LOOK_AGAIN, all_members};
 use crate::replica::wait::Wait;
-use crate::{Cluster, Identity, Raft, StateMachine, Status};
+use crate::{Cluster, Identity, Raft, Status};
 
 /// How long a claim stays in effect after the other cluster's last connection attempt. That cluster's nodes
 /// retry at shorter intervals, so the claim does not expire while they are up.
@@ -28,12 +28,7 @@ pub(super) struct Claim(Option<(String, Duration)>);
 
 impl Claim {
     /// Returns the reason to show in `Status::waits_for`, or `None` if no other cluster claims this node.
-    pub(super) fn check<M: StateMachine>(
-        &mut self,
-        raft: &Raft<M>,
-        own: Identity,
-        now: Duration,
-    ) -> Option<Wait> {
+    pub(super) fn check(&mut self, raft: &Raft<()>, own: Identity, now: Duration) -> Option<Wait> {
         if let Some((cluster, peer)) = raft.take_foreign_peer()
             && is_sole_founder(&raft.status(), own)
         {
@@ -64,7 +59,7 @@ fn is_sole_founder(status: &Status, own: Identity) -> bool {
 impl Automatic {
     /// Starts a task that checks for claims. A node that calls [`Automatic::keep_place`] does not need this
     /// task, because the task of `keep_place` does the same check.
-    pub(crate) fn watch_claims<M: StateMachine>(self, raft: Raft<M>, own: Identity) {
+    pub(crate) fn watch_claims(self, raft: Raft<()>, own: Identity) {
         if !is_sole_founder(&raft.status(), own) {
             return;
         }

@@ -29,6 +29,10 @@ impl Automatic {
     /// of this node, the task asks the leader to replace that incarnation with the node's current one. The
     /// task ends when the node stops.
     pub fn keep_place<M: StateMachine>(self, raft: Raft<M>, identity: Identity) {
+        self.spawn_watch(raft.erased(), identity);
+    }
+
+    fn spawn_watch(self, raft: Raft<()>, identity: Identity) {
         // The configuration may still name an earlier incarnation of this node. The status must
         // then show at once that the node waits, even before the task below has run.
         if !has_place(&raft.status().configuration, &self.own(identity)) {
@@ -51,7 +55,7 @@ impl Automatic {
         }
     }
 
-    async fn watch_place<M: StateMachine>(&self, raft: &Raft<M>, identity: Identity) {
+    async fn watch_place(&self, raft: &Raft<()>, identity: Identity) {
         let own = self.own(identity);
         let mut asker = Asker::new(self, own.id);
         // The last log index at the moment when this incarnation first appeared in the configuration. Once this

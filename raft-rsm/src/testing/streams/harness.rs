@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
+use std::sync::mpsc::{RecvTimeoutError, TryRecvError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use futures::future::{AbortHandle, abortable};
 
 use super::StreamsUnderTest;
 use super::flow::{Calls, Flow, Stream};
+use crate::testing::channel::{Receiver, channel};
 use crate::testing::rules::holds_within;
 use crate::transport::Streams;
 use crate::transport::net::socket::Listener;
@@ -42,9 +43,9 @@ pub(super) struct Harness {
 /// Work on the runtime under test. Dropping this value ends the work.
 pub(super) struct Task<T = ()> {
     what: &'static str,
-    result: mpsc::Receiver<io::Result<T>>,
+    result: Receiver<io::Result<T>>,
     /// Closes when the first poll has returned.
-    first_poll: mpsc::Receiver<()>,
+    first_poll: Receiver<()>,
     /// Whether the task has yet to start, or is in the middle of a poll.
     is_running: Arc<AtomicBool>,
     abort: AbortHandle,
@@ -195,10 +196,10 @@ impl Harness {
         what: &'static str,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> Task<T> {
-        let (sender, result) = mpsc::channel();
-        let (unpolled, first_poll) = mpsc::channel();
+        let (sender, result) = channel();
+        let (unpolled, first_poll) = channel();
         let mut unpolled = Some(unpolled);
-        let (mut work, abort) = abortable(work.map(move |done| drop(sender.send(done))).boxed());
+        let (mut work, abort) = abortable(work.map(move |done| sender.send(done)).boxed());
         let is_running = Arc::new(AtomicBool::new(true));
         let flag = Arc::clone(&is_running);
         let watched = poll_fn(move |cx| {

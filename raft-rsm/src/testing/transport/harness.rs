@@ -1,7 +1,7 @@
 //! Three nodes that record everything that their transports deliver.
 
 use std::collections::BTreeMap;
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use raft_core::{Member, NodeId};
 use super::{Network, ONE, THREE, TWO};
 use crate::Runtime;
 use crate::sync::lock;
+use crate::testing::channel::{Receiver, channel};
 use crate::testing::rules::holds_within;
 use crate::transport::{CallError, Connector, Inbox, Packet, Reply, Service, Transport};
 
@@ -52,13 +53,13 @@ impl Tasks {
     fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> mpsc::Receiver<T> {
-        let (sender, result) = mpsc::channel();
-        self.runtime.spawn("check", work.map(move |done| drop(sender.send(done))).boxed());
+    ) -> Receiver<T> {
+        let (sender, result) = channel();
+        self.runtime.spawn("check", work.map(move |done| sender.send(done)).boxed());
         result
     }
 
-    fn result<T>(&self, what: &str, task: &mpsc::Receiver<T>) -> T {
+    fn result<T>(&self, what: &str, task: &Receiver<T>) -> T {
         task.recv_timeout(self.patience).unwrap_or_else(|error| match error {
             RecvTimeoutError::Timeout => panic!("{what} takes more than {:?}", self.patience),
             RecvTimeoutError::Disconnected => panic!("{what} has panicked"),
@@ -153,11 +154,11 @@ impl Harness {
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> mpsc::Receiver<T> {
+    ) -> Receiver<T> {
         self.tasks.spawn(work)
     }
 
-    pub(super) fn result<T>(&self, what: &str, task: &mpsc::Receiver<T>) -> T {
+    pub(super) fn result<T>(&self, what: &str, task: &Receiver<T>) -> T {
         self.tasks.result(what, task)
     }
 

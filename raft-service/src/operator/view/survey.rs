@@ -59,12 +59,13 @@ impl Survey {
         let options = for_each_node(target.options()?, timeout);
         let client: Client = options.connect();
         let connector = client.connector();
-        let identify = |address| async move {
+        let identify = |address: String| async move {
             let listed =
                 list.cluster().and_then(|list| list.addresses().find(|(_, at)| *at == address));
-            (listed.map(|(id, _)| id), address, connector.identify(address, timeout).await)
+            let answer = connector.identify(&address, timeout).await;
+            (listed.map(|(id, _)| id), address, answer)
         };
-        let mut asked: FuturesUnordered<_> = list.iter().map(identify).collect();
+        let mut asked: FuturesUnordered<_> = list.iter().map(str::to_owned).map(identify).collect();
         let mut answers = Vec::new();
         let mut statuses = None;
         while let Some(answer) = asked.next().await {
@@ -85,7 +86,7 @@ impl Survey {
         let mut failed = Statuses::new();
         for (id, address, answer) in answers {
             match (answer, id) {
-                (Ok(node), _) => found.push((id.unwrap_or(node.node), address.to_owned(), node)),
+                (Ok(node), _) => found.push((id.unwrap_or(node.node), address, node)),
                 (Err(error), id) => {
                     let runs = is_tls_refusal(&error) || has_no_data(&error.reason);
                     let failure = if runs { "" } else { "cannot reach " };
@@ -94,7 +95,7 @@ impl Survey {
                     let error = ClientError::Unavailable { reason };
                     match id {
                         Some(id) => _ = failed.insert(id, Err(error)),
-                        None => silent.push((address.to_owned(), error)),
+                        None => silent.push((address, error)),
                     }
                 }
             }

@@ -1,0 +1,114 @@
+//! Handles without the type of their state machine. Code that takes such a handle is compiled once, and not
+//! again in each program.
+
+use std::any::Any;
+use std::sync::{Arc, LazyLock};
+
+use futures::FutureExt;
+use raft_core::NodeId;
+
+use super::Raft;
+use crate::replica::handle::Handle;
+use crate::replica::intake::Completion;
+use crate::replica::machine::{Gate, MachineGate};
+use crate::sync::{OnDrop, lock};
+use crate::{StateMachine, Status, StopReason};
+
+impl<M: StateMachine> Raft<M> {
+    /// Returns a handle to the same replica, for all methods that take neither a command nor a query.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn erased(&self) -> Raft<()> {
+        Raft::without_type(Arc::clone(&self.handle))
+    }
+}
+
+impl Raft<()> {
+    /// The handle refuses commands, because the real machine could not decode them, and would stop.
+    fn without_type(handle: Arc<Handle>) -> Raft<()> {
+        static CLOSED: LazyLock<Arc<MachineGate<()>>> = LazyLock::new(MachineGate::closed);
+        Raft { handle, gate: Arc::clone(&CLOSED) }
+    }
+
+    /// Reads the status without copying it.
+    pub(crate) fn read_status(&self, read: &mut dyn FnMut(&Status)) {
+        self.handle.published.read(read);
+    }
+
+    pub(crate) fn mark_awaited(&self) {
+        self.handle.mark_awaited();
+    }
+
+    pub(crate) fn take_foreign_peer(&self) -> Option<(crate::ClusterId, NodeId)> {
+        self.handle.transport()?.take_foreign_peer()
+    }
+
+    pub(crate) fn begin_shutdown(&self) {
+        let handle = Arc::clone(&self.handle);
+        let intake = Arc::clone(&handle.intake);
+        // Dropping `stop` tells the driver to stop. That happens at the end of this method, unless a task
+        // must first finish the forwarded commands.
+        let stop = OnDrop(move || intake.complete(Completion::Stop(StopReason::Shutdown)));
+        let must_finish = handle.forwarder.close();
+        if must_finish && let Some(runtime) = handle.runtime() {
+            let clock = Arc::clone(&runtime);
+            let finish = async move {
+                handle.forwarder.finish(&*clock).await;
+                drop(stop);
+            };
+            runtime.spawn("shutdown", finish.boxed());
+        }
+    }
+
+    /// Calls `callback` once the replica has stopped. A callback takes less memory than a task that waits for
+    /// the stop.
+    pub(crate) fn on_stop(&self, callback: impl FnOnce(StopReason) + Send + 'static) {
+        *lock(&self.handle.on_stop) = Some(Box::new(callback));
+        self.handle.call_back_if_stopped();
+    }
+
+    /// Begins to stop the replica without transferring its leadership.
+    pub(crate) fn abort(&self) {
+        self.handle.intake.complete(Completion::Stop(StopReason::Dropped));
+    }
+}
+
+/// An [erased](Raft::erased) handle that can get its type back.
+#[derive(Clone)]
+pub(crate) struct AnyRaft {
+    pub(crate) raft: Raft<()>,
+    pub(super) gate: Arc<dyn Gate>,
+}
+
+impl AnyRaft {
+    pub(super) fn new(handle: Arc<Handle>, gate: Arc<dyn Gate>) -> AnyRaft {
+        AnyRaft { raft: Raft::without_type(handle), gate }
+    }
+
+    /// Returns `None` if the replica runs another machine than `M`.
+    pub(crate) fn downcast<M: StateMachine>(self) -> Option<Raft<M>> {
+        let gate: Arc<dyn Any + Send + Sync> = self.gate;
+        Some(Raft { handle: self.raft.handle, gate: gate.downcast().ok()? })
+    }
+
+    /// Like [`AnyRaft::downcast`], for the caller that has started the replica with an `M`.
+    #[expect(clippy::expect_used, reason = "the caller knows the type")]
+    pub(crate) fn typed<M: StateMachine>(self) -> Raft<M> {
+        self.downcast().expect("the replica was started with this type of machine")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{Counter, TestCluster};
+    use crate::{ProposeError, block_on};
+
+    #[test]
+    fn erased_handle_refuses_commands() {
+        let cluster = TestCluster::start(1, Counter::default);
+        let raft = cluster.node(cluster.wait_for_leader()).erased();
+        for result in [block_on(raft.propose(())), block_on(raft.forwarding().propose(()))] {
+            assert!(matches!(result, Err(ProposeError::NotAdmitted { .. })), "{result:?}");
+        }
+    }
+}
