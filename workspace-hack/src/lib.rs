@@ -1,0 +1,1 @@
+//! This crate has no code. Its `Cargo.toml` lets all test commands share one build.
