@@ -482,7 +482,8 @@ impl<M: StateMachine> Client<M> {
         Some(ClientError::Unavailable { reason })
     }
 
-    /// Returns a clone for the operator's requests, which do not depend on the state machine.
+    /// Returns a clone for the operator's requests, which do not depend on the state machine. Do not send
+    /// commands or queries with it, because the real machine would read them as its own types.
     #[doc(hidden)]
     #[must_use]
     pub fn erased(&self) -> Client<()> {

@@ -114,19 +114,8 @@ impl Router {
         request: Bytes,
         timeout: Duration,
     ) -> Result<T, ClientError> {
-        answer_of(self.call_once(node, request, timeout).await?)
-    }
-
-    fn call_once(
-        &self,
-        node: NodeId,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Outcome, ClientError>> {
-        Box::pin(async move {
-            let left = self.before_call(Some(node), timeout).await?;
-            Ok(self.calls.call(node, &request, left).await)
-        })
+        let left = self.before_call(Some(node), timeout).await?;
+        answer_of(self.calls.call(node, &request, left).await)
     }
 
     /// Finds a node that carries out `request`, and returns its answer.

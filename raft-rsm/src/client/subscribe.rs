@@ -72,8 +72,7 @@ impl Router {
         requests: &Requests,
         seen: Position,
     ) -> Result<Polled<A>, ClientError> {
-        let status = self.read(protocol::encode_status_request(), Duration::ZERO).await?;
-        let Status { id: node, commit: index, .. } = decode(&status)?;
+        let Status { id: node, commit: index, .. } = self.any_status().await?;
         let (answer, took) = self.timed(&requests.when_ready).await?;
         let body = protocol::decode_response(&answer).ok().and_then(Result::ok);
         let digest = body.map(|(_, body)| digest(body));
@@ -126,6 +125,13 @@ impl Router {
         })
     }
 
+    /// Returns the status of any member. Without the box, each program would compile the status's decoder.
+    fn any_status(&self) -> BoxFuture<'_, Result<Status, ClientError>> {
+        Box::pin(async move {
+            decode(&self.read(protocol::encode_status_request(), Duration::ZERO).await?)
+        })
+    }
+
     /// Sends a query to a node of an earlier release. Returns the answer, and how long it took.
     async fn timed(&self, query: &Bytes) -> Result<(Bytes, Duration), ClientError> {
         let began_at = self.runtime.now();
@@ -142,16 +148,11 @@ impl Router {
     }
 
     /// Sends a read-only request, which the node may hold for up to `wait` before it answers.
-    fn read(&self, request: Bytes, wait: Duration) -> BoxFuture<'_, Result<Bytes, ClientError>> {
-        Box::pin(async move {
-            let mut plan = self.plan(RequiredNode::AnyMember, AfterMaybe::SendAgain);
-            plan.deadline = plan.deadline.saturating_add(wait);
-            plan.call_timeout = plan.call_timeout.saturating_add(wait);
-            self.execute(request, plan)
-                .await
-                .map(|answered| answered.response)
-                .map_err(without_effect)
-        })
+    async fn read(&self, request: Bytes, wait: Duration) -> Result<Bytes, ClientError> {
+        let mut plan = self.plan(RequiredNode::AnyMember, AfterMaybe::SendAgain);
+        plan.deadline = plan.deadline.saturating_add(wait);
+        plan.call_timeout = plan.call_timeout.saturating_add(wait);
+        self.execute(request, plan).await.map(|answered| answered.response).map_err(without_effect)
     }
 }
 

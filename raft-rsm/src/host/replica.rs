@@ -287,7 +287,7 @@ impl Replica {
     }
 
     pub(super) fn raft<M: StateMachine>(&self) -> Result<Raft<M>, GroupError> {
-        let found = lock(&self.state).raft.clone().map(AnyRaft::downcast);
+        let found = lock(&self.state).raft.as_ref().map(AnyRaft::downcast);
         let other =
             || GroupError::other_machine(self.group, &self.stored.machine, type_name::<M>());
         found.ok_or_else(|| self.not_running())?.ok_or_else(other)

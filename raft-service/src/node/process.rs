@@ -26,7 +26,11 @@ const QUESTION_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// Starts work that runs beside the replica.
 pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
 
-type Serve = Box<dyn FnOnce(Server) -> Serving + Send>;
+/// Starts the HTTP server, if there is one, and then the tasks.
+type StartWork =
+    Box<dyn FnOnce(Option<Server>) -> (Option<Serving>, Vec<BoxFuture<'static, ()>>) + Send>;
+
+/// Programs may rely on the future of [`NodeProcess::prepare`] being `Sync`, which a `BoxFuture` is not.
 type SyncFuture<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
 
 /// The process of a node, after it has bound its HTTP port and before it starts its replica.
@@ -150,17 +154,19 @@ impl NodeProcess {
         tasks: Vec<Task<M>>,
     ) -> Result<(), Failure> {
         let raft = self.settings.start(machine).await?;
-        let tasks = tasks.into_iter().map(|task| task(raft.clone())).collect();
         let erased = raft.erased();
-        self.supervise(erased, Box::new(|server| server.serve(raft, client, routes)), tasks).await
+        let start_work: StartWork = Box::new(move |server| {
+            let serving = server.map(|server| server.serve(raft.clone(), client, routes));
+            (serving, tasks.into_iter().map(|task| task(raft.clone())).collect())
+        });
+        self.supervise(erased, start_work).await
     }
 
     /// Serves HTTP and runs the tasks, until the node stops.
     fn supervise(
         self,
         raft: Raft<()>,
-        serve: Serve,
-        tasks: Vec<BoxFuture<'static, ()>>,
+        start_work: StartWork,
     ) -> BoxFuture<'static, Result<(), Failure>> {
         Box::pin(async move {
             let http = self.http_address();
@@ -168,7 +174,7 @@ impl NodeProcess {
             if let Some(folder) = &settings.tls_folder {
                 tracing::info!(folder = %folder.display(), "uses the certificate in this folder");
             }
-            let serving = server.map(serve);
+            let (serving, tasks) = start_work(server);
             let mut tasks = JoinSet::from_iter(tasks);
             let runs = async {
                 takes_part(&raft).await;

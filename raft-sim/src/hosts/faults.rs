@@ -123,7 +123,8 @@ impl World {
         self.boxed_faults().await;
     }
 
-    /// Without the box, each crate that awaits the faults would compile them again.
+    /// Without the box, each crate that awaits the faults would compile them again. So would a crate
+    /// into which the compiler inlines this short function.
     #[inline(never)]
     fn boxed_faults(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.faults_and_upgrades())

@@ -225,9 +225,9 @@ impl HostClient {
             let mut voters = ids(&replicas[&leader].configuration);
             while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
                 let mut targets = lock(targets);
-                // Choose the target. The first choice is a host that already has a replica of the group, which an
-                // interrupted call may have started. After that, ready hosts come before unready ones, and then
-                // hosts with fewer replicas before those with more.
+                // Choose the target. The first choice is a host that already has a replica of the group,
+                // which an interrupted call may have started. After that, ready hosts come before unready
+                // ones, and then hosts with fewer replicas before those with more.
                 let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
                 let free = targets.values_mut().filter(|it| {
                     !voters.contains(&it.id)
@@ -238,10 +238,11 @@ impl HostClient {
                 let best =
                     free.min_by_key(|it| (!has_replica(it), it.waits_for.is_some(), it.replicas));
                 let target = best.ok_or_else(|| {
-                GroupError::Refused(format!(
-                    "no other host works, and has the machine and the room for group {id}; add a host"
-                ))
-            })?;
+                    GroupError::Refused(format!(
+                        "no other host works, and has the machine and the room for group {id}; \
+                         add a host"
+                    ))
+                })?;
                 if !has_replica(target) {
                     target.replicas += 1;
                 }

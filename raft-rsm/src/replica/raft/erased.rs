@@ -86,9 +86,9 @@ impl AnyRaft {
     }
 
     /// Returns `None` if the replica runs another machine than `M`.
-    pub(crate) fn downcast<M: StateMachine>(self) -> Option<Raft<M>> {
-        let gate: Arc<dyn Any + Send + Sync> = self.gate;
-        Some(Raft { handle: self.raft.handle, gate: gate.downcast().ok()? })
+    pub(crate) fn downcast<M: StateMachine>(&self) -> Option<Raft<M>> {
+        let gate: Arc<dyn Any + Send + Sync> = Arc::<dyn Gate>::clone(&self.gate);
+        Some(Raft { handle: Arc::clone(&self.raft.handle), gate: gate.downcast().ok()? })
     }
 
     /// Like [`AnyRaft::downcast`], for the caller that has started the replica with an `M`.
