@@ -138,7 +138,9 @@ impl Configuration {
         outgoing: impl IntoIterator<Item = NodeId>,
         learners: impl IntoIterator<Item = NodeId>,
     ) -> Configuration {
-        let member = |id| Member::of_incarnation(id, Incarnation(0), "");
+        fn member(id: NodeId) -> Member {
+            Member::of_incarnation(id, Incarnation(0), "")
+        }
         Configuration::of_members(
             incoming.into_iter().map(member),
             outgoing.into_iter().map(member),
@@ -156,6 +158,19 @@ impl Configuration {
         voters: impl IntoIterator<Item = Member>,
         outgoing: impl IntoIterator<Item = Member>,
         learners: impl IntoIterator<Item = Member>,
+    ) -> Configuration {
+        Configuration::of_lists(
+            Vec::from_iter(voters),
+            Vec::from_iter(outgoing),
+            Vec::from_iter(learners),
+        )
+    }
+
+    /// This function is not generic, because each caller would otherwise compile three sorts of its own.
+    fn of_lists(
+        voters: Vec<Member>,
+        outgoing: Vec<Member>,
+        learners: Vec<Member>,
     ) -> Configuration {
         let voters = sorted(voters);
         let outgoing = sorted(outgoing);
@@ -410,8 +425,7 @@ impl Configuration {
     }
 }
 
-fn sorted(members: impl IntoIterator<Item = Member>) -> Vec<Member> {
-    let mut members: Vec<Member> = members.into_iter().collect();
+fn sorted(mut members: Vec<Member>) -> Vec<Member> {
     members.sort_by_key(|member| member.id);
     members.dedup_by_key(|member| member.id);
     members

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::group::GroupMap;
 pub use self::group::{GroupId, GroupLabel};
+use crate::maps::map_of;
 use crate::quoted::Quoted;
 
 /// The length limit of an address in bytes: a DNS name, a colon and a port.
@@ -161,7 +162,7 @@ impl Cluster {
 
     /// Returns a list of nodes whose addresses are already checked. The list may be empty.
     pub(crate) fn of(nodes: impl IntoIterator<Item = (NodeId, String)>) -> Cluster {
-        Cluster { addresses: nodes.into_iter().collect() }
+        Cluster { addresses: map_of(nodes) }
     }
 
     /// Returns the members with their addresses, sorted by id.

@@ -167,6 +167,7 @@ pub mod fuzz;
 pub mod guide;
 pub mod host;
 mod identity;
+mod maps;
 mod membership;
 mod options;
 mod panics;

@@ -22,7 +22,8 @@ macro_rules! rules {
         $(
             $(#[doc = $rule])+
             pub fn $check($argument: $type) {
-                $crate::testing::rules::judge(concat!($($rule),+), || $module::$check($argument));
+                let check = Box::new(|| $module::$check($argument));
+                $crate::testing::rules::judge(concat!($($rule),+), check);
             }
         )*
     };
@@ -31,7 +32,7 @@ macro_rules! rules {
 pub(super) use rules;
 
 /// Runs `check`. If it panics, panics again with the text of the rule, unless [`broken`] has named a rule.
-pub(super) fn judge(rule: &str, check: impl FnOnce()) {
+pub(super) fn judge(rule: &str, check: Box<dyn FnOnce() + '_>) {
     let Err(panic) = catch_unwind(AssertUnwindSafe(check)) else { return };
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let found = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");

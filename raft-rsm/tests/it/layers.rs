@@ -8,7 +8,7 @@ use std::path::Path;
 /// The top modules, from the lowest layer to the highest. A module may use all lower layers. Only
 /// the modules of the lowest layer may use other modules of their own layer.
 const LAYERS: [&str; 7] = [
-    "access addresses consistency database deduplication error identity membership options panics \
+    "access addresses consistency database deduplication error identity maps membership options panics \
      quoted runtime state_machine status subscription sync trouble versions",
     "codec",
     "storage transport",

@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::extract::Request;
 use axum::http::Method;
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
 use raft_rsm::StateMachine;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -24,15 +24,23 @@ const COMMANDS: &str = "/v1/commands";
 pub(super) const QUERIES: &str = "/v1/queries";
 
 pub(super) fn add_to<M: StateMachine>(routes: Routes<M>) -> Routes<M> {
-    let router = Router::new()
-        .route(COMMANDS, post(command::<M>))
-        .route(QUERIES, get(query::<M>).post(query::<M>))
-        .route(subscriptions::PATH, get(subscribe::<M>).post(subscribe::<M>));
+    let router = router(
+        post(command::<M>),
+        get(query::<M>).post(query::<M>),
+        get(subscribe::<M>).post(subscribe::<M>),
+    );
     routes
         .merge(router)
         .shortcut(Method::POST, COMMANDS, command)
         .shortcut(Method::GET, QUERIES, query)
         .shortcut(Method::POST, QUERIES, query)
+}
+
+fn router(commands: MethodRouter, queries: MethodRouter, subscriptions: MethodRouter) -> Router {
+    Router::new()
+        .route(COMMANDS, commands)
+        .route(QUERIES, queries)
+        .route(subscriptions::PATH, subscriptions)
 }
 
 async fn command<M: StateMachine>(

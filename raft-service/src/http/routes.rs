@@ -50,7 +50,7 @@ impl<M: StateMachine> Routes<M> {
     /// Returns the routes of this crate without those for commands, queries and subscriptions.
     /// Clients then reach the state machine only through the routes of the user.
     pub fn without_machine() -> Routes<M> {
-        let router = Router::new();
+        let router = empty_router();
         let extras = Extras::default();
         Routes { router, shortcuts: Vec::new(), metrics: Vec::new(), program: None, extras }
     }
@@ -64,7 +64,7 @@ impl<M: StateMachine> Routes<M> {
     /// # Panics
     /// Two routes have the same path and method.
     pub fn merge(self, router: Router) -> Routes<M> {
-        Routes { router: self.router.merge(router), ..self }
+        Routes { router: merged(self.router, router), ..self }
     }
 
     /// Adds metrics to `/metrics`. `add` gets the metrics collected so far, appends its own, and returns the
@@ -169,6 +169,17 @@ impl<M: StateMachine> Routes<M> {
         let added_metrics = metrics.into_iter().map(|bind| bind(raft.clone())).collect();
         Bound { router, shortcuts, added_metrics, program, extras }
     }
+}
+
+// `Routes` is generic. Without these two functions, each program would compile axum's routing table again.
+#[inline(never)]
+fn empty_router() -> Router {
+    Router::new()
+}
+
+#[inline(never)]
+fn merged(router: Router, other: Router) -> Router {
+    router.merge(other)
 }
 
 impl<M: StateMachine> Default for Routes<M> {

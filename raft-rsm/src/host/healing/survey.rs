@@ -17,6 +17,7 @@ use raft_core::NodeId;
 use super::{Healer, MissingReason};
 use crate::host::replica::Need;
 use crate::host::{GroupError, GroupId, GroupStatus};
+use crate::maps::map_of;
 use crate::runtime::within;
 use crate::sync::lock;
 
@@ -52,7 +53,7 @@ impl Surveys {
         let others = healer.client.hosts().into_iter().filter(|host| *host != healer.host());
         Surveys {
             patient_until: healer.runtime.now().saturating_add(ANSWER_WITHIN),
-            peers: others.map(|host| (host, Peer::default())).collect(),
+            peers: map_of(others.map(|host| (host, Peer::default()))),
             running: FuturesUnordered::new(),
             has_concluded: false,
         }

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::{Configuration, EntryId, Incarnation, Member, NodeId};
 
 use crate::host::{GroupError, GroupStatus};
+use crate::maps::map_of;
 use crate::status::has_member;
 
 /// The replica on this host.
@@ -78,7 +79,7 @@ impl Findings {
         let left =
             all.iter().filter(|(_, it)| matches!(it, Ok(None))).map(|(host, _)| *host).collect();
         let others = all.into_iter().filter_map(|(host, it)| Some((host, it.transpose()?)));
-        let mut answers = BTreeMap::from_iter(others);
+        let mut answers = map_of(others);
         // Two groups can be given the same id by mistake. They can be told apart by `origin`, a number that
         // is chosen when a group is created and is shared by all its replicas. If this host has a replica,
         // ignore the replicas with a different `origin`. If it has none and the other replicas disagree on

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::maps::map_of;
+
 pub(super) struct Lengths {
     /// The length of each segment in bytes, by segment number.
     bytes: BTreeMap<u64, u64>,
@@ -14,7 +16,7 @@ pub(super) struct Lengths {
 
 impl Lengths {
     pub(super) fn new(lengths: impl Iterator<Item = (u64, u64)>) -> Lengths {
-        let mut lengths = Lengths { bytes: lengths.collect(), total: 0, longest: 0, unchecked: 0 };
+        let mut lengths = Lengths { bytes: map_of(lengths), total: 0, longest: 0, unchecked: 0 };
         lengths.count();
         lengths
     }

@@ -13,6 +13,7 @@ use super::Automatic;
 use super::empty::{Empty, Question};
 use crate::client::ask_once;
 use crate::codec::protocol::{self, Failure, Kind};
+use crate::maps::map_of;
 use crate::transport::Connector;
 use crate::transport::request::identify;
 use crate::{Cluster, ClusterId, Status};
@@ -59,12 +60,12 @@ impl Asker {
     pub(super) async fn round(&mut self, founds: bool) -> Round {
         self.running.learn(&self.voters);
         let voters = self.voters.iter().map(|(id, address)| (*id, address.as_str()));
-        let addresses: BTreeMap<_, _> = self.list.addresses().chain(voters).collect();
+        let addresses = map_of(self.list.addresses().chain(voters));
         let asker = &*self;
         let answers = addresses.into_iter().map(|(id, address)| async move {
             (id, (address.to_owned(), asker.ask(id, address, founds && id != asker.id).await))
         });
-        let round: Round = join_all(answers).await.into_iter().collect();
+        let round: Round = map_of(join_all(answers).await);
         self.voters = self.unlisted_voters(&round);
         round
     }
@@ -121,8 +122,7 @@ impl Asker {
         let voters = voters.filter(|voter| {
             voter.id != self.id && !voter.address.is_empty() && !is_listed_next(voter.id)
         });
-        let addresses: BTreeMap<_, _> =
-            voters.map(|voter| (voter.id, voter.address.clone())).collect();
+        let addresses = map_of(voters.map(|voter| (voter.id, voter.address.clone())));
         addresses.into_iter().collect()
     }
 }

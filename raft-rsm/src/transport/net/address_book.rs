@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::NodeId;
 
 use super::moved::shares_no_address;
+use crate::maps::map_of;
 use crate::{Addresses, Cluster, ClusterId, Identity};
 
 /// The maximum number of learned nodes. It is far above the size of any real configuration, and only limits the
@@ -95,7 +96,7 @@ impl AddressBook {
     /// Replaces the learned addresses. Skips those that `is_valid` refuses.
     pub(crate) fn learn(&mut self, nodes: &[(NodeId, String)], is_valid: impl Fn(&str) -> bool) {
         let nodes = nodes.iter().filter(|(_, address)| is_valid(address));
-        self.learned = nodes.take(LEARNED_MAX).cloned().collect();
+        self.learned = map_of(nodes.take(LEARNED_MAX).cloned());
         self.reaches_members |= self.learned.values().any(|address| self.is_plain(address));
     }
 

@@ -17,6 +17,7 @@ use super::own_name::follow_own_name;
 use super::runs::Runs;
 use super::socket::Port;
 use crate::identity::GroupId;
+use crate::maps::map_of;
 use crate::runtime::{within, yield_now};
 use crate::sync::lock;
 use crate::transport::budget::open_files_max;
@@ -192,7 +193,7 @@ impl Endpoint {
             links.left = self.left_addresses(peers);
         }
         let others = peers.iter().filter(|peer| peer.id != self.identity.node);
-        let others: BTreeMap<NodeId, &Member> = others.map(|peer| (peer.id, peer)).collect();
+        let others = map_of(others.map(|peer| (peer.id, peer)));
         links.by_peer.retain(|id, link| others.contains_key(id) || link.unlist());
         for (id, Member { address, incarnation, .. }) in others {
             let has_left = links.left.as_ref().is_some_and(|left| left.get(&id) == Some(address));

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use raft_core::NodeId;
 
 use crate::Cluster;
+use crate::maps::map_of;
 
 /// Returns whether `listed` and `recorded` have at least one node in common, and disagree about the address of
 /// every such node.
@@ -32,7 +33,7 @@ pub(super) fn left_addresses(
         return BTreeMap::new();
     }
     let others = recorded.iter().filter(|(id, _)| *id != own && listed.address(*id).is_some());
-    others.map(|(id, address)| (*id, (*address).to_owned())).collect()
+    map_of(others.map(|(id, address)| (*id, (*address).to_owned())))
 }
 
 #[cfg(test)]

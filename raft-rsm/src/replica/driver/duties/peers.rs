@@ -15,7 +15,6 @@ mod history;
 mod sole_voter;
 mod start_check;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::{Envelope, Message, NodeId, Restored};
@@ -24,6 +23,7 @@ use self::call_schedule::CallSchedule;
 use self::history::{Admission, History, Relation};
 use self::sole_voter::{DIALED_WITHIN, SoleVoter, votes_alone};
 use self::start_check::StartCheck;
+use crate::maps::map_of;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::wait::{Wait, WaitKind};
 use crate::status::Status;
@@ -207,8 +207,7 @@ impl Peers {
         }
         let configuration = state.node.configuration();
         let members = self.check.members().chain(configuration.members());
-        let addresses: BTreeMap<NodeId, String> =
-            members.map(|member| (member.id, member.address.clone())).collect();
+        let addresses = map_of(members.map(|member| (member.id, member.address.clone())));
         let mut dialers: Vec<NodeId> = self.history.suspects().collect();
         if votes_alone(configuration, state.node.id()) {
             dialers.extend(due.iter().filter(|id| !addresses.contains_key(id)));
