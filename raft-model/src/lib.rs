@@ -91,6 +91,7 @@
 mod bounds;
 mod disk;
 mod fault;
+mod fingerprint;
 mod model;
 mod network;
 mod old_copy;

@@ -5,12 +5,12 @@
 //! `Network::canonicalize` removes messages that can have no effect any more. Messages with the
 //! same remaining effect are replaced by one common form.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use raft_core::{Entries, EntryId, Envelope, LogIndex, Message, NodeId, Role, Term, Vote};
 
 use crate::bounds::Bounds;
+use crate::fingerprint::fingerprint;
 use crate::server::Server;
 
 /// The set of messages in flight, sorted by their hashes.
@@ -34,9 +34,7 @@ impl Network {
     }
 
     fn insert(&mut self, envelope: Arc<Envelope>) {
-        let mut hasher = DefaultHasher::new();
-        envelope.hash(&mut hasher);
-        let print = hasher.finish();
+        let print = fingerprint(&envelope);
         if let Err(place) = self.sent.binary_search_by_key(&print, |(print, _)| *print) {
             self.sent.insert(place, (print, envelope));
         }

@@ -1,6 +1,5 @@
 //! One server: a real node, its disk, and its pending write.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use raft_core::{
@@ -10,6 +9,7 @@ use raft_core::{
 
 use crate::bounds::Bounds;
 use crate::disk::Disk;
+use crate::fingerprint::fingerprint;
 
 /// A node with its disk and its pending write. In the main model, a server is always in
 /// canonical form.
@@ -131,9 +131,7 @@ impl Server {
             write.id = WriteId(0);
         }
         self.record_terms();
-        let mut hasher = DefaultHasher::new();
-        (&self.node, &self.disk, &self.write).hash(&mut hasher);
-        self.print = hasher.finish();
+        self.print = fingerprint(&(&self.node, &self.disk, &self.write));
     }
 
     /// Updates the result of [`Server::terms`].

@@ -26,6 +26,7 @@
 //! | `advice.rs` | adds advice for the operator to an error |
 //! | `env.rs` | the options, the file system and the runtime of a [`FileStorage`] |
 //! | `fs.rs` | the interface to the file system |
+//! | `zeroes.rs` | appends and skips long runs of zeroes |
 //! | `log_state.rs` | [`check_write`], and how a [`Write`] changes a log's state; all storages share this code |
 //! | `group.rs` | the interface to one group's part of a host's shared log |
 //! | `memory.rs` | [`MemoryStorage`] |
@@ -57,6 +58,7 @@ mod scan;
 pub(crate) mod snapshots;
 mod state_folder;
 pub(crate) mod wal;
+pub(crate) mod zeroes;
 
 use std::io;
 use std::path::{Path, PathBuf};

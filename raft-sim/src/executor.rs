@@ -23,7 +23,7 @@ use self::tasks::{Ready, TaskId, Tasks};
 use crate::random::Random;
 
 /// The maximum number of steps within `MOMENT`. More steps mean that a task loops without waiting.
-const STEPS_A_MOMENT_MAX: u64 = 2_000_000;
+const STEPS_A_MOMENT_MAX: u64 = if cfg!(test) { 250_000 } else { 2_000_000 };
 
 /// The span of virtual time within which steps are counted to detect a livelock.
 const MOMENT: Duration = Duration::from_millis(100);

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use raft_rsm::{ClientError, Context, LogIndex, SnapshotView, StateMachine};
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,7 @@ pub struct Registers {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Register {
     version: u64,
-    value: Vec<u8>,
+    value: Bytes,
     /// The index of the latest write.
     written_at: LogIndex,
 }
@@ -81,6 +82,7 @@ impl StateMachine for Registers {
         if current != version {
             return Written::Version(current);
         }
+        let value = Bytes::from(value);
         self.registers
             .insert(register, Register { version: version + 1, value, written_at: context.index });
         Written::Done(version + 1)
@@ -91,7 +93,7 @@ impl StateMachine for Registers {
         if found.is_none() && register == panicking::REGISTER {
             panicking::panic();
         }
-        found.map(|register| (register.version, register.value.clone()))
+        found.map(|register| (register.version, register.value.to_vec()))
     }
 
     /// A query of an odd register is always ready, as by default. A query of an even one waits for a write.

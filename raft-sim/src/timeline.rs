@@ -27,7 +27,7 @@ const PAGE: &str = include_str!("timeline/page.html");
 const PLACEHOLDER: &str = "\"DATA\"";
 
 /// The memory limit for each of a recording's two queues, `states` and `others`.
-const QUEUE_BYTES_MAX: usize = 64 << 20;
+const QUEUE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 64 << 20 };
 
 /// Records a run, and turns it into an HTML page that needs no other file and no network. Clones
 /// share one recording, and each run replaces the previous one. A recording keeps about the last
@@ -141,11 +141,11 @@ mod tests {
         let record = |event: &Event| timeline.record(Duration::ZERO, &View::default(), event);
         record(&Event::Fault { kind: "pause", what: "node 1".to_owned() });
         let long = Event::OperationBegan { client: 0, operation: "€".repeat(1000) };
-        (0..80_000).for_each(|_| record(&long));
+        (0..5000).for_each(|_| record(&long));
         let recording = timeline.lock();
         let records = recording.records();
         assert_eq!(records[0].text, "FAULT pause: node 1");
         assert!(records[1].number > 1 && records[1].text.ends_with("€…"));
-        assert_eq!(records.last().unwrap().number, 80_000);
+        assert_eq!(records.last().unwrap().number, 5000);
     }
 }

@@ -18,6 +18,7 @@ use rusqlite::{Connection, FileControl, MAIN_DB};
 
 use crate::checksums::is_page_size;
 use crate::error::to_io;
+use crate::raw::prepare_buffer;
 
 const PAGES_FORMAT: u8 = 2;
 
@@ -94,7 +95,7 @@ impl Size {
         let block_pages = COPY_BYTES / self.page_bytes;
         let mut block = Vec::new();
         for first in (0..self.pages).step_by(block_pages) {
-            block.resize((self.pages - first).min(block_pages) * self.page_bytes, 0);
+            prepare_buffer(&mut block, (self.pages - first).min(block_pages) * self.page_bytes);
             source.read_exact(&mut block)?;
             take(&mut block)?;
         }

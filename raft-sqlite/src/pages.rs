@@ -18,7 +18,7 @@ use std::{io, thread};
 use crate::bookmark::CommitId;
 use crate::checksums::{ChecksumFile, Checksums};
 use crate::lock;
-use crate::raw::{open_shared, read_at};
+use crate::raw::{open_shared, prepare_buffer, read_at};
 use crate::wal::{Salt, Wal};
 
 /// The most bytes that are read at once.
@@ -151,7 +151,8 @@ impl Pages {
         let mut checksums = Vec::new();
         let mut block = Vec::new();
         for first in (0..count).step_by(layout.block_pages()) {
-            block.resize((count - first).min(layout.block_pages()) * self.wal.page_bytes, 0);
+            let pages = (count - first).min(layout.block_pages());
+            prepare_buffer(&mut block, pages * self.wal.page_bytes);
             self.read_database(first, &mut block)?;
             for (page, content) in (first..).zip(block.chunks_exact_mut(self.wal.page_bytes)) {
                 if let Some(frame) = layout.frames.get(&page) {
@@ -306,7 +307,7 @@ impl Pages {
         // Commits need the lock too, so this method should not hold it while waiting for the disk. The block
         // is therefore first read without the lock. That read brings the block into the operating system's
         // cache.
-        block.resize(BLOCK_BYTES, 0);
+        prepare_buffer(block, BLOCK_BYTES);
         self.read_database(first, block)?;
         let layout = &lock(&self.latest).layout;
         self.read_block(layout, first, block)?;
@@ -324,7 +325,7 @@ impl Pages {
 
     fn read_block(&self, layout: &Layout, first: usize, block: &mut Vec<u8>) -> io::Result<()> {
         let checksums = layout.checksums.of_pages.get(first..).unwrap_or_default();
-        block.resize(checksums.len().min(layout.block_pages()) * self.wal.page_bytes, 0);
+        prepare_buffer(block, checksums.len().min(layout.block_pages()) * self.wal.page_bytes);
         self.read_database(first, block)?;
         for ((page, content), checksum) in
             (first..).zip(block.chunks_exact_mut(self.wal.page_bytes)).zip(checksums)

@@ -37,6 +37,16 @@ pub(crate) fn open_shared(path: &Path) -> io::Result<Arc<File>> {
     File::open(path).map(Arc::new)
 }
 
+/// Sets the length of a buffer that the caller then overwrites. Without optimisation, `Vec::resize` would
+/// take longer than the read, because it writes one byte at a time.
+pub(crate) fn prepare_buffer(buffer: &mut Vec<u8>, bytes: usize) {
+    if bytes > buffer.len() {
+        *buffer = vec![0; bytes];
+    } else {
+        buffer.truncate(bytes);
+    }
+}
+
 /// Fills `buffer` from `offset` on. Bytes beyond the end of the file are read as zeroes, as in SQLite.
 pub(crate) fn read_at(file: &File, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
     while !buffer.is_empty() {

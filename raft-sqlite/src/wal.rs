@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 
-use crate::raw::read_at;
+use crate::raw::{prepare_buffer, read_at};
 
 /// The first word of the file. Its lowest bit gives the byte order in which the checksums are computed.
 const MAGIC: u32 = 0x377f_0682;
@@ -63,7 +63,7 @@ impl Wal {
         let frame_bytes = FRAME_HEADER_BYTES + self.page_bytes;
         let mut chunk = Vec::new();
         for start in (first..end).step_by(CHUNK_FRAMES as usize) {
-            chunk.resize((end - start).min(CHUNK_FRAMES) as usize * frame_bytes, 0);
+            prepare_buffer(&mut chunk, (end - start).min(CHUNK_FRAMES) as usize * frame_bytes);
             read_at(&self.file, self.offset(start), &mut chunk)?;
             for (index, bytes) in (start..).zip(chunk.chunks_exact(frame_bytes)) {
                 let (header, content) = bytes.split_at(FRAME_HEADER_BYTES);

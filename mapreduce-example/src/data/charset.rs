@@ -42,6 +42,9 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
         [0xFE, 0xFF, ..] => return Ok(Some(UTF_16BE)),
         _ => {}
     }
+    if !head.contains(&0) {
+        return Ok(None);
+    }
     // Detect UTF-16 without a byte order mark by its zero bytes: each ASCII character, such as a space or a
     // line end, has a zero as its first or second byte. Text in UTF-8 may also contain a few zero bytes. So
     // if the content could be UTF-8, require a zero byte in most characters. If it cannot be UTF-8, a few
@@ -56,8 +59,7 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
     // file's existing text has another encoding.
     let has_run =
         |is_pair: fn(&[u8]) -> bool| head.windows(16).any(|run| run.chunks(2).all(is_pair));
-    if even + odd > 0
-        && has_run(|pair| matches!(pair, [b' '..=b'~', 0]))
+    if has_run(|pair| matches!(pair, [b' '..=b'~', 0]))
         && has_run(|pair| matches!(pair, [b' '..=b'~', b' '..=b'~']))
         && may_be_utf8
     {
@@ -71,7 +73,7 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
     }
     let is_text =
         is_utf8(head) && head.iter().filter(|byte| is_control(byte)).count() <= head.len() / 64;
-    if even + odd > 0 && !is_text { Err("binary data") } else { Ok(None) }
+    if is_text { Ok(None) } else { Err("binary data") }
 }
 
 /// Guesses the encoding of a text from its beginning. Returns [`WINDOWS_1252`] if the beginning
@@ -86,12 +88,17 @@ pub(super) fn legacy(head: &[u8]) -> Result<Option<&'static Encoding>, String> {
             "its text seems to be in {what}: convert it first, for example with iconv -f {name} -t UTF-8"
         ))
     };
-    if head.windows(3).any(|bytes| matches!(bytes, b"\x1B$@" | b"\x1B$B")) {
+    let mut escapes = memchr::memchr_iter(0x1B, head);
+    if escapes.any(|at| matches!(head[at + 1..], [b'$', b'@' | b'B', ..])) {
         return refused("ISO-2022-JP", "ISO-2022-JP");
     }
     // The last character of `head` may be cut off, so only whole lines count.
     let end = head.iter().rposition(|byte| *byte == b'\n');
     let lines = end.map_or(head, |end| &head[..end]);
+    // Guessing is slow, and all signs of another encoding below are bytes that are invalid in UTF-8.
+    if from_utf8(lines).is_ok() {
+        return Ok(None);
+    }
     let mut invalid = Vec::new();
     let mut valid_chars = 0;
     for chunk in lines.utf8_chunks() {

@@ -174,6 +174,6 @@ fn write_run<J: Job>(
 
 /// Counts the lines. The last one may lack its line feed.
 fn lines(contents: &[u8]) -> u64 {
-    let ends = contents.iter().filter(|byte| **byte == b'\n').count() as u64;
+    let ends = memchr::memchr_iter(b'\n', contents).count() as u64;
     ends + u64::from(!contents.ends_with(b"\n"))
 }

@@ -141,12 +141,15 @@ fn divided(line: &[u8]) -> Option<(&[u8], u64, &[u8])> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use quickcheck::QuickCheck;
 
     use super::*;
 
     fn compare(one: &[u8], other: &[u8]) -> Ordering {
-        Grep::new("").unwrap().compare_lines(one, other)
+        static GREP: LazyLock<Grep> = LazyLock::new(|| Grep::new("").unwrap());
+        GREP.compare_lines(one, other)
     }
 
     fn lines(draws: &[Vec<u8>]) -> Vec<Vec<u8>> {

@@ -81,9 +81,8 @@ pub fn judge(told: &[Told<Command>], store: &Store) -> Result<Verdict, String> {
             if after.contains(&(id.job, id.task)) {
                 return Err(format!("{id} is handed out, and its task is finished"));
             }
-            let running = oracle.running();
-            if let Some((worker, _)) = running.get(&id)
-                && let Some((of, at)) = failed.get(&(id.job, id.task))
+            if let Some((of, at)) = failed.get(&(id.job, id.task))
+                && let Some((worker, _)) = oracle.running().get(&id)
                 && of == worker
                 && context.time < *at + FAILED_REST_MAX
                 && oracle.are_there_others(*worker)
@@ -136,9 +135,9 @@ fn failing(oracle: &Oracle, command: &Command) -> BTreeMap<(JobId, TaskId), Work
     else {
         return BTreeMap::new();
     };
-    let running = oracle.running();
+    let is_own = |id: &AttemptId| oracle.running().get(id).is_some_and(|(of, _)| of == worker);
     let failing = reports.iter().filter_map(|report| match report {
-        Report::Failed(id, _) if running.get(id).is_some_and(|(of, _)| of == worker) => Some(id),
+        Report::Failed(id, _) if is_own(id) => Some(id),
         Report::Failed(..)
         | Report::Finished(..)
         | Report::LostMap { .. }

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{Hash, Hasher};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use raft_core::{Envelope, Input, Message, Node, NodeId, Options};
 use super::{Action, DEADLINE, Fault, IDLE_MAX, IDS, TIMEOUT};
 use crate::bounds::Bounds;
 use crate::disk::Disk;
+use crate::fingerprint::fingerprint;
 use crate::model::refusal;
 use crate::properties;
 use crate::server::{Done, Server};
@@ -465,11 +466,6 @@ impl Hash for State {
 
 impl PartialEq for State {
     fn eq(&self, other: &State) -> bool {
-        let print = |state: &State| {
-            let mut hasher = DefaultHasher::new();
-            state.hash(&mut hasher);
-            hasher.finish()
-        };
-        print(self) == print(other)
+        fingerprint(self) == fingerprint(other)
     }
 }

@@ -55,7 +55,7 @@ impl Reservations {
 #[test]
 fn old_reservations_give_way_whatever_their_ids() {
     let mut reservations = Reservations::default();
-    let ids = (0..2 * RESERVATIONS_MAX as u64).rev();
+    let ids = (0..RESERVATIONS_MAX as u64 + 100).rev();
     for (second, id) in (0..).zip(ids) {
         reservations.insert(GroupId(id), id, Duration::from_secs(second));
     }

@@ -168,14 +168,17 @@ fn shorten(file: &dyn File, reserve_bytes: u64) -> bool {
 /// Returns filler bytes for the range `start..end` of the reserve file. They are pseudo-random (xorshift), so
 /// that they take up their full size even on a compressing file system.
 pub(crate) fn incompressible(start: u64, end: u64) -> Vec<u8> {
-    let mut bytes = vec![0; usize::try_from(end - start).unwrap_or(0)];
+    let len = usize::try_from(end - start).unwrap_or(0);
+    let mut words = vec![[0_u8; 8]; len.div_ceil(8)];
     let mut state = !start;
-    for word in bytes.chunks_mut(8) {
+    for word in &mut words {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        word.copy_from_slice(&state.to_le_bytes()[..word.len()]);
+        *word = state.to_le_bytes();
     }
+    let mut bytes = words.into_flattened();
+    bytes.truncate(len);
     bytes
 }
 

@@ -94,7 +94,7 @@ impl Inode {
             self.bytes[offset..offset + inside].copy_from_slice(&data[..inside]);
         }
         if end > length {
-            self.bytes.resize(length.max(offset), 0);
+            resize(&mut self.bytes, length.max(offset));
             self.bytes.extend_from_slice(&data[inside..]);
         }
         let change = Extent::Write { offset, length: data.len() };
@@ -111,7 +111,7 @@ impl Inode {
     pub(super) fn set_length(&mut self, new_length: usize) {
         let length = self.bytes.len();
         let overwritten = self.bytes.get(new_length..).unwrap_or_default().to_vec();
-        self.bytes.resize(new_length, 0);
+        resize(&mut self.bytes, new_length);
         self.pending.push(Undo { change: Extent::SetLength(new_length), length, overwritten });
     }
 
@@ -217,15 +217,27 @@ fn take_back(bytes: &mut Vec<u8>, pending: &[Undo]) -> Vec<Change> {
     changes
 }
 
+/// Cuts `bytes`, or extends it with zeroes. `Vec::resize` is very slow in a build without optimisation,
+/// because it adds one byte at a time.
+fn resize(bytes: &mut Vec<u8>, length: usize) {
+    static ZEROES: [u8; 4096] = [0; 4096];
+    bytes.truncate(length);
+    bytes.reserve(length - bytes.len());
+    while bytes.len() < length {
+        let missing = length - bytes.len();
+        bytes.extend_from_slice(&ZEROES[..missing.min(ZEROES.len())]);
+    }
+}
+
 impl Change {
     fn apply(&self, bytes: &mut Vec<u8>) {
         match self {
             Change::Write { offset, data } => {
                 let end = offset + data.len();
-                bytes.resize(bytes.len().max(end), 0);
+                resize(bytes, bytes.len().max(end));
                 bytes[*offset..end].copy_from_slice(data);
             }
-            Change::SetLength(length) => bytes.resize(*length, 0),
+            Change::SetLength(length) => resize(bytes, *length),
         }
     }
 }

@@ -42,18 +42,28 @@ impl Fnv {
     pub fn write(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks::<8>();
         for word in words {
-            self.0 = (self.0 ^ u64::from_le_bytes(*word)).wrapping_mul(0x0000_0100_0000_01b3);
-            self.0 ^= self.0 >> 29;
+            self.mix_word(u64::from_le_bytes(*word));
         }
         for byte in rest {
-            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
+            self.mix(u64::from(*byte));
         }
-        self.0 = (self.0 ^ bytes.len() as u64).wrapping_mul(0x0000_0100_0000_01b3);
+        self.mix(bytes.len() as u64);
     }
 
     /// Adds a number.
     pub fn write_u64(&mut self, number: u64) {
-        self.write(&number.to_le_bytes());
+        // This has the same result as `write` with the number's eight bytes.
+        self.mix_word(number);
+        self.mix(8);
+    }
+
+    fn mix_word(&mut self, word: u64) {
+        self.mix(word);
+        self.0 ^= self.0 >> 29;
+    }
+
+    fn mix(&mut self, number: u64) {
+        self.0 = (self.0 ^ number).wrapping_mul(0x0000_0100_0000_01b3);
     }
 
     /// Returns the digest of everything that was added so far.

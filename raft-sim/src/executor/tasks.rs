@@ -12,12 +12,18 @@ use crate::random::Random;
 
 /// The id of a task. Ids are never reused.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct TaskId(u64);
+pub(super) struct TaskId {
+    /// Grows with each new task.
+    number: u64,
+    /// The position in `Tasks::slots`, which a later task can reuse.
+    slot: usize,
+}
 
 /// All tasks that have not ended.
 #[derive(Default)]
 pub(super) struct Tasks {
-    tasks: BTreeMap<TaskId, Task>,
+    slots: Vec<Option<Task>>,
+    free_slots: Vec<usize>,
     last: u64,
     /// The names of the tasks. Tasks with the same name share one string, because there are many
     /// tasks and few different names.
@@ -25,6 +31,7 @@ pub(super) struct Tasks {
 }
 
 struct Task {
+    id: TaskId,
     process: ProcessId,
     name: Arc<str>,
     /// The task itself. `None` while it is polled.
@@ -53,11 +60,15 @@ impl Tasks {
         ready: &Arc<Ready>,
     ) -> TaskId {
         self.last += 1;
-        let id = TaskId(self.last);
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        let id = TaskId { number: self.last, slot };
         let is_queued = AtomicBool::new(true);
         let waker = Arc::new(TaskWaker { id, ready: Arc::clone(ready), is_queued });
         let name = self.name(name);
-        self.tasks.insert(id, Task { process, name, future: Some(future), waker });
+        self.slots[slot] = Some(Task { id, process, name, future: Some(future), waker });
         id
     }
 
@@ -70,13 +81,20 @@ impl Tasks {
         new
     }
 
-    pub(super) fn process(&self, id: TaskId) -> Option<ProcessId> {
-        self.tasks.get(&id).map(|task| task.process)
+    fn find(&mut self, id: TaskId) -> Option<&mut Task> {
+        match &mut self.slots[id.slot] {
+            Some(task) if task.id.number == id.number => Some(task),
+            Some(_) | None => None,
+        }
+    }
+
+    pub(super) fn process(&mut self, id: TaskId) -> Option<ProcessId> {
+        self.find(id).map(|task| task.process)
     }
 
     /// Takes a task out to poll it.
     pub(super) fn take(&mut self, id: TaskId) -> Option<(BoxFuture<'static, ()>, Arc<str>, Waker)> {
-        let task = self.tasks.get_mut(&id)?;
+        let task = self.find(id)?;
         task.waker.is_queued.store(false, Ordering::Relaxed);
         let future = task.future.take()?;
         Some((future, Arc::clone(&task.name), Waker::from(Arc::clone(&task.waker))))
@@ -88,7 +106,7 @@ impl Tasks {
         id: TaskId,
         future: BoxFuture<'static, ()>,
     ) -> Option<BoxFuture<'static, ()>> {
-        match self.tasks.get_mut(&id) {
+        match self.find(id) {
             Some(task) => {
                 task.future = Some(future);
                 None
@@ -97,19 +115,19 @@ impl Tasks {
         }
     }
 
-    pub(super) fn remove(&mut self, id: TaskId) {
-        self.tasks.remove(&id);
+    /// Removes a task, and returns it unless it is being polled.
+    pub(super) fn remove(&mut self, id: TaskId) -> Option<BoxFuture<'static, ()>> {
+        self.find(id)?;
+        self.free_slots.push(id.slot);
+        self.slots[id.slot].take()?.future
     }
 
-    /// Removes all tasks of a process and returns them.
+    /// Removes all tasks of a process and returns them, the oldest first.
     pub(super) fn remove_all(&mut self, process: ProcessId) -> Vec<BoxFuture<'static, ()>> {
-        let ids: Vec<TaskId> = self
-            .tasks
-            .iter()
-            .filter(|(_, task)| task.process == process)
-            .map(|(id, _)| *id)
-            .collect();
-        ids.iter().filter_map(|id| self.tasks.remove(id)?.future).collect()
+        let tasks = self.slots.iter().flatten().filter(|task| task.process == process);
+        let mut ids: Vec<TaskId> = tasks.map(|task| task.id).collect();
+        ids.sort_unstable();
+        ids.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 }
 

@@ -34,7 +34,7 @@ use crate::observed::{ObservedStorage, Observer, real_refusal};
 use crate::recorder::Violation;
 
 /// Calls its argument with the current status of one replica.
-type ReadStatus = Box<dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync>;
+type ReadStatus = dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync;
 type Filter = Box<dyn FnMut(GroupId, &mut Packet) -> bool + Send>;
 
 /// The checkers of all groups of a run, with the counts and the first violation.
@@ -49,6 +49,9 @@ pub(super) struct Watch {
     /// Whether all replicas refuse their snapshots, as an injected fault.
     pub(super) refuses_snapshots: Arc<AtomicBool>,
     groups: Mutex<BTreeMap<GroupId, Group>>,
+    /// The running replicas of each host, sorted by group. They are listed apart from `groups` because
+    /// [`Watch::look`] visits all of them after nearly every step of their host.
+    replicas: Mutex<BTreeMap<NodeId, Vec<Replica>>>,
     /// The hosts whose disks may return errors until their next start.
     pub(super) failing: Mutex<BTreeSet<NodeId>>,
     /// The hosts on which a replica has stopped because its database found the disk full during `restore`.
@@ -59,13 +62,20 @@ pub(super) struct Watch {
     pub(super) violation: Mutex<Option<String>>,
 }
 
+struct Replica {
+    group: GroupId,
+    read_status: Arc<ReadStatus>,
+    /// The status that was last reported.
+    seen: Seen,
+}
+
 struct Group {
     view: View,
     checkers: [Box<dyn Checker>; 5],
     /// For each host: the incarnation of the replica whose writes `view` has recorded.
     incarnations: BTreeMap<NodeId, Incarnation>,
-    /// For each host with a running replica: access to its status, and the status that was last reported.
-    running: BTreeMap<NodeId, (ReadStatus, Seen)>,
+    /// For each host with a running replica: access to its status.
+    running: BTreeMap<NodeId, Arc<ReadStatus>>,
     /// The incarnations of all replicas that have ever started.
     started: BTreeSet<Incarnation>,
     /// Two configurations: that of the group's first leader, and that of the leader whose status has changed
@@ -123,6 +133,7 @@ impl Watch {
             panicking: Mutex::default(),
             refuses_snapshots: Arc::default(),
             groups: Mutex::default(),
+            replicas: Mutex::default(),
             failing: Mutex::default(),
             stopped_restores: Mutex::default(),
             filter: Mutex::default(),
@@ -188,6 +199,10 @@ impl Watch {
         work(lock(&self.groups).entry(id).or_default())
     }
 
+    fn with_replicas(&self, host: NodeId, work: impl FnOnce(&mut Vec<Replica>)) {
+        work(lock(&self.replicas).entry(host).or_default());
+    }
+
     fn check(&self, id: GroupId, group: &mut Group, event: &Event) {
         if self.traces
             && let Event::Sent { packet, .. } = event
@@ -232,26 +247,45 @@ impl Watch {
         }
     }
 
-    /// Reports the changes in the statuses of all replicas of a host.
+    /// Reports the changes in the statuses of all replicas of a host. The checkers run while a status is
+    /// locked, so a checker must not read a status itself.
     pub(super) fn look(&self, host: NodeId) {
-        lock(&self.groups).iter_mut().for_each(|(id, group)| self.look_at(*id, group, host));
+        self.with_replicas(host, |replicas| replicas.iter_mut().for_each(|it| self.look_at(it)));
     }
 
-    fn look_at(&self, id: GroupId, group: &mut Group, host: NodeId) {
-        let Some((read, seen)) = group.running.get_mut(&host) else { return };
-        let mut events = Vec::new();
-        read(&mut |status| {
+    fn look_at_group(&self, id: GroupId, host: NodeId) {
+        self.with_replicas(host, |replicas| {
+            if let Ok(at) = replicas.binary_search_by_key(&id, |it| it.group) {
+                self.look_at(&mut replicas[at]);
+            }
+        });
+    }
+
+    fn look_at(&self, replica: &mut Replica) {
+        let Replica { group: id, read_status, seen } = replica;
+        read_status(&mut |status| {
             assert_eq!(real_refusal(status), None, "group {id}");
-            std::mem::replace(seen, Seen::of(status)).changes(status, |it| events.push(it));
-            if status.role == Role::Leader && !events.is_empty() {
+            let now = Seen::of(status);
+            if now == *seen {
+                return;
+            }
+            let before = std::mem::replace(seen, now);
+            self.with(*id, |group| self.report_changes(*id, group, before, status));
+        });
+    }
+
+    fn report_changes(&self, id: GroupId, group: &mut Group, before: Seen, status: &Status) {
+        before.changes(status, |event| {
+            if status.role == Role::Leader {
                 let latest = || status.configuration.clone();
                 group.configurations.get_or_insert_with(|| (latest(), latest())).1 = latest();
             }
+            self.check(id, group, &event);
         });
-        events.iter().for_each(|event| self.check(id, group, event));
     }
 
     pub(super) fn crashed(&self, node: NodeId, crash: Crash) {
+        self.with_replicas(node, Vec::clear);
         for (id, group) in lock(&self.groups).iter_mut() {
             if group.running.remove(&node).is_some() {
                 self.check(*id, group, &Event::Crashed { node, crash });
@@ -272,7 +306,7 @@ impl Watch {
     pub(super) fn statuses(&self, id: GroupId) -> BTreeMap<NodeId, Status> {
         let mut all = BTreeMap::new();
         let mut add = |status: &Status| drop(all.insert(status.id, status.clone()));
-        self.with(id, |group| group.running.values().for_each(|(read, _)| read(&mut add)));
+        self.with(id, |group| group.running.values().for_each(|read| read(&mut add)));
         all
     }
 
@@ -297,6 +331,7 @@ impl Watch {
     /// Drops the handles of the replicas. They refer back to this `Watch`, so it would otherwise never be
     /// freed.
     pub(super) fn clear(&self) {
+        lock(&self.replicas).clear();
         let dropped = (std::mem::take(&mut *lock(&self.groups)), lock(&self.filter).take());
         drop(dropped);
     }
@@ -322,7 +357,7 @@ impl HostProbe {
     pub(super) fn observer(&self, id: GroupId) -> Observer {
         let watch = Arc::clone(&self.watch);
         let host = self.host;
-        let look = Arc::new(move || watch.with(id, |group| watch.look_at(id, group, host)));
+        let look = Arc::new(move || watch.look_at_group(id, host));
         let listener = Arc::new(ReplicaListener(self.clone(), id));
         Observer::new(host, self.watch.executor.clone(), listener, look, Arc::default())
     }
@@ -347,10 +382,19 @@ impl Probe for HostProbe {
         Arc::new(ObservedStorage::new(storage, self.observer(id)).with_unknown_log(is_new))
     }
 
-    fn started(&self, id: GroupId, status: ReadStatus) {
+    fn started(&self, id: GroupId, status: Box<ReadStatus>) {
+        let status: Arc<ReadStatus> = Arc::from(status);
+        let replica =
+            Replica { group: id, read_status: Arc::clone(&status), seen: Seen::default() };
+        self.watch.with_replicas(self.host, |replicas| {
+            match replicas.binary_search_by_key(&id, |it| it.group) {
+                Ok(at) => replicas[at] = replica,
+                Err(at) => replicas.insert(at, replica),
+            }
+        });
         self.watch.with(id, |group| {
             status(&mut |it| _ = group.incarnations.insert(self.host, it.incarnation));
-            group.running.insert(self.host, (status, Seen::default()))
+            group.running.insert(self.host, status)
         });
     }
 
@@ -372,6 +416,7 @@ impl Probe for HostProbe {
         if !is_expected {
             watch.violate(format!("group {id} has stopped on host {node}: {text}"));
         }
+        watch.with_replicas(node, |replicas| replicas.retain(|it| it.group != id));
         watch.with(id, |group| {
             watch.check(id, group, &Event::Stopped { node, reason: reason.clone(), was_asked });
             group.running.remove(&node)

@@ -240,7 +240,7 @@ fn one_of_two_simultaneous_membership_changes_is_refused() {
 #[test]
 fn next_leader_completes_or_drops_change_of_killed_leader() {
     let mut by_another = 0;
-    for micros in (0..20_000).step_by(500) {
+    for micros in (0..20_000).step_by(test_support::short_or_long(1500, 500)) {
         let beside = Beside::Kill(Duration::from_micros(micros));
         let faults = vec![planned(0, 2000..4000, change(Change::Any, beside))];
         let (report, _) = run_with(2, faults, MS * 5000, vec![]);

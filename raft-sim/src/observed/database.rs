@@ -5,6 +5,7 @@
 
 use std::io;
 
+use bytes::Bytes;
 use raft_rsm::StateMachine;
 use raft_rsm::raft_core::{EntryId, SnapshotMeta};
 
@@ -22,7 +23,7 @@ pub(crate) struct Database {
     pub(crate) may_return: Option<bool>,
     pub(super) bookmark: Vec<u8>,
     /// The saved state, until a machine is restored from it.
-    image: Vec<u8>,
+    image: Bytes,
 }
 
 impl Database {
@@ -51,6 +52,8 @@ impl Database {
     }
 
     pub(super) fn write(&self, bookmark: &[u8], image: &[u8]) -> io::Result<()> {
+        // Serde encodes `Bytes` in one piece, but a slice byte by byte.
+        let [bookmark, image] = [bookmark, image].map(Bytes::copy_from_slice);
         let content = postcard::to_allocvec(&(self.may_return, bookmark, image));
         self.file.save_elsewhere(content.map_err(io::Error::other)?).map_err(failed)
     }

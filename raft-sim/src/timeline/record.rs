@@ -114,7 +114,9 @@ pub(super) struct Row<'r> {
 impl Record {
     pub(super) fn new(number: usize, at: Duration, before: &View, event: &Event) -> Record {
         let mut text = trace::line(event);
-        if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
+        if text.len() > TEXT_CHARS_MAX
+            && let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX)
+        {
             text = format!("{}…", &text[..end]);
         }
         text.shrink_to_fit();

@@ -213,6 +213,7 @@ fn packet_decoder_refuses_truncated_packet() {
         };
         (0..bytes.len() - payload).all(|len| decode_packet(bytes.slice(..len)).is_err())
     }
-    let cases = test_support::short_or_long(10, 100);
-    quickcheck::QuickCheck::new().tests(cases).quickcheck(holds as fn(AnyPacket) -> bool);
+    // The size limits each list and text. The work grows with the square of a packet's length.
+    let sizes = Gen::new(test_support::short_or_long(8, 100));
+    quickcheck::QuickCheck::new().rng(sizes).tests(100).quickcheck(holds as fn(AnyPacket) -> bool);
 }

@@ -19,7 +19,7 @@ use super::index::Index;
 use super::lists;
 use super::record::{Header, List};
 use super::segments::{Contents, Segments};
-use crate::storage::StorageError;
+use crate::storage::{StorageError, zeroes};
 
 #[derive(Default)]
 pub(super) struct Replay {
@@ -149,6 +149,8 @@ impl Replay {
         let file = segments.open(segment)?.ok_or(StorageError::Stopped)?;
         let contents = Contents::read(&*file, &path)?;
         let bytes = &contents.bytes[..];
+        // No header begins with a zero, so the search for headers skips the preallocated space.
+        let used_bytes = zeroes::trim_end(bytes).len();
         let old_copies = lists::read(segments, segment)?;
         let copied = lists::parse(&old_copies.bytes, salt);
         let last_copied = copied.last_key_value().map_or(0, |(sequence, _)| *sequence);
@@ -161,7 +163,7 @@ impl Replay {
             // Searches the rest of the segment for a header whose sequence number is at least `sequence_min`.
             // A write that failed on a full disk may have left headers with lower numbers behind.
             let find = |sequence_min: u64| {
-                let mut headers = (at..bytes.len()).filter_map(|at| Header::at(bytes, at, salt));
+                let mut headers = (at..used_bytes).filter_map(|at| Header::at(bytes, at, salt));
                 headers.find(|header| header.sequence >= sequence_min)
             };
             let is_next = |it: &Header| it.sequence == sequence && it.offset as usize == at;

@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex};
 use raft_core::Incarnation;
 
 use super::index::Extent;
-use crate::storage::StorageError;
 use crate::storage::append::{self, AppendError};
 use crate::storage::fs::{File, FileSystem, read_up_to};
 use crate::storage::reserve::BLOCK_BYTES;
+use crate::storage::{StorageError, zeroes};
 use crate::sync::lock;
 
 /// The maximum number of segments that are kept open for reads.
@@ -139,7 +139,7 @@ impl Segments {
     fn read(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<PieceRead, StorageError> {
         let Some(file) = self.open(extent.segment)? else { return Ok(PieceRead::SegmentRemoved) };
         let start = out.len();
-        out.resize(start + extent.piece.bytes as usize, 0);
+        zeroes::resize(out, start + extent.piece.bytes as usize);
         match read_up_to(&*file, &mut out[start..], extent.offset.into()) {
             Ok(_) => Ok(PieceRead::Done),
             Err(error) if is_unreadable(&error) => Ok(PieceRead::Unreadable),

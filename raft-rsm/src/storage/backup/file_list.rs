@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use super::super::data_dir::{FILE_LIST, LOG, Owner, SNAPSHOTS, STATE, SYNC_MARKER};
 use super::super::fs::{File, FileSystem, empty_if_missing, read_up_to};
-use super::super::{StateFolder, StorageError};
+use super::super::{StateFolder, StorageError, zeroes};
 
 const PIECE_BYTES: u64 = 1024 * 1024;
 
@@ -53,7 +53,8 @@ impl Listed {
         let mut piece = Vec::new();
         let mut offset = 0;
         while offset < bytes {
-            piece.resize(usize::try_from(PIECE_BYTES.min(bytes - offset)).unwrap_or(1), 0);
+            let len = usize::try_from(PIECE_BYTES.min(bytes - offset)).unwrap_or(1);
+            zeroes::resize(&mut piece, len);
             fill(&mut piece, offset)?;
             hasher.update(&piece);
             offset += piece.len() as u64;

@@ -23,7 +23,7 @@ use raft_core::{EntryId, SnapshotMeta};
 
 use super::super::advice::in_snapshot;
 use super::super::fs::{File, read_up_to};
-use super::super::{SnapshotReader, StorageError, salted_checksum};
+use super::super::{SnapshotReader, StorageError, salted_checksum, zeroes};
 
 const BLOCK_BYTES: usize = 64 * 1024;
 const CHECKSUM_BYTES: usize = 4;
@@ -206,7 +206,7 @@ impl ImageReader {
         };
         let start = number * BLOCK_BYTES as u64;
         let len = usize::try_from(self.image_bytes - start).unwrap_or(usize::MAX).min(BLOCK_BYTES);
-        data.resize(len + CHECKSUM_BYTES, 0);
+        zeroes::resize(&mut data, len + CHECKSUM_BYTES);
         let offset = block_offset(number);
         let read = read_up_to(self.file.as_ref(), &mut data, offset)?;
         let damaged = |problem| {

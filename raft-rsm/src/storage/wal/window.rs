@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use super::super::StorageError;
 use super::super::fs::{File, read_up_to};
+use super::super::{StorageError, zeroes};
 use super::record::{HEADER_BYTES, Header};
 
 /// The number of bytes that one read puts into the buffer. For a longer record, the buffer grows to hold the
@@ -33,7 +33,7 @@ impl<'a> Window<'a> {
             let wanted = usize::try_from(wanted).map_err(|_| {
                 StorageError::damaged(self.path, offset, "the record does not fit into memory")
             })?;
-            self.bytes.resize(wanted, 0);
+            zeroes::resize(&mut self.bytes, wanted);
             let read = read_up_to(self.file, &mut self.bytes, offset)
                 .map_err(StorageError::io("read", self.path))?;
             self.bytes.truncate(read);
@@ -65,9 +65,7 @@ impl<'a> Window<'a> {
     pub(super) fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
         while offset < self.file_bytes {
             let bytes = (self.file_bytes - offset).min(WINDOW_BYTES as u64);
-            // `fold` is used instead of `any`, because `fold` has no early exit, and so compiles to SIMD
-            // instructions.
-            if self.read(offset, bytes)?.iter().fold(0, |all, byte| all | byte) != 0 {
+            if !zeroes::trim_end(self.read(offset, bytes)?).is_empty() {
                 return Ok(false);
             }
             offset += bytes;

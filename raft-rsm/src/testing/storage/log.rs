@@ -246,7 +246,9 @@ pub(super) fn entries_come_back_byte_for_byte_whatever_their_length(
     for (index, len) in (1..).zip(lengths) {
         let id = EntryId::new(Term(1), LogIndex(index));
         let byte = |i: usize| u8::try_from((i * 31 + len) % 251).unwrap_or(0);
-        all.push(Entry::command(id, (0..len).map(byte).collect::<Bytes>()));
+        let mut command = Vec::from_iter((0..251).map(byte)).repeat(len.div_ceil(251));
+        command.truncate(len);
+        all.push(Entry::command(id, Bytes::from(command)));
     }
     let next = EntryId::new(Term(1), LogIndex(lengths.len() as u64 + 1));
     all.push(Entry { id: next, payload: Payload::Empty });

@@ -14,7 +14,12 @@ use crate::storage::{SnapshotReader, SnapshotWriter};
 const IMAGE_BYTES: usize = 300_001;
 
 fn image(seed: usize, len: usize) -> Vec<u8> {
-    (0..len).map(|i| u8::try_from((i * 7 + i / 256 + seed) % 256).unwrap_or(0)).collect()
+    const PERIOD_BYTES: usize = 256 * 256;
+    let byte = |i: usize| (i * 7 + i / 256 + seed).to_le_bytes()[0];
+    let period = Vec::from_iter((0..len.min(PERIOD_BYTES)).map(byte));
+    let mut image = period.repeat(len.div_ceil(PERIOD_BYTES));
+    image.truncate(len);
+    image
 }
 
 pub(super) fn begin(
