@@ -329,7 +329,7 @@ fn told(code: u8, problem: impl fmt::Display) -> u8 {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn wait_for_release_ends_on_signal_or_timeout() {
         let never = std::future::pending::<Result<(), String>>;
         let problem = released(never(), async { Signal::Interrupt }).await.unwrap_err();

@@ -22,7 +22,6 @@ use raft_rsm::{Configuration, NodeId, Options, Raft, Role, Runtime, Transport, b
 #[global_allocator]
 static ALLOCATOR: PeakAlloc = PeakAlloc;
 
-const GROUPS: usize = 500;
 const BYTES_MAX: usize = 13 * 1024;
 
 #[derive(Default)]
@@ -75,8 +74,8 @@ impl OneTask {
             let mut scheduler = self.0.lock().unwrap();
             tasks.extend(std::mem::take(&mut scheduler.spawned));
             scheduler.now += Duration::from_millis(1);
-            let now = scheduler.now;
-            scheduler.timers.retain(|(at, _), _| *at > now);
+            let first_pending = (scheduler.now + Duration::from_nanos(1), 0);
+            scheduler.timers = scheduler.timers.split_off(&first_pending);
             drop(scheduler);
             while tasks.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
             cx.waker().wake_by_ref();
@@ -134,8 +133,10 @@ async fn used_group(runtime: &Arc<OneTask>) -> Vec<Raft<Counter>> {
 fn idle_replica_takes_at_most_13_kib() {
     let runtime = Arc::<OneTask>::default();
     let mut tasks = FuturesUnordered::new();
+    // With fewer groups, each replica bears more of the fixed costs, so the limit is harder to meet.
+    let count = test_support::short_or_long(50, 500);
     let before = ALLOCATOR.current_usage();
-    let groups = runtime.run(&mut tasks, join_all((0..GROUPS).map(|_| used_group(&runtime))));
+    let groups = runtime.run(&mut tasks, join_all((0..count).map(|_| used_group(&runtime))));
     let replicas = groups.iter().flatten().count();
     let bytes = (ALLOCATOR.current_usage() - before) / replicas;
     println!("an idle replica takes {bytes} bytes");

@@ -60,8 +60,12 @@ impl Repeats {
 
     /// Records the deletion of a key. Returns whether this call has changed `self`.
     pub(super) fn deleted(&mut self, key: &str, at: Revision) -> bool {
+        self.deleted_within(DELETIONS_MAX, key, at)
+    }
+
+    fn deleted_within(&mut self, deletions_max: usize, key: &str, at: Revision) -> bool {
         let is_first = self.first_deletion(key).is_none();
-        if is_first && self.deletions.len() < DELETIONS_MAX {
+        if is_first && self.deletions.len() < deletions_max {
             self.deletions.insert(hash(key), at);
         } else if is_first {
             self.overflowed = at;
@@ -84,14 +88,19 @@ mod tests {
 
     #[test]
     fn deletions_affect_other_keys_only_beyond_the_limit() {
+        let limit = test_support::short_or_long(10_000, DELETIONS_MAX);
+        let delete = |repeats: &mut Repeats, key: &str, at| match limit {
+            DELETIONS_MAX => repeats.deleted(key, at),
+            _ => repeats.deleted_within(limit, key, at),
+        };
         let mut repeats = Repeats::default();
-        for number in 0..DELETIONS_MAX {
-            repeats.deleted(&format!("lock{number}"), Revision(5));
+        for number in 0..limit {
+            delete(&mut repeats, &format!("lock{number}"), Revision(5));
         }
         assert!((0..1000).all(|number| repeats.has_only_unique(&format!("user{number}"))));
-        repeats.deleted("one more", Revision(7));
-        repeats.deleted("two more", Revision(8));
-        assert_eq!(repeats.deletions.len(), DELETIONS_MAX);
+        delete(&mut repeats, "one more", Revision(7));
+        delete(&mut repeats, "two more", Revision(8));
+        assert_eq!(repeats.deletions.len(), limit);
         assert_eq!(repeats.first_deletion("lock1"), Some(Revision(5)));
         assert_eq!(repeats.first_deletion("two more"), Some(Revision(7)));
     }

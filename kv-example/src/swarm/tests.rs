@@ -20,10 +20,14 @@ fn bounds() -> Bounds {
 
 /// Returns the first violation that any checker finds. If `watched_by` names a checker, only that checker is
 /// active.
+///
+/// The search begins with `likely_seed`, which has shown the bug before. If a change to the simulator makes
+/// a test slow, pass the seed that the test prints.
 fn found<M: StateMachine, W: Workload<Machine = M>>(
     machine: impl Fn() -> M + Send + Sync + Copy + 'static,
     workload: impl Fn() -> W,
     watched_by: Option<&str>,
+    likely_seed: u64,
 ) -> Violated {
     let run = |seed| {
         let simulation = Simulation::new(seed).bounds(bounds());
@@ -37,7 +41,8 @@ fn found<M: StateMachine, W: Workload<Machine = M>>(
             Err(failure) => panic!("{failure}"),
         }
     };
-    let violated = (0..SEEDS).find_map(run).expect("a checker finds the fault");
+    let mut seeds = (likely_seed..SEEDS).chain(0..likely_seed);
+    let violated = seeds.find_map(run).expect("a checker finds the fault");
     println!("{violated}");
     violated
 }

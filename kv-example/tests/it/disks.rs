@@ -87,15 +87,11 @@ fn node_that_fills_its_disk_refuses_writes_and_recovers() {
     let mut cluster = Cluster::start(1, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
     let value = "x".repeat(100_000);
-    let mut keys = 0..;
-    let refused = eventually("the disk is full", || {
-        let key = keys.next().unwrap().to_string();
-        cluster
-            .run(&["put", &key, &value, "--timeout", "1"])
-            .stderr
-            .contains("the disk is full")
-            .then_some(key)
-    });
+    let is_refused = |key: &String| {
+        cluster.run(&["put", key, &value, "--timeout", "1"]).stderr.contains("the disk is full")
+    };
+    // These values would fill the disk several times.
+    let refused = (0..300).map(|key| key.to_string()).find(is_refused).expect("the disk is full");
     assert_eq!(fs::metadata(disk.0.join("reserve")).unwrap().len(), 1024 * 1024);
     assert!(cluster.run(&["snapshot"]).stderr.contains("no room"));
 

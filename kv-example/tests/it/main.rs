@@ -5,6 +5,7 @@
 mod auto;
 mod backup;
 mod bad_input;
+mod certificates;
 mod chaos;
 mod commands;
 mod crashes;
@@ -29,4 +30,3 @@ mod stored;
 mod strangers;
 mod swarm;
 mod system_calls;
-mod tls;

@@ -15,7 +15,8 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_kv-example");
 
 /// Runs the program with these arguments, and waits until it exits.
 pub(crate) fn run(args: &[&str]) -> Ran {
-    Ran::of(Command::new(PROGRAM).args(args))
+    // A short command would spend a sixth of its time on clearing huge pages for its allocator.
+    Ran::of(Command::new(PROGRAM).args(args).env("MIMALLOC_ALLOW_THP", "0"))
 }
 
 /// Starts a node outside of any [`Cluster`], and returns when it listens. If the node ends instead,

@@ -66,9 +66,7 @@ fn releases() -> Vec<PathBuf> {
 
 /// Returns a cluster of one node, which is down and has no directory.
 fn without_data() -> Cluster {
-    let mut cluster = Cluster::start(1, &["--http", "127.0.0.1:0"]);
-    cluster.lose(1);
-    cluster
+    Cluster::new(1, &["--http", "127.0.0.1:0"])
 }
 
 /// Starts the node with `options`, and compares its data with that of the release.

@@ -25,5 +25,8 @@ fn swarm_repeats_seed_exactly() {
             .map(str::to_owned)
             .expect("a digest")
     };
-    assert_eq!(digest(), digest());
+    std::thread::scope(|scope| {
+        let other = scope.spawn(digest);
+        assert_eq!(digest(), other.join().unwrap());
+    });
 }

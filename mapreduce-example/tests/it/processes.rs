@@ -21,13 +21,24 @@ use std::process::Command;
 use mapreduce_example::data::Stores;
 use mapreduce_example::job::Registry;
 use mapreduce_example::sequential;
-use test_support::{Process, Ran};
+use test_support::{Process, Ran, short_or_long};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_mapreduce-example");
 
 /// A program that offers the jobs of the library and two jobs of its own. Its source is in
 /// `tests/it/program`.
 const OWN_JOBS: &str = env!("CARGO_BIN_EXE_mapreduce-own-jobs");
+
+/// Returns Shakespeare's histories, which have 1.1 MB.
+fn whole_book() -> &'static str {
+    std::str::from_utf8(kv_example::demo::TEXT).unwrap()
+}
+
+/// Returns the input of the tests in which its size does not matter.
+fn book() -> &'static str {
+    let whole = whole_book();
+    short_or_long(&whole[..50_000], whole)
+}
 
 /// A temporary folder. The inputs of a job are in its subfolder `in`. The job writes its results to
 /// the subfolder `out`.
@@ -36,13 +47,15 @@ struct Folder {
 }
 
 impl Folder {
-    /// Distributes the lines of Shakespeare's histories over `files` input files. Each file
-    /// contains its lines `times` times.
     fn of_the_book(files: usize, times: usize) -> Folder {
+        Folder::of_text(book(), files, times)
+    }
+
+    /// Distributes the lines of `text` over `files` input files. Each file contains its lines `times` times.
+    fn of_text(text: &str, files: usize, times: usize) -> Folder {
         let folder = Folder { dir: tempfile::tempdir().unwrap() };
         std::fs::create_dir(folder.dir.path().join("in")).unwrap();
-        let book = std::str::from_utf8(kv_example::demo::TEXT).unwrap();
-        let lines: Vec<&str> = book.split_inclusive('\n').collect();
+        let lines: Vec<&str> = text.split_inclusive('\n').collect();
         let each = lines.len().div_ceil(files);
         for (number, lines) in lines.chunks(each).enumerate() {
             std::fs::write(folder.input(number), lines.concat().repeat(times)).unwrap();
@@ -113,7 +126,13 @@ impl Folder {
     /// files remain.
     #[track_caller]
     fn assert_is_done(&self, job: &str, arguments: &[(&str, &str)]) {
-        assert!(self.results() == self.expected(job, arguments), "the results of {job} differ");
+        self.assert_has_results(&self.expected(job, arguments));
+    }
+
+    /// Like [`Folder::assert_is_done`], with the sorted lines that the job must produce.
+    #[track_caller]
+    fn assert_has_results(&self, expected: &[String]) {
+        assert!(self.results() == expected, "the results differ");
         self.assert_nothing_is_left();
     }
 

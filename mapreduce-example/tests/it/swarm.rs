@@ -26,5 +26,8 @@ fn swarm_run_is_deterministic() {
             .map(str::to_owned)
             .expect("a digest")
     };
-    assert_eq!(digest(), digest());
+    std::thread::scope(|scope| {
+        let other = scope.spawn(digest);
+        assert_eq!(digest(), other.join().unwrap());
+    });
 }

@@ -69,7 +69,9 @@ impl Node {
     }
 
     fn write(&self) {
-        for command in [Command::Pad(vec![7; 9000]), Command::Pad(vec![8; 9000]), Command::Inc] {
+        for command in
+            [Command::Pad(vec![7; 9000].into()), Command::Pad(vec![8; 9000].into()), Command::Inc]
+        {
             block_on(self.0.forwarding().propose(command)).unwrap();
         }
     }

@@ -9,6 +9,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::executor::block_on;
 use futures::future::{Either, join_all, select};
@@ -35,7 +36,7 @@ const STEP: Duration = Duration::from_millis(1);
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 /// An election timeout that is much longer than a test, also on a busy machine.
 pub(crate) const LONG_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// With these options, a new leader must be the result of a transfer, and not of a timeout.
 pub(crate) fn slow_to_elect(options: &mut Options) {
@@ -115,7 +116,7 @@ pub(crate) enum Command {
     Inc,
     Dec,
     /// Replaces the padding.
-    Pad(Vec<u8>),
+    Pad(Bytes),
     /// Panics in the state machine.
     Panic,
     /// A command that cannot be deserialized, because postcard does not support skipped fields.
@@ -168,7 +169,7 @@ impl StateMachine for Counter {
                 seen.decs += 1;
                 self.value -= 1;
             }
-            Command::Pad(padding) => self.padding = padding,
+            Command::Pad(padding) => self.padding = padding.into(),
             Command::Unreadable { .. } => panic!("it cannot be read"),
             Command::Panic => {
                 drop(seen);
@@ -447,7 +448,8 @@ impl Cluster {
     fn stop_all(&mut self) {
         let replicas = std::mem::take(&mut self.replicas);
         replicas.values().for_each(Replica::release);
-        self.as_time_flies(join_all(replicas.values().map(|replica| replica.raft.shutdown())));
+        let stopped = join_all(replicas.values().map(|replica| replica.raft.shutdown()));
+        self.clock.in_steps_of(HEARTBEAT_INTERVAL.max(self.election_timeout / 40), stopped);
     }
 
     pub(crate) fn raft(&self, id: NodeId) -> &Raft<Counter> {
@@ -542,15 +544,7 @@ impl Cluster {
     /// Waits for `future`, and puts the clock ahead by one heartbeat interval every few
     /// milliseconds.
     pub(crate) fn as_time_flies<T>(&self, future: impl Future<Output = T>) -> T {
-        let mut future = std::pin::pin!(future);
-        for _ in 0..HANG_GUARD.as_millis() / STEP.as_millis() {
-            self.put_ahead(HEARTBEAT_INTERVAL);
-            let step = self.runtime.sleep(STEP);
-            if let Either::Left((value, _)) = block_on(select(future.as_mut(), step)) {
-                return value;
-            }
-        }
-        panic!("no answer in time")
+        self.clock.in_steps_of(HEARTBEAT_INTERVAL, future)
     }
 
     /// Waits until node `id` knows no leader. A leader without a quorum steps down and reaches this

@@ -87,7 +87,7 @@ fn command_over_the_size_limit_is_refused(runtime: On) {
         options.requests_pending_bytes_max = 1000;
     });
     let raft = cluster.raft(cluster.leader());
-    let error = cluster.block_on(raft.propose(Command::Pad(vec![0; 2000]))).unwrap_err();
+    let error = cluster.block_on(raft.propose(Command::Pad(vec![0; 2000].into()))).unwrap_err();
     // The encoded command has one more byte for the variant, and two for the length. The maximum is
     // below 1000 because the header of the command counts as well.
     assert_eq!(error, ProposeError::TooLarge { len: 2003, max: 991 });
@@ -110,7 +110,7 @@ fn command_that_cannot_be_deserialized_is_refused(runtime: On) {
 fn message_longer_than_the_packet_queue_is_sent(runtime: On) {
     let cluster = Cluster::with(3, runtime, |options| options.packets_pending_bytes_max = 1000);
     let raft = cluster.raft(cluster.leader());
-    cluster.block_on(raft.propose(Command::Pad(vec![7; 2000]))).expect("applied");
+    cluster.block_on(raft.propose(Command::Pad(vec![7; 2000].into()))).expect("applied");
 }
 
 fn requests_over_the_limit_are_refused_as_busy(runtime: On) {

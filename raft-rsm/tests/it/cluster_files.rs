@@ -16,13 +16,14 @@ use raft_rsm::transport::{
 };
 use raft_rsm::{
     Begin, Client, ClientOptions, Cluster, JoinError, MembershipChange, Options, Raft, Runtime,
-    ServeError, connect, serve,
+    ServeError, ServeOptions, connect, serve,
 };
 use tempfile::TempDir;
 use test_support::{free_address, free_members};
 
 use crate::cluster::{Command, Counter, ELECTION_TIMEOUT, Probe};
 use crate::runtime_ahead::Ahead;
+use crate::teardown::shut_down_all;
 
 /// A test that hangs fails after this time. No test depends on its value.
 const HANG_GUARD: Duration = Duration::from_secs(120);
@@ -222,9 +223,7 @@ impl Nodes {
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        for (raft, _) in self.running.values() {
-            block_on(raft.shutdown());
-        }
+        shut_down_all(self.running.values().map(|(raft, _)| raft));
     }
 }
 
@@ -263,8 +262,8 @@ fn lagging_node_receives_a_snapshot_over_tcp(ground: Ground) {
     let victim = *nodes.running.keys().find(|id| **id != leader).expect("three nodes");
     nodes.stop(victim);
     for n in 0..100_u32 {
-        let padding = (0..20_000).map(|i| (i + n).to_le_bytes()[0]).collect();
-        block_on(client.propose(&Command::Pad(padding))).expect("applied");
+        let padding = Vec::from_iter((0..20_000).map(|i| (i + n).to_le_bytes()[0]));
+        block_on(client.propose(&Command::Pad(padding.into()))).expect("applied");
     }
     for (raft, _) in nodes.running.values() {
         nodes.eventually("short log", || raft.status().log_bytes < 800_000);
@@ -287,7 +286,7 @@ fn a_node_joins_and_another_one_leaves(ground: Ground) {
         options.core.limits.kept_entries_max = 10;
     });
     let client = nodes.client();
-    block_on(client.propose(&Command::Pad(vec![7; 50_000]))).expect("applied");
+    block_on(client.propose(&Command::Pad(vec![7; 50_000].into()))).expect("applied");
     for n in 1..=20 {
         assert_eq!(block_on(client.propose(&Command::Inc)), Ok(n));
     }
@@ -412,7 +411,9 @@ fn joining_replica_can_be_served_again_after_it_joined() {
         let dir = &dirs[usize::try_from(id).expect("small") - 1];
         block_on(serve(cluster, NodeId(id), dir, begin, Counter::default()))
     };
-    let lonely = run(&both, 2, Begin::Join).unwrap_err();
+    let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
+    let early = ServeOptions::new(&both, NodeId(2), &dirs[1], Begin::Join).runtime(clock.clone());
+    let lonely = clock.in_steps_of(ELECTION_TIMEOUT, early.serve(Counter::default())).unwrap_err();
     assert!(matches!(lonely, ServeError::Join(JoinError::NoAnswer { .. })), "{lonely}");
     assert!(!dirs[1].exists());
 

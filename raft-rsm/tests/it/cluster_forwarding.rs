@@ -293,19 +293,22 @@ fn waiting_commands_have_limits_and_end_at_shutdown() {
         options.requests_pending_max = 2;
         options.requests_pending_bytes_max = 100;
         options.core.limits.command_bytes_max = 1000;
+        // These limits must not expire while the clock is put ahead.
+        options.request_timeout = Duration::from_secs(3600);
+        options.shutdown_timeout = Duration::from_secs(3600);
     });
     let node = pair.with(&[Fault::Hangs; 3]);
     let at_once = |command| node.propose(command).now_or_never();
-    let too_large = at_once(Command::Pad(vec![0; 1000]));
+    let too_large = at_once(Command::Pad(vec![0; 1000].into()));
     assert!(matches!(too_large, Some(Err(ProposeError::TooLarge { .. }))), "{too_large:?}");
     assert_eq!(at_once(Command::Inc), None, "a dropped command frees its place");
     let mut waiting = [(); 2].map(|()| node.propose(Command::Inc).boxed());
     assert_eq!((&mut waiting[0]).now_or_never(), None);
-    assert_eq!(at_once(Command::Pad(vec![0; 100])), Some(Err(ProposeError::Busy)));
+    assert_eq!(at_once(Command::Pad(vec![0; 100].into())), Some(Err(ProposeError::Busy)));
     assert_eq!((&mut waiting[1]).now_or_never(), None);
     assert_eq!(at_once(Command::Inc), Some(Err(ProposeError::Busy)));
 
-    pair.cluster.block_on(pair.learner.shutdown());
+    pair.cluster.as_time_flies(pair.learner.shutdown());
     let stopped = Err(ProposeError::Maybe(Uncertain::Stopped));
     assert_eq!(join_all(waiting).now_or_never(), Some(vec![stopped; 2]));
     assert_eq!(at_once(Command::Inc), Some(Err(ProposeError::Stopped)));

@@ -10,7 +10,7 @@ use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::memory::Faults;
 use raft_rsm::{MembershipChange, Options, Runtime, SnapshotError};
 
-use crate::cluster::{Cluster, Command, on_both_runtimes};
+use crate::cluster::{Cluster, Command, HEARTBEAT_INTERVAL, on_both_runtimes, slow_to_elect};
 
 on_both_runtimes! {
     rsm_snapshot_keeps_the_log_short_across_restarts
@@ -104,12 +104,13 @@ fn refused_snapshot_is_not_offered_at_each_heartbeat(runtime: On) {
     const HEARTBEATS: u64 = 80;
     let mut cluster = Cluster::with(3, runtime, |options| {
         every_thousand_bytes(options);
+        slow_to_elect(options);
         if options.core.id == REFUSES {
             options.snapshot_bytes_max = 5_000;
         }
     });
     let client = cluster.client();
-    cluster.block_on(client.propose(&Command::Pad(vec![7; 20_000]))).expect("applied");
+    cluster.block_on(client.propose(&Command::Pad(vec![7; 20_000].into()))).expect("applied");
     let leader = cluster.leader();
     cluster.block_on(cluster.raft(leader).snapshot()).expect("taken");
     cluster.restart(REFUSES, MemoryStorage::new(Configuration::default()));
@@ -118,8 +119,11 @@ fn refused_snapshot_is_not_offered_at_each_heartbeat(runtime: On) {
     let offers = |cluster: &Cluster| cluster.status(REFUSES).refused.snapshots_too_long;
     cluster.eventually("refusal", || offers(&cluster) > 0);
     let packets = || cluster.network.counters(REFUSES).packets_in;
-    let before = packets();
-    cluster.eventually("heartbeats", || packets() >= before + HEARTBEATS);
+    for _ in 0..HEARTBEATS {
+        let before = packets();
+        cluster.put_ahead(HEARTBEAT_INTERVAL);
+        cluster.eventually("heartbeat", || packets() > before);
+    }
     assert!(offers(&cluster) <= 4, "{} offers", offers(&cluster));
     assert!(cluster.status(leader).refused.snapshots_by_peers > 0);
     assert_eq!(cluster.seen(REFUSES).restores, 0);
@@ -150,7 +154,7 @@ fn far_behind(runtime: On, faults: Faults) {
     let victim = cluster.others(leader)[0];
     let disk = cluster.crash(victim);
     let padding: Vec<u8> = (0..20_000_u32).map(|n| n.to_le_bytes()[0]).collect();
-    cluster.block_on(client.propose(&Command::Pad(padding))).expect("applied");
+    cluster.block_on(client.propose(&Command::Pad(padding.into()))).expect("applied");
     for _ in 0..100 {
         cluster.block_on(client.propose(&Command::Inc)).expect("applied");
     }
@@ -185,7 +189,7 @@ fn large_state_delays_the_next_snapshot(runtime: On) {
     let cluster = Cluster::with(1, runtime, every_thousand_bytes);
     let leader = cluster.leader();
     let raft = cluster.raft(leader);
-    cluster.block_on(raft.propose(Command::Pad(vec![7; 50_000]))).expect("applied");
+    cluster.block_on(raft.propose(Command::Pad(vec![7; 50_000].into()))).expect("applied");
     let first = cluster.block_on(raft.snapshot()).expect("taken");
     cluster.eventually("compaction", || cluster.status(leader).log_bytes < 1000);
     for _ in 0..100 {

@@ -53,7 +53,7 @@ fn snapshots_are_logged_with_peer_size_and_duration() {
     let disk = cluster.crash(follower);
     // No other test has a state of this size, so the size identifies the lines of this test.
     let padding = vec![7; 31_337];
-    cluster.block_on(cluster.raft(leader).propose(Command::Pad(padding))).expect("applied");
+    cluster.block_on(cluster.raft(leader).propose(Command::Pad(padding.into()))).expect("applied");
     let last = cluster.block_on(cluster.raft(leader).snapshot()).expect("taken");
     cluster.eventually("compaction", || cluster.status(leader).log_bytes == 0);
     let image = format!("image_bytes={} ", cluster.status(leader).snapshot_bytes);

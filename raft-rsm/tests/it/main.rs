@@ -55,6 +55,7 @@ mod storage_released;
 mod storage_repair;
 mod storage_stand;
 mod subscriptions;
+mod teardown;
 mod test_cluster;
 #[cfg(feature = "tls")]
 mod tls;

@@ -8,9 +8,11 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::executor::block_on;
+use futures::future::{BoxFuture, Either, select};
 use raft_rsm::Runtime;
 use raft_rsm::runtime::ThreadRuntime;
+use test_support::TIME_LIMIT;
 
 /// The clock needs this many real seconds for one of its own.
 const SLOWDOWN: u32 = 4;
@@ -56,6 +58,20 @@ impl Ahead {
             std::mem::replace(&mut state.sleepers, later)
         };
         due.into_values().for_each(Waker::wake);
+    }
+
+    /// Waits for `future`, and puts the clock ahead by `step` every few milliseconds.
+    pub(crate) fn in_steps_of<T>(&self, step: Duration, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        let deadline = self.inner.now() + TIME_LIMIT;
+        while self.inner.now() < deadline {
+            self.put_ahead(step);
+            let pause = self.sleep(Duration::from_millis(1));
+            if let Either::Left((value, _)) = block_on(select(future.as_mut(), pause)) {
+                return value;
+            }
+        }
+        panic!("no answer in time")
     }
 }
 
@@ -131,6 +147,6 @@ fn sleep_ends_when_the_clock_is_put_ahead() {
     let before = runtime.now();
     runtime.put_ahead(hour);
     assert!(runtime.now() >= before + hour);
-    futures::executor::block_on(sleep);
+    block_on(sleep);
     assert!(runtime.state.lock().unwrap().sleepers.is_empty());
 }

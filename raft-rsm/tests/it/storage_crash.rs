@@ -264,31 +264,81 @@ fn storage_keeps_acknowledged_writes_after_any_crash() {
     }
 }
 
-#[test]
-fn crash_at_each_file_operation_leaves_allowed_state() {
-    let options = FileStorageOptions { segment_bytes: 8000, preallocate_bytes: 2000, ..options() };
-    for operation in 1.. {
-        let mut chance = Chance(1);
-        let disk = TestDisk::new(1);
-        let first = chance.configuration();
-        let mut model = Model::new(first.clone());
-        let storage = create(&disk, &options, first).unwrap();
+/// A story of random writes, at a point where no process runs.
+struct Story {
+    /// `None` until the first process has created the storage.
+    disk: Option<TestDisk>,
+    chance: Chance,
+    model: Model,
+}
+
+impl Story {
+    fn options() -> FileStorageOptions {
+        FileStorageOptions { segment_bytes: 8000, preallocate_bytes: 2000, ..options() }
+    }
+
+    /// Starts a process on a copy of the disk.
+    fn start(&self) -> (TestDisk, FileStorage) {
+        let disk = self.disk.as_ref().map_or_else(|| TestDisk::new(1), |disk| disk.copy(1));
+        let storage = match self.disk {
+            Some(_) => open(&disk, &Story::options()),
+            None => create(&disk, &Story::options(), self.model.start.configuration.clone()),
+        };
+        (disk, storage.unwrap())
+    }
+
+    /// Lets a process make `count` writes, and crashes it at each of their file operations in turn. Then
+    /// moves the story past these writes, and returns the number of operations.
+    fn advance(&mut self, count: usize) -> usize {
+        let (disk, storage) = self.start();
+        disk.journal();
+        let mut model = self.model.clone();
+        let mut writes = Vec::new();
+        for _ in 0..count {
+            let write = self.chance.write(&model);
+            step(&storage, &mut model, &write).unwrap();
+            writes.push(write);
+        }
+        let operations = disk.journal().len();
+        (1..=operations).for_each(|operation| self.crash_at(operation, &writes));
+        disk.kill();
+        self.disk = Some(disk);
+        self.model = model;
+        operations
+    }
+
+    fn crash_at(&self, operation: usize, writes: &[Write]) {
+        let (disk, storage) = self.start();
+        disk.journal();
         disk.die_after(operation);
-        let failed = (0..200).find_map(|_| {
-            let write = chance.write(&model);
-            step(&storage, &mut model, &write).err()
-        });
-        let Some(allowed) = failed else { return assert!(operation > 600, "{operation}") };
+        let mut model = self.model.clone();
+        let failed = writes.iter().find_map(|write| step(&storage, &mut model, write).err());
+        assert_eq!(disk.journal().len(), operation, "the process dies at this operation");
+        // The last write succeeds if the process dies in a step whose failure the storage ignores.
+        let allowed = failed.unwrap_or_else(|| vec![model]);
         // Each seed chooses which unsynced changes are lost, kept or torn.
         for seed in 0..short_or_long(2, 16) {
-            let disk = disk.copy(mix(seed) ^ operation as u64);
+            let disk = disk.copy(mix(seed) ^ self.chance.0 ^ operation as u64);
             disk.crash();
-            let storage = open(&disk, &options).unwrap();
+            let storage = open(&disk, &Story::options()).unwrap();
             let found = Model::of(&storage).unwrap();
-            assert!(allowed.contains(&found), "operation {operation}, seed {seed}");
+            let after = self.model.last();
+            assert!(allowed.contains(&found), "operation {operation} after {after}, seed {seed}");
             check_snapshot(&storage, &found);
         }
     }
+}
+
+#[test]
+fn crash_at_each_file_operation_leaves_allowed_state() {
+    const WRITES: usize = 200;
+    // Each crash repeats all earlier writes of its process, so short processes are much cheaper.
+    let processes = short_or_long(10, 1);
+    let mut chance = Chance(1);
+    let model = Model::new(chance.configuration());
+    let mut story = Story { disk: None, chance, model };
+    let operations: usize = (0..processes).map(|_| story.advance(WRITES / processes)).sum();
+    assert!(operations > 600, "{operations}");
 }
 
 #[test]

@@ -105,9 +105,18 @@ impl TestDisk {
         TestDisk(Arc::new(Mutex::new(state)))
     }
 
-    /// Returns another disk with the same contents and unsynced changes.
+    /// Returns another disk with the same contents and unsynced changes, and with an empty journal.
     pub(crate) fn copy(&self, seed: u64) -> TestDisk {
-        TestDisk(Arc::new(Mutex::new(State { seed, ..self.state().clone() })))
+        let state = self.state();
+        TestDisk(Arc::new(Mutex::new(State {
+            inodes: state.inodes.clone(),
+            dirs: state.dirs.clone(),
+            locks: state.locks.clone(),
+            unreadable: state.unreadable.clone(),
+            journal: Vec::new(),
+            seed,
+            ..*state
+        })))
     }
 
     /// Lets the process begin this many more changes, and die during the last of them.
@@ -191,12 +200,18 @@ impl Change {
             Change::Write(offset, data) => {
                 let start = usize::try_from(*offset).unwrap();
                 let end = start + data.len();
-                to.resize(to.len().max(end), 0);
+                resize(to, to.len().max(end));
                 to[start..end].copy_from_slice(data);
             }
-            Change::SetLen(bytes) => to.resize(usize::try_from(*bytes).unwrap(), 0),
+            Change::SetLen(bytes) => resize(to, usize::try_from(*bytes).unwrap()),
         }
     }
+}
+
+/// Like `Vec::resize`, which is slow without optimisation.
+pub(crate) fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.append(&mut vec![0; len - bytes.len()]);
 }
 
 impl Dir {

@@ -14,6 +14,7 @@ use redb::{ReadableDatabase, ReadableTableMetadata, TableDefinition};
 
 use crate::cluster::{Command, Counter};
 use crate::hosts::assert_fails;
+use crate::storage_disk::resize;
 use crate::storage_file::check::append;
 use crate::storage_stand::InlineRuntime;
 
@@ -86,7 +87,7 @@ fn run_node(storage: Arc<dyn Storage>) -> u64 {
             .unwrap();
         let client = Client::<Counter>::new(network.connector(), runtime, ClientOptions::default());
         client.propose(&Command::Inc).await.unwrap();
-        raft.propose(Command::Pad(b"padding".repeat(200_000))).await.unwrap();
+        raft.propose(Command::Pad(b"padding".repeat(200_000).into())).await.unwrap();
         raft.snapshot().await.unwrap();
         let value = raft.propose(Command::Inc).await.unwrap();
         raft.shutdown().await;
@@ -262,7 +263,7 @@ impl redb::StorageBackend for LateLength {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.lock().unwrap().content.resize(usize::try_from(len).unwrap(), 0);
+        resize(&mut self.0.lock().unwrap().content, usize::try_from(len).unwrap());
         Ok(())
     }
 

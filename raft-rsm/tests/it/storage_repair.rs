@@ -211,11 +211,15 @@ fn missing_file_is_noticed() {
 fn repair_survives_crash_at_each_file_operation() {
     let (intact, peer) = stopped();
     for (text, kept) in [("command 2", 1), ("command 9", 8), ("command 12", 11), ("image", 0)] {
-        for (operation, seed) in (1..60).flat_map(|operation| (0..8).map(move |n| (operation, n))) {
-            let disk = intact.copy(seed);
-            damage(&disk, text);
+        let damaged = intact.copy(0);
+        damage(&damaged, text);
+        let repaired = damaged.copy(0);
+        start(&repaired, &peer).unwrap();
+        let after_all = repaired.journal().len() + 1;
+        for (operation, seed) in (1..=after_all).flat_map(|it| (0..8).map(move |seed| (it, seed))) {
+            let disk = damaged.copy(seed);
             disk.die_after(operation);
-            assert!(start(&disk, &peer).is_ok() || operation < 59);
+            assert!(start(&disk, &peer).is_ok() || operation < after_all);
             disk.crash();
             let found = check(&start(&disk, &peer).unwrap());
             assert!(found >= Some(kept), "{text}, operation {operation}, seed {seed}: {found:?}");

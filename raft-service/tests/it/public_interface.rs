@@ -8,20 +8,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 const LIBRARIES: [&str; 2] = ["raft-rsm", "raft-service"];
 const EXAMPLES: [&str; 3] = ["kv-example", "lock-example", "mapreduce-example"];
 
+static HIDDEN: LazyLock<Hidden> = LazyLock::new(Hidden::of_libraries);
+
 #[test]
 fn examples_name_no_hidden_item() {
-    let hidden = Hidden::of_libraries();
     let mut problems = Vec::new();
     for example in EXAMPLES {
         let files = sources(&root().join(example));
         assert!(!files.is_empty(), "{example} has no sources");
         let own: BTreeSet<_> = files.values().flat_map(|text| methods(text)).collect();
         for (file, text) in &files {
-            let names = hidden.named_in(text, &own);
+            let names = HIDDEN.named_in(text, &own);
             problems.extend(names.iter().map(|name| format!("{}: {name}", file.display())));
         }
     }
@@ -30,8 +32,7 @@ fn examples_name_no_hidden_item() {
 
 #[test]
 fn search_finds_each_way_to_name_a_hidden_item() {
-    let hidden = Hidden::of_libraries();
-    let finds = |code| !hidden.named_in(code, &BTreeSet::new()).is_empty();
+    let finds = |code| !HIDDEN.named_in(code, &BTreeSet::new()).is_empty();
     for code in [
         "use raft_service::parts::Process;",
         "use raft_service::{Node, http::{Json, head::only}};",
@@ -92,12 +93,18 @@ impl Hidden {
         let mut is_hidden = false;
         let lines: Vec<_> = text.lines().collect();
         for (number, line) in lines.iter().enumerate() {
+            let is_member = line.starts_with(' ');
+            let start = line.trim_ascii_start();
+            let may_declare = start.starts_with("pub") || start.starts_with('#');
+            // Most lines are in the bodies of functions, and need not be split.
+            if is_member && !is_hidden && !may_declare {
+                continue;
+            }
             let words = tokens(line);
             if matches!(words.first(), None | Some(&"#")) {
                 is_hidden |= line.trim() == "#[doc(hidden)]";
                 continue;
             }
-            let is_member = line.starts_with(' ');
             if !is_member {
                 owner = declared(&words).unwrap_or(owner);
             }

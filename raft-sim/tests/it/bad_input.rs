@@ -96,13 +96,13 @@ fn command_line_reports_bad_arguments_with_code_2() {
 
 #[test]
 fn command_line_summarizes_single_seed() {
-    let output = sim("--seed 7 --seconds 2 --nodes 3");
+    let output = sim("--seed 0 --seconds 2 --nodes 3");
     assert_eq!(output.status.code(), Some(0));
     let text = stdout(&output);
-    for said in ["seed 7: 3 nodes", "elections", "snapshots", "faults", "no violation"] {
+    for said in ["seed 0: 3 nodes", "elections", "snapshots", "faults", "no violation"] {
         assert!(text.contains(said), "{text}");
     }
-    assert_eq!(text, stdout(&sim("--seed 7 --seconds 2 --nodes 3")));
+    assert_eq!(text, stdout(&sim("--seed 0 --seconds 2 --nodes 3")));
 }
 
 #[test]

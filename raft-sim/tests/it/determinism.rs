@@ -48,7 +48,7 @@ fn same_seed_gives_same_trace() {
 fn concurrent_runs_give_same_report() {
     let alone = run(5);
     let runs: Vec<Report> = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..4).map(|_| scope.spawn(|| run(5))).collect();
+        let threads: Vec<_> = (0..short_or_long(2, 4)).map(|_| scope.spawn(|| run(5))).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
     assert!(runs.iter().all(|report| *report == alone));

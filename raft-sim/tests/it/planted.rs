@@ -57,6 +57,12 @@ const SEEDS: u64 = 200;
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Returns all seeds below `end`, but `likely` first. A search for a fault is short if it begins with a seed
+/// that is known to show the fault, and it still succeeds if a change gives that seed another run.
+pub(crate) fn search_order(likely: u64, end: u64) -> impl Iterator<Item = u64> {
+    (likely..end).chain(0..likely)
+}
+
 type Plant<M> = dyn Fn(&Cluster<M>);
 
 /// A fault, and the settings of the runs in which it must cause a violation.
@@ -65,13 +71,14 @@ pub(crate) struct Planted<M: StateMachine, W> {
     machine: fn() -> M,
     workload: fn() -> W,
     plant: Box<Plant<M>>,
+    likely_seed: u64,
 }
 
 impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
     /// Creates runs without an injected fault. `machine` or `workload` can itself have a fault, and
     /// [`Planted::with`] adds one to the cluster.
     pub(crate) fn new(bounds: Bounds, machine: fn() -> M, workload: fn() -> W) -> Planted<M, W> {
-        Planted { bounds, machine, workload, plant: Box::new(|_| ()) }
+        Planted { bounds, machine, workload, plant: Box::new(|_| ()), likely_seed: 0 }
     }
 
     /// Adds a fault that `plant` injects into the cluster.
@@ -79,9 +86,18 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
         Planted { plant: Box::new(plant), ..self }
     }
 
+    /// Lets a short run begin its searches with this seed: see [`search_order`].
+    fn likely_at(self, seed: u64) -> Planted<M, W> {
+        Planted { likely_seed: short_or_long(seed, 0), ..self }
+    }
+
+    fn seeds(&self) -> impl Iterator<Item = u64> + use<M, W> {
+        search_order(self.likely_seed, SEEDS)
+    }
+
     /// Asserts that the first reported violation comes from one of `checkers`.
     pub(crate) fn is_seen_first_by(&self, checkers: &[&str]) -> &Planted<M, W> {
-        let violated = (0..SEEDS).find_map(|seed| self.run(seed, None).err());
+        let violated = self.seeds().find_map(|seed| self.run(seed, None).err());
         let violated = violated.expect("no checker reports a violation");
         println!("{violated}");
         assert!(checkers.contains(&&*violated.violation.checker), "{violated}");
@@ -94,7 +110,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
     /// short run tries only the first checker.
     pub(crate) fn is_seen_by(&self, checkers: &[&str]) {
         for checker in short_or_long(&checkers[..1], checkers) {
-            let violated = (0..SEEDS).find_map(|seed| self.run(seed, Some(checker)).err());
+            let violated = self.seeds().find_map(|seed| self.run(seed, Some(checker)).err());
             let violated = violated.unwrap_or_else(|| panic!("{checker} reports no violation"));
             println!("{violated}");
             assert_eq!(violated.violation.checker, *checker);

@@ -70,6 +70,10 @@ impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
     fn add_functions(connection: &Connection) -> rusqlite::Result<()> {
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
         connection.create_scalar_function("twice", 1, flags, |call| Ok(2 * call.get::<i64>(0)?))?;
+        connection.create_scalar_function("sleep_millis", 1, flags, |call| {
+            std::thread::sleep(Duration::from_millis(call.get::<u32>(0)?.into()));
+            Ok(0)
+        })?;
         connection.create_collation("backwards", |one, other| other.cmp(one))
     }
 

@@ -189,8 +189,6 @@ fn cached_statements_follow_the_schema() {
 
 #[test]
 fn wal_starts_again_although_queries_overlap() {
-    const SLOW: &str = "WITH up (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM up LIMIT 50000) \
-        SELECT count(*) FROM up, notes";
     let machine = &mut Machine::default();
     let dir = tempfile::tempdir().unwrap();
     machine.open(Some(dir.path())).unwrap();
@@ -206,13 +204,15 @@ fn wal_starts_again_although_queries_overlap() {
         header
     };
     let first = salt();
+    let keep_querying = |millis: u32| {
+        while !is_done.load(Ordering::Relaxed) {
+            reader(format!("SELECT sleep_millis({millis}) FROM notes"), Duration::ZERO).unwrap();
+        }
+    };
     let has_started_again = thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(|| {
-                while !is_done.load(Ordering::Relaxed) {
-                    reader(SLOW.to_owned(), Duration::ZERO).unwrap();
-                }
-            });
+        // The durations differ, so that the queries do not end together.
+        for millis in [41, 53, 67, 79] {
+            scope.spawn(move || keep_querying(millis));
         }
         let has_started_again = (0..20_000).any(|round| {
             apply(machine, &format!("UPDATE blobs SET data = zeroblob(100000 + {round})")).unwrap();

@@ -14,7 +14,7 @@ use std::thread;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::{Cluster, ConnectOptions, block_on};
 use shard_example::{Clerk, Store};
-use test_support::{Process, Ran, eventually, free_members, released};
+use test_support::{Process, Ran, TIME_LIMIT, eventually, free_members, released};
 
 use crate::PROGRAM;
 
@@ -100,7 +100,18 @@ impl Hosts {
     }
 
     #[track_caller]
-    fn assert_is_complete(&self, program: &Path) {
+    fn assert_is_complete(&self) {
+        let options = ConnectOptions::new(self.members.parse::<Cluster>().unwrap());
+        let store = Store::new(options.deadline(TIME_LIMIT).connect_hosts());
+        let mut clerk = Clerk::new(store, Arc::new(ThreadRuntime::new()));
+        for (key, value) in &self.expected {
+            assert_eq!(block_on(clerk.get(key)).unwrap().as_ref(), Some(value));
+        }
+    }
+
+    /// Starts `program` once for each key.
+    #[track_caller]
+    fn assert_is_complete_for(&self, program: &Path) {
         for (key, value) in &self.expected {
             assert_eq!(self.run(program, &format!("get {key}")).ok().text().trim_end(), value);
         }
@@ -113,7 +124,7 @@ fn hosts_open_complete_data_of_each_release() {
         let program = Path::new(PROGRAM);
         let mut hosts = Hosts::start(archive, program);
         hosts.wait_until_healthy(program);
-        hosts.assert_is_complete(program);
+        hosts.assert_is_complete();
         let created = hosts.run(program, "group create 1 --machine shards --on 1,2,3");
         assert!(created.code != Some(0) && created.stderr.contains("destroyed"), "{created:?}");
 
@@ -121,7 +132,7 @@ fn hosts_open_complete_data_of_each_release() {
         hosts.append(program, "key1");
         IDS.into_iter().for_each(|id| hosts.restart(id, program));
         hosts.wait_until_healthy(program);
-        hosts.assert_is_complete(program);
+        hosts.assert_is_complete();
     }
 }
 
@@ -141,7 +152,7 @@ fn group_backup_of_each_release_is_restored_completely() {
             let restore = format!("group restore {group} --from {backup} --on 1,2,3 --machine");
             Ran::of(hosts.command(program, &restore).arg(machine)).ok();
         }
-        hosts.assert_is_complete(program);
+        hosts.assert_is_complete();
     }
 }
 
@@ -153,7 +164,7 @@ fn released_backup_of_all_groups_is_restored_completely() {
         fs::write(hosts.dir.path().join("cluster-id"), "0123456789abcdef").unwrap();
         hosts.wipe(program);
         hosts.run(program, "group restore --all --from backup-all").ok();
-        hosts.assert_is_complete(program);
+        hosts.assert_is_complete();
     }
 }
 
@@ -177,7 +188,7 @@ fn upgrade_of_hosts_and_return_serve_both_clients() {
                     // A group is created, moved and destroyed on hosts of both programs.
                     hosts.run(writer, &format!("join {group} --on {id}")).ok();
                     hosts.run(reader, &format!("group place {group} --on 1,2,3")).ok();
-                    hosts.assert_is_complete(reader);
+                    hosts.assert_is_complete_for(reader);
                     hosts.run(reader, &format!("leave {group}")).ok();
                     group += 1;
                 }
@@ -188,8 +199,8 @@ fn upgrade_of_hosts_and_return_serve_both_clients() {
             hosts.restart(id, new);
             hosts.wait_until_healthy(old);
         }
-        hosts.assert_is_complete(new);
-        hosts.assert_is_complete(old);
+        hosts.assert_is_complete_for(new);
+        hosts.assert_is_complete_for(old);
     }
 }
 
@@ -222,6 +233,6 @@ fn upgrade_of_hosts_under_load_loses_no_write() {
         }
         is_over.store(true, Ordering::Relaxed);
         hosts.expected.extend(writers.map(|writer| writer.join().unwrap()));
-        hosts.assert_is_complete(new);
+        hosts.assert_is_complete_for(new);
     }
 }

@@ -64,12 +64,12 @@ impl Workload for Overconfident {
 
 #[test]
 fn checker_finds_client_that_treats_maybe_as_no() {
-    let violated = found(store, || overconfident(Believes::No), None);
+    let violated = found(store, || overconfident(Believes::No), None, 0);
     assert_eq!(violated.violation.checker, "linearizability");
 }
 
 #[test]
 fn checker_finds_client_that_treats_maybe_as_yes() {
-    let violated = found(store, || overconfident(Believes::Yes), None);
+    let violated = found(store, || overconfident(Believes::Yes), None, 1);
     assert_eq!(violated.violation.checker, "linearizability");
 }

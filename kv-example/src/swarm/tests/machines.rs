@@ -121,12 +121,14 @@ impl StateMachine for Faulty {
 }
 
 /// Checks that the simulation finds the bug, and that the first checker to report it is listed in
-/// `first`. The workload's own check must also find the bug when no other checker is active.
-fn is_found(fault: Fault, first: &[&str]) {
-    let violated = found(faulty(fault), Clerks::<Faulty>::default, None);
+/// `first`. If that is not the workload's own check, this check must also find the bug alone.
+fn is_found(fault: Fault, likely_seed: u64, first: &[&str]) {
+    let violated = found(faulty(fault), Clerks::<Faulty>::default, None, likely_seed);
     assert!(first.contains(&&*violated.violation.checker), "{violated}");
-    let violated = found(faulty(fault), Clerks::<Faulty>::default, Some("workload"));
-    assert_eq!(violated.violation.checker, "workload");
+    if violated.violation.checker != "workload" {
+        let alone = found(faulty(fault), Clerks::<Faulty>::default, Some("workload"), likely_seed);
+        assert_eq!(alone.violation.checker, "workload");
+    }
 }
 
 #[test]
@@ -141,27 +143,28 @@ fn wrapper_without_fault_passes_simulation() {
 fn checker_finds_lease_that_ends_by_local_clock() {
     is_found(
         Fault::LocalClock,
+        0,
         &["state machine safety", "workload", "same state", "linearizability"],
     );
 }
 
 #[test]
 fn checker_finds_event_that_is_lost_at_restore() {
-    is_found(Fault::LosesEvents, &["workload"]);
+    is_found(Fault::LosesEvents, 0, &["workload"]);
 }
 
 #[test]
 fn checker_finds_event_that_is_repeated_across_nodes() {
-    is_found(Fault::DoublesEvents, &["workload"]);
+    is_found(Fault::DoublesEvents, 1, &["workload"]);
 }
 
 #[test]
 fn checker_finds_wrong_report_of_forgotten_events() {
-    is_found(Fault::ForgetsTooEarly, &["workload"]);
+    is_found(Fault::ForgetsTooEarly, 9, &["workload"]);
 }
 
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_watch_that_never_advances() {
-    is_found(Fault::StandsStill, &["workload", "liveness"]);
+    is_found(Fault::StandsStill, 0, &["workload", "liveness"]);
 }

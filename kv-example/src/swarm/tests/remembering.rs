@@ -151,15 +151,15 @@ fn correct_session_table_passes_simulation() {
 #[test]
 fn checker_finds_session_table_missing_in_snapshot() {
     let first = ["state machine safety", "linearizability", "same state"];
-    let violated = found(remembering(Fault::NotInSnapshot), Trusting::default, None);
+    let violated = found(remembering(Fault::NotInSnapshot), Trusting::default, None, 4);
     assert!(first.contains(&&*violated.violation.checker), "{violated}");
     let alone =
-        found(remembering(Fault::NotInSnapshot), Trusting::default, Some("linearizability"));
+        found(remembering(Fault::NotInSnapshot), Trusting::default, Some("linearizability"), 20);
     assert_eq!(alone.violation.checker, "linearizability");
 }
 
 #[test]
 fn checker_finds_session_table_that_evicts_oldest_client() {
-    let violated = found(remembering(Fault::EvictsTheOldest), Trusting::default, None);
+    let violated = found(remembering(Fault::EvictsTheOldest), Trusting::default, None, 1);
     assert_eq!(violated.violation.checker, "linearizability");
 }

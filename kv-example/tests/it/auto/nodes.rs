@@ -120,10 +120,13 @@ impl Nodes {
             };
             let are_all = status.len() == ids.len() && voters.len() == ids.len();
             let are_named = are_all && status.iter().zip(voters).all(is_named);
+            if !are_named {
+                return None;
+            }
             // Wait until the membership change is complete. A joint configuration still needs a
             // majority of the old voters, which do not include the new node.
             let table = String::from_utf8(self.run(&["members"]).stdout).ok()?;
-            (are_named && table.contains("voter") && !table.contains("joint")).then_some(())
+            (table.contains("voter") && !table.contains("joint")).then_some(())
         });
         let mut clusters: BTreeSet<_> = ids.iter().map(|id| self.cluster_id(*id)).collect();
         assert_eq!(clusters.len(), 1, "{clusters:?}");

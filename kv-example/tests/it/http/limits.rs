@@ -9,6 +9,7 @@ use test_support::http::{ask, connect, get, put, read, read_head};
 use test_support::{TIME_LIMIT, eventually};
 
 use super::{cluster, leader};
+use crate::process::Cluster;
 
 /// The maximum memory of a node with ten thousand idle connections, in KiB.
 const RESIDENT_KIB_MAX: u64 = 300 * 1024;
@@ -62,10 +63,17 @@ fn incomplete_requests_time_out_and_others_are_served() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "it needs a long queue of connections")]
 fn ten_thousand_idle_connections_take_little_memory() {
-    let mut cluster = cluster(1, &[]);
+    // For each connection beyond its limit, the node searches all open ones. So only the long form
+    // combines the most connections with the default limit.
+    flood(cluster(1, &["--http-connections-max", "32"]), 10_000, 32);
+    flood(cluster(1, &[]), test_support::short_or_long(1500, 10_000), 1024);
+}
+
+/// Opens `count` idle connections to a node that keeps at most `open_max` of them.
+fn flood(mut cluster: Cluster, count: usize, open_max: u64) {
     let node = leader(&cluster).to_owned();
     let mut idle = Vec::new();
-    for number in 0..10_000 {
+    for number in 0..count {
         match TcpStream::connect(&node) {
             Ok(mut stream) => {
                 // Every second client sends the beginning of a request.
@@ -87,7 +95,7 @@ fn ten_thousand_idle_connections_take_little_memory() {
     assert_eq!(get(&node, "/v1/kv/k").is(200).text(), "v");
     let metrics = get(&node, "/metrics").is(200);
     let mut open = metrics.text().lines().filter_map(|l| l.strip_prefix("kv_http_connections "));
-    assert!(open.next().unwrap().parse::<u64>().unwrap() <= 1024);
+    assert!(open.next().unwrap().parse::<u64>().unwrap() <= open_max);
     // The first connection had to make room for later ones, so the node has closed it.
     let mut first = idle.swap_remove(0);
     first.set_read_timeout(Some(TIME_LIMIT)).unwrap();

@@ -100,7 +100,7 @@ fn slow_watcher_is_told_that_history_is_lost() {
             // These writes have more data than the socket buffers and the node's history of events
             // can hold together.
             for number in 0..40 {
-                put(node, &format!("/v1/kv/k{number:02}"), &vec![0; VALUE_BYTES]).is(201);
+                put(node, &format!("/v1/kv/k{number:02}"), &vec![b'v'; VALUE_BYTES]).is(201);
             }
             let events: Vec<_> = std::iter::from_fn(|| watch.next()).collect();
             let ((_, last, data), told) = events.split_last().unwrap();

@@ -23,7 +23,9 @@ const JOBS: [Case; 5] = [
 #[test]
 fn results_equal_sequential_run_on_real_text() {
     let dir = tempdir().unwrap();
-    let text = histories(300_000);
+    // The limits grow with the text, so both forms of the test spill and merge.
+    let scale: u16 = short_or_long(1, 4);
+    let text = histories(75_000 * usize::from(scale));
     for (number, part) in text.chunks(text.len() / 8 + 1).enumerate() {
         std::fs::write(dir.path().join(format!("book-{number}.txt")), part).unwrap();
     }
@@ -36,13 +38,21 @@ fn results_equal_sequential_run_on_real_text() {
             inputs: &[&input],
             output: &output,
             reducers,
-            split_bytes_max: 20_000,
+            split_bytes_max: 5000 * u64::from(scale),
         };
-        let limits = Limits { table_bytes_max: 50_000, read_bytes: 4000, fan_in_max: 4 };
+        let limits = Limits {
+            table_bytes_max: 12_500 * usize::from(scale),
+            read_bytes: 1000 * u64::from(scale),
+            fan_in_max: 4,
+        };
         let harness = Harness::new(&Stores::new(), &asked, limits);
         assert_eq!(harness.maps(), 16);
         let counts = harness.run();
-        assert!(counts.records > 8000, "{job} has mapped {} lines", counts.records);
+        assert!(
+            counts.records > 2000 * u64::from(scale),
+            "{job} has mapped {} lines",
+            counts.records
+        );
         assert_same(&harness, job);
         assert!(!harness.parts().is_empty(), "{job} has no results");
     }
@@ -140,7 +150,7 @@ fn results_equal_sequential_run_on_random_text() {
 fn large_map_output_is_spilled_and_merged_in_passes() {
     let dir = tempdir().unwrap();
     let input = dir.path().join("input");
-    std::fs::write(&input, histories(60_000)).unwrap();
+    std::fs::write(&input, histories(short_or_long(15_000, 60_000))).unwrap();
     let output = dir.path().join("out");
     let asked = JobRequest {
         job: "word-count",
@@ -148,7 +158,7 @@ fn large_map_output_is_spilled_and_merged_in_passes() {
         inputs: &[input.to_str().unwrap()],
         output: output.to_str().unwrap(),
         reducers: 2,
-        split_bytes_max: 30_000,
+        split_bytes_max: short_or_long(7500, 30_000),
     };
     let harness = Harness::new(&Stores::new(), &asked, TINY);
     for number in 0..harness.maps() {

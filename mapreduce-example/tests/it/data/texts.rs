@@ -10,6 +10,7 @@ use mapreduce_example::data::{Stores, splits};
 use mapreduce_example::execute::Limits;
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tempfile::tempdir;
+use test_support::short_or_long;
 
 use super::harness::{Harness, JobRequest, TINY};
 
@@ -37,8 +38,9 @@ fn run(
     };
     let harness = Harness::new(&Stores::new(), &asked, limits);
     harness.run();
-    assert_eq!(harness.merged(), harness.expected());
-    (String::from_utf8(harness.merged()).unwrap(), harness.maps())
+    let merged = harness.merged();
+    assert_eq!(merged, harness.expected());
+    (String::from_utf8(merged).unwrap(), harness.maps())
 }
 
 #[track_caller]
@@ -238,7 +240,10 @@ fn unreadable_content_is_refused_by_name() {
 #[test]
 fn damaged_packed_file_fails_its_task() {
     let folder = tempdir().unwrap();
-    let numbers: String = (0..200_000).map(|number| format!("{number}\n")).collect();
+    // The text fills three blocks of zstd, and the task maps a part of it before it reaches the damage.
+    let lines = short_or_long(10_000, 40_000);
+    let numbers: String = (0..lines).map(|number| format!("{number:039}\n")).collect();
+    let limits = Limits { read_bytes: 200_000, ..Limits::default() };
     for (name, packed) in [
         ("gzip", gzip(numbers.as_bytes())),
         ("bzip2", bzip2(numbers.as_bytes())),
@@ -254,7 +259,7 @@ fn damaged_packed_file_fails_its_task() {
             reducers: 1,
             split_bytes_max: 1 << 20,
         };
-        let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+        let harness = Harness::new(&Stores::new(), &asked, limits);
         let text = harness.map(0, 1).unwrap_err().to_string();
         let words = format!("{name}: it is packed with {name}, and cannot be unpacked");
         assert!(text.contains(&words), "{text}");

@@ -3,9 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures::executor::block_on;
+use mapreduce_example::coordinator::{Clerk, JobState};
 use mapreduce_example::ground::worker_client;
+use mapreduce_example::task::JobId;
 use raft_rsm::raft_core::{NodeId, Role};
 use test_support::{Process, Ran, eventually, free_members};
 
@@ -180,10 +183,14 @@ impl Cluster {
     /// Waits until the job has ended. Returns its final status.
     #[track_caller]
     pub(super) fn end_of(&self, job: &str) -> serde_json::Value {
+        let (_runtime, client) = worker_client(&self.text.parse().unwrap());
+        let clerk = Clerk::new(client);
+        let id = JobId(job.parse().unwrap());
         eventually("the end of the job", || {
-            let status = self.status(job);
-            (status["state"] != "unfinished").then_some(status)
-        })
+            let state = block_on(clerk.done(id, Duration::from_secs(1))).unwrap();
+            (state != Some(JobState::Unfinished)).then_some(())
+        });
+        self.status(job)
     }
 }
 
@@ -202,12 +209,14 @@ fn cli_submits_lists_and_cancels_jobs() {
     cluster.run("status", &["77"]).fails_last(1, &["77"]);
     cluster.run("cancel", &["77"]).fails_last(1, &["77"]);
 
-    let _worker = cluster.worker("2");
     let folders = [Folder::of_the_book(3, 1), Folder::of_the_book(4, 1)];
-    std::thread::scope(|scope| {
+    let _worker = std::thread::scope(|scope| {
         for folder in &folders {
             scope.spawn(|| cluster.submit(folder, &["--wait"]).ok());
         }
+        // The worker starts last, so that the two jobs run at the same time.
+        eventually("both jobs", || cluster.run("jobs", &["--json"]).ok().json().get(2).map(|_| ()));
+        cluster.worker("2")
     });
     folders.iter().for_each(|folder| folder.assert_is_done("word-count", &[]));
     let jobs = cluster.run("jobs", &["--json"]).ok();
@@ -242,9 +251,11 @@ fn automatic_nodes_keep_a_job_through_loss_of_each_disk() {
 fn workers_exit_only_after_output_is_final() {
     let mut cluster = Cluster::start();
     let folder = Folder::of_the_book(8, test_support::short_or_long(1, 2));
-    let workers = [cluster.worker("1"), cluster.worker("1"), cluster.worker("1")];
+    let expected = folder.expected("word-count", &[]);
     cluster.submit(&folder, &[]).ok();
     cluster.run("close", &[]).ok();
+    // The workers start last, so that the job is still unfinished when the coordinator closes.
+    let workers = [cluster.worker("1"), cluster.worker("1"), cluster.worker("1")];
     for worker in workers {
         let ended = worker.end();
         assert_eq!(ended.code, Some(0), "{ended:?}");
@@ -252,7 +263,7 @@ fn workers_exit_only_after_output_is_final() {
             Path::new(&folder.output()).join("_SUCCESS").exists(),
             "a worker ended before the publication"
         );
-        folder.assert_is_done("word-count", &[]);
+        folder.assert_has_results(&expected);
     }
     let another = Folder::of_the_book(1, 1);
     let old = Path::new(&another.output()).join("old");

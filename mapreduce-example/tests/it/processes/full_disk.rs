@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use test_support::{Process, eventually};
 
 use super::cluster::{Cluster, job_of};
-use super::{Folder, PROGRAM, start};
+use super::{Folder, PROGRAM, start, whole_book};
 
 /// Returns a shell script that runs its arguments as a command. The command cannot write files of
 /// more than `blocks` times 512 bytes.
@@ -38,7 +38,7 @@ fn between(folder: &Folder) -> Vec<String> {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn full_disk_fails_job_in_map_phase() {
     let cluster = Cluster::start();
-    let worker = full_worker(&cluster, 40);
+    let worker = full_worker(&cluster, 4);
     let folder = Folder::of_the_book(2, 1);
     let job = job_of(&cluster.submit(&folder, &["--json", "--failures", "2"]).ok());
     let status = cluster.end_of(&job);
@@ -62,7 +62,7 @@ fn full_disk_fails_job_in_map_phase() {
 fn full_disk_fails_job_in_reduce_phase() {
     let cluster = Cluster::start();
     let _worker = full_worker(&cluster, 1000);
-    let folder = Folder::of_the_book(8, 1);
+    let folder = Folder::of_text(whole_book(), 8, 1);
     let pattern = folder.pattern();
     let output = folder.output();
     let args = ["--job", "sort", "--input", &pattern, "--output", &output, "--reducers", "1"];
@@ -82,7 +82,7 @@ fn full_disk_fails_job_in_reduce_phase() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn healthy_worker_takes_over_after_full_disk() {
     let cluster = Cluster::start();
-    let full = full_worker(&cluster, 40);
+    let full = full_worker(&cluster, 4);
     let folder = Folder::of_the_book(4, 1);
     let job = job_of(&cluster.submit(&folder, &["--json", "--failures", "100"]).ok());
     eventually("a failure", || {
@@ -98,7 +98,7 @@ fn healthy_worker_takes_over_after_full_disk() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_keeps_results_when_merge_fills_disk() {
-    let folder = Folder::of_the_book(8, 1);
+    let folder = Folder::of_text(whole_book(), 8, 1);
     let pattern = folder.pattern();
     let output = folder.output();
     let script = on_a_full_disk(1000);

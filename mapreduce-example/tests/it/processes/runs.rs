@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use super::{Folder, OWN_JOBS, PROGRAM, run, start, start_command};
+use super::{Folder, OWN_JOBS, PROGRAM, book, run, start, start_command, whole_book};
 
 #[track_caller]
-fn runs(job: &str, arguments: &[(&str, &str)], more: &[&str]) {
-    let folder = Folder::of_the_book(8, 1);
+fn runs(text: &str, job: &str, arguments: &[(&str, &str)], more: &[&str]) {
+    let folder = Folder::of_text(text, 8, 1);
     let pattern = folder.pattern();
     let output = folder.output();
     let told: Vec<String> =
@@ -22,15 +22,17 @@ fn runs(job: &str, arguments: &[(&str, &str)], more: &[&str]) {
     args.extend(more);
     let ran = run(&args).ok();
     assert!(ran.text().contains("8 splits"), "{ran:?}");
-    folder.assert_is_done(job, arguments);
+    let mut expected = folder.in_order(job, arguments);
     // The file `merged` must have the order that the job defines.
     let merged = std::fs::read_to_string(format!("{output}/merged")).unwrap();
-    assert!(merged.lines().eq(folder.in_order(job, arguments)), "{job} is not in order");
+    assert!(merged.lines().eq(&expected), "{job} is not in order");
+    expected.sort();
+    folder.assert_has_results(&expected);
 }
 
 #[test]
 fn run_counts_words() {
-    runs("word-count", &[], &["--workers", "3", "--reducers", "10"]);
+    runs(whole_book(), "word-count", &[], &["--workers", "3", "--reducers", "10"]);
 }
 
 #[test]
@@ -45,14 +47,14 @@ fn name_of_working_directory_is_no_pattern() {
 
 #[test]
 fn run_builds_inverted_index() {
-    runs("inverted-index", &[], &["--workers", "2"]);
+    runs(book(), "inverted-index", &[], &["--workers", "2"]);
 }
 
 #[test]
 fn run_supports_grep_top_n_and_sort() {
-    runs("grep", &[("pattern", "(?i)king")], &["--workers", "1", "--slots", "2"]);
-    runs("top-n", &[("n", "20")], &[]);
-    runs("sort", &[], &["--reducers", "4", "--coordinators", "3"]);
+    runs(book(), "grep", &[("pattern", "(?i)king")], &["--workers", "1", "--slots", "2"]);
+    runs(book(), "top-n", &[("n", "20")], &[]);
+    runs(book(), "sort", &[], &["--reducers", "4", "--coordinators", "3"]);
 }
 
 /// The input is a folder with a compressed file and a file in UTF-16.
@@ -99,7 +101,7 @@ fn run_prints_json_report() {
     let report = run(&args).ok().json();
     assert_eq!((&report["maps"], &report["reduces"]), (&2.into(), &10.into()), "{report}");
     assert_eq!(report["processes_started_again"], 0);
-    assert_eq!(report["bytes_in"], kv_example::demo::TEXT.len());
+    assert_eq!(report["bytes_in"], book().len());
 }
 
 #[test]

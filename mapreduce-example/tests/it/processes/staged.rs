@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use mapreduce_example::jobs::words;
 use serde_json::Value;
-use test_support::{Process, eventually, is_ignored};
+use test_support::{Process, eventually, is_ignored, short_or_long};
 
 use super::cluster::{Cluster, eventually_gone, job_of};
 use super::{Folder, OWN_JOBS, child_of, sorted, start, start_command};
 
-const INPUTS: usize = 8;
-const REDUCERS: usize = 10;
+pub(super) const INPUTS: usize = 8;
+pub(super) const REDUCERS: usize = 10;
 
 /// The calls that have started in a phase: for each task number, the ID of the process of each
 /// call.
@@ -27,15 +27,15 @@ type Calls = BTreeMap<usize, Vec<u32>>;
 /// The inputs and results of a job, and the folder `dir` with marker files. The job creates a file
 /// in `dir/calls` when a call of one of its functions starts. The call then waits as long as a file
 /// with its name exists in `dir/held`.
-struct Stage {
+pub(super) struct Stage {
     folder: Folder,
     dir: PathBuf,
 }
 
 impl Stage {
-    fn new() -> Stage {
-        // Each input has 400 kB, so it is a single split with one map task.
-        let folder = Folder::of_the_book(INPUTS, 3);
+    pub(super) fn new() -> Stage {
+        // Each input has about 400 kB at most, so it is a single split with one map task.
+        let folder = Folder::of_the_book(INPUTS, short_or_long(1, 3));
         let dir = folder.dir.path().join("stage");
         for name in ["calls", "held"] {
             std::fs::create_dir_all(dir.join(name)).unwrap();
@@ -54,24 +54,24 @@ impl Stage {
         args.into_iter().map(str::to_owned).collect()
     }
 
-    fn run(&self, workers: &str) -> Process {
+    pub(super) fn run(&self, workers: &str) -> Process {
         self.run_with(workers, &[])
     }
 
-    fn run_with(&self, workers: &str, options: &[&str]) -> Process {
+    pub(super) fn run_with(&self, workers: &str, options: &[&str]) -> Process {
         let args = self.args();
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let run = ["run", "--workers", workers, "--slots", "1"];
         start(OWN_JOBS, &[&run, options, &args].concat())
     }
 
-    fn hold(&self, phase: &str, tasks: Range<usize>) {
+    pub(super) fn hold(&self, phase: &str, tasks: Range<usize>) {
         for task in tasks {
             std::fs::write(self.dir.join(format!("held/{phase}-{task}")), "").unwrap();
         }
     }
 
-    fn release(&self, phase: &str, tasks: impl IntoIterator<Item = usize>) {
+    pub(super) fn release(&self, phase: &str, tasks: impl IntoIterator<Item = usize>) {
         for task in tasks {
             std::fs::remove_file(self.dir.join(format!("held/{phase}-{task}"))).unwrap();
         }
@@ -113,7 +113,7 @@ impl Stage {
 
     /// Checks that the results are complete and correct.
     #[track_caller]
-    fn assert_is_done(&self) {
+    pub(super) fn assert_is_done(&self) {
         let mut counts = [0; REDUCERS];
         for input in 0..INPUTS {
             let text = std::fs::read(self.folder.input(input)).unwrap();
@@ -445,8 +445,8 @@ fn finished_tasks_survive_leader_crash() {
         eventually("this number of finished tasks", || (done(cluster) == both).then_some(()));
     };
 
-    until(&cluster, [2, 0]);
     stage.have_begun("map", 2..5);
+    until(&cluster, [2, 0]);
     let leader = cluster.kill_leader();
     assert_eq!(done(&cluster), [2, 0]);
     cluster.start_again(leader);
@@ -457,8 +457,8 @@ fn finished_tasks_survive_leader_crash() {
     stage.have_begun("map", 5..INPUTS);
     stage.release("map", 5..INPUTS);
 
-    until(&cluster, [8, 4]);
     stage.have_begun("reduce", 4..7);
+    until(&cluster, [8, 4]);
     let maps = stage.calls("map");
     let leader = cluster.kill_leader();
     assert_eq!(done(&cluster), [8, 4]);

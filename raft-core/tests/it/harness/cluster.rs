@@ -20,6 +20,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(replicas: impl IntoIterator<Item = Replica>) -> Cluster {
+        Cluster::of_replicas(Vec::from_iter(replicas))
+    }
+
+    /// This function is not generic, because building a map takes long to compile.
+    fn of_replicas(replicas: Vec<Replica>) -> Cluster {
         let replicas = replicas.into_iter().map(|replica| (replica.node.id().0, replica));
         let mut cluster = Cluster {
             replicas: replicas.collect(),

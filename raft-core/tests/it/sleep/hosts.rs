@@ -49,10 +49,10 @@ pub(super) struct Hosts {
 impl Hosts {
     /// Host 1 has just won the first election. No heartbeat is sent yet.
     pub(super) fn elected(count: u64, change: impl Fn(&mut Options)) -> Hosts {
-        Hosts::new(count, change).elect()
+        Hosts::new(count, &change).elect()
     }
 
-    fn new(count: u64, change: impl Fn(&mut Options)) -> Hosts {
+    fn new(count: u64, change: &dyn Fn(&mut Options)) -> Hosts {
         let host = |id| {
             let mut options = Options::new(NodeId(id));
             change(&mut options);
@@ -99,7 +99,7 @@ impl Hosts {
 
     /// Like [`Hosts::asleep`], on hosts of an earlier release.
     pub(super) fn asleep_without_reminders(count: u64) -> Hosts {
-        Hosts { announces_reminders: false, ..Hosts::new(count, |_| {}) }.elect().fall_asleep()
+        Hosts { announces_reminders: false, ..Hosts::new(count, &|_| {}) }.elect().fall_asleep()
     }
 
     fn fall_asleep(mut self) -> Hosts {
@@ -188,17 +188,18 @@ impl Hosts {
 
     /// Runs a round of a replica, in which `act` gives it inputs or requests.
     pub(super) fn round(&mut self, id: u64, act: impl FnOnce(&mut Replica)) {
-        self.round_with(id, act, None);
+        self.round_with(id, Box::new(act), None);
     }
 
     pub(super) fn propose(&mut self, id: u64) {
         self.round(id, |replica| _ = replica.propose("a"));
     }
 
+    /// `act` is boxed, so that the generic methods of the sleeper are compiled only once.
     fn round_with(
         &mut self,
         id: u64,
-        act: impl FnOnce(&mut Replica),
+        act: Box<dyn FnOnce(&mut Replica) + '_>,
         signal: Option<(NodeId, u64, Signal)>,
     ) {
         let now = self.now;
@@ -316,7 +317,7 @@ impl Hosts {
         }
         self.wake_if_changed(to, from, before.session());
         if signal.is_some() {
-            self.round_with(to, |_| {}, signal);
+            self.round_with(to, Box::new(|_| {}), signal);
         }
     }
 

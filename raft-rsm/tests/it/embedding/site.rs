@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use futures::future::join_all;
 use raft_rsm::raft_core::Member;
 use raft_rsm::{
     Cluster, Consistency, Context, Database, NodeId, Raft, ServeError, ServeOptions, SnapshotView,
@@ -13,6 +12,7 @@ use raft_rsm::{
 use test_support::eventually;
 
 use super::pipes::Pipes;
+use crate::teardown::shut_down_all;
 
 /// A sum in a database that has subfolders.
 #[derive(Default)]
@@ -194,6 +194,6 @@ impl Site {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        block_on(join_all(self.nodes.values().map(Raft::shutdown)));
+        shut_down_all(self.nodes.values());
     }
 }

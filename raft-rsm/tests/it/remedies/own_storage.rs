@@ -85,6 +85,9 @@ fn sole_voter_without_its_database_restores_a_backup() {
     let mut site = on_redb(1, &pipes);
     let client = ConnectOptions::new(&site.cluster).streams(pipes.dialler(None)).connect::<Sum>();
     block_on(client.back_up(NodeId(1), &site.path("backup"), |_, _| ())).unwrap();
+    // Without a restart, the node would keep the backup's snapshot for a minute.
+    site.stop(1);
+    site.start(1);
     site.stop_compacted(1);
     fs::remove_dir_all(site.path("1/state")).unwrap();
     assert_fails(site.try_start(1), "if there are none, or they elect no leader, restore a backup");

@@ -13,6 +13,8 @@ use raft_rsm::{
 };
 use test_support::{eventually, free_members};
 
+use crate::teardown::shut_down_all;
+
 const CLUSTER: ClusterId = ClusterId(7);
 const GROUP: GroupId = GroupId(1);
 pub(super) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -155,7 +157,7 @@ impl<M: StateMachine> Site<M> {
 impl<M: StateMachine> Drop for Site<M> {
     fn drop(&mut self) {
         block_on(join_all(self.hosts.values().map(Host::shutdown)));
-        block_on(join_all(self.replicas.values().map(Raft::shutdown)));
+        shut_down_all(self.replicas.values());
     }
 }
 

@@ -130,7 +130,8 @@ fn assert_names<T>(result: Result<T, impl Display>, limit: &str) {
 fn request_beyond_a_limit_names_it(kind: Kind) {
     let site = Site::<Latest>::new(kind);
     let nested = |levels| (0..levels).fold(Rich::Nothing, |inner, _| Rich::Not(Box::new(inner)));
-    let many = || Rich::List(vec![Rich::Nothing; 1_000_000]);
+    // A value may take 32 MiB more than its encoding, which has one byte for each item.
+    let many = || Rich::List(vec![Rich::Nothing; (34 << 20) / size_of::<Rich>()]);
     let long = |len| Rich::Text(Some(Some("a".repeat(len))));
     assert_eq!(block_on(site.client.session().propose(&nested(100))), Ok(1));
     for (command, limit) in [

@@ -6,7 +6,7 @@ use std::{fs, io};
 use raft_rsm::transport::Tls;
 use raft_rsm::{NodeId, block_on};
 
-use super::harness::{Authority, Harness, Sockets, certificate};
+use super::harness::{Authority, Harness, Sockets, certificate, generate_key};
 
 #[test]
 fn files_from_an_editor_are_read() {
@@ -86,7 +86,7 @@ fn open_succeeds_while_files_are_replaced() {
     rustix::fs::mkfifoat(rustix::fs::CWD, &key, rustix::fs::Mode::RWXU).unwrap();
     let opening = std::thread::spawn(move || Tls::open(dir));
     let mut pipe = fs::File::options().write(true).open(&key).unwrap();
-    pipe.write_all(rcgen::KeyPair::generate().unwrap().serialize_pem().as_bytes()).unwrap();
+    pipe.write_all(generate_key().serialize_pem().as_bytes()).unwrap();
     fs::rename(&new_key, &key).unwrap();
     drop(pipe);
     opening.join().unwrap().unwrap();
@@ -97,7 +97,7 @@ fn error_names_the_unusable_file() {
     let harness = Harness::new(Sockets::Std, 0, 1);
     harness.authority.revoke(&harness.folder(""), 1);
     let list = fs::read(harness.folder("ca.crl")).unwrap();
-    let other_key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+    let other_key = generate_key().serialize_pem();
     let wide = harness.authority.0.pem().encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (number, (name, contents, problem)) in [
         ("tls.key", Some(other_key.into_bytes()), "not a usable key"),

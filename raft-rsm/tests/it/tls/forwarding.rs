@@ -15,7 +15,7 @@ on_both_transports! {
 }
 
 fn forwarded_command_has_the_rights_of_its_client(sockets: Sockets) {
-    let harness = Harness::new(sockets, 2, 2);
+    let harness = Harness::with_early_leader(sockets, 2);
     harness.serves();
     let follower = harness.nodes.values().find(|node| node.status().role != Role::Leader).unwrap();
     let private = |client: Option<(&str, Access)>| {

@@ -21,9 +21,13 @@ use rcgen::{
 use test_support::free_members;
 
 use crate::logs::{has_line, record_logs};
+use crate::teardown::shut_down_all;
 
 /// A test that hangs fails after this time.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// It is longer than the default, so that a busy machine causes no election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// On a busy machine, a timeout would otherwise hide the refusal that a test expects.
 fn be_patient(limits: &mut TcpLimits) {
@@ -103,6 +107,12 @@ pub(super) fn expiring(mut params: CertificateParams, seconds: i64) -> Certifica
     params
 }
 
+/// Returns a key on P-256, like those of the command `certs`. Handshakes take many times as long on P-384,
+/// which is the default of `rcgen`.
+pub(super) fn generate_key() -> KeyPair {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
+}
+
 pub(super) struct Authority(pub(super) CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -110,7 +120,7 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Authority(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        Authority(CertifiedIssuer::self_signed(params, generate_key()).unwrap())
     }
 
     /// Writes a certificate and its key. A new folder trusts this authority.
@@ -118,7 +128,7 @@ impl Authority {
         if fs::create_dir(dir).is_ok() {
             fs::write(dir.join("ca.crt"), self.0.pem()).unwrap();
         }
-        let key = KeyPair::generate().unwrap();
+        let key = generate_key();
         fs::write(dir.join("tls.crt"), params.signed_by(&key, &self.0).unwrap().pem()).unwrap();
         fs::write(dir.join("tls.key"), key.serialize_pem()).unwrap();
     }
@@ -179,6 +189,17 @@ impl Harness {
         harness
     }
 
+    /// Starts the nodes 1 and 2 of `count` nodes, and spares the test most of the wait for an election. Node 1
+    /// campaigns early. It does not check its quorum, so a busy machine cannot end its leadership.
+    pub(super) fn with_early_leader(sockets: Sockets, count: u64) -> Harness {
+        let mut harness = Harness::new(sockets, 0, count);
+        harness.start(2, harness.tls("node/2"));
+        let options = ServeOptions::new(&harness.cluster, NodeId(1), harness.data(1), Begin::Anew);
+        let options = options.options(|options| options.core.check_quorum = false);
+        harness.serve(1, options, harness.tls("node/1"));
+        harness
+    }
+
     pub(super) fn folder(&self, name: &str) -> PathBuf {
         self.dir.path().join(name.replace('/', "-"))
     }
@@ -196,14 +217,15 @@ impl Harness {
     /// Starts or restarts a node.
     pub(super) fn start(&mut self, id: u64, tls: impl Into<Option<Tls>>) {
         let begin = if self.begun.contains(&id) { Begin::Again } else { Begin::Anew };
-        self.serve(id, ServeOptions::new(&self.cluster, NodeId(id), self.data(id), begin), tls);
+        let options = ServeOptions::new(&self.cluster, NodeId(id), self.data(id), begin);
+        self.serve(id, options.election_timeout(ELECTION_TIMEOUT), tls);
     }
 
     /// Starts or restarts a node automatically, with its own certificate.
     pub(super) fn start_auto(&mut self, id: u64) {
         fs::create_dir_all(self.data(id)).unwrap();
         let options = ServeOptions::auto(&self.cluster, NodeId(id), self.data(id));
-        self.serve(id, options, self.tls(&format!("node/{id}")));
+        self.serve(id, options.election_timeout(ELECTION_TIMEOUT), self.tls(&format!("node/{id}")));
     }
 
     pub(super) fn data(&self, id: u64) -> PathBuf {
@@ -215,7 +237,7 @@ impl Harness {
             block_on(running.shutdown());
         }
         self.begun.insert(id);
-        let options = options.election_timeout(Duration::from_secs(2)).limits(be_patient).tls(tls);
+        let options = options.limits(be_patient).tls(tls);
         let options = match self.sockets {
             Sockets::Std => options,
             #[cfg(feature = "tokio")]
@@ -272,7 +294,7 @@ impl Harness {
 
 impl Drop for Harness {
     fn drop(&mut self) {
-        block_on(futures::future::join_all(self.nodes.values().map(Raft::shutdown)));
+        shut_down_all(self.nodes.values());
     }
 }
 

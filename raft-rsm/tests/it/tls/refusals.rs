@@ -115,7 +115,7 @@ fn wrong_host_name_is_refused(sockets: Sockets) {
 
 /// Node 3 presents the certificate of `uri`, both when it dials and when it accepts.
 fn impostor_is_refused(sockets: Sockets, uri: &str, cause: &str, line: &str) {
-    let mut harness = Harness::new(sockets, 2, 3);
+    let mut harness = Harness::with_early_leader(sockets, 3);
     harness.start(3, harness.tls_with("impostor", &certificate(uri)));
     harness.has_refused(cause, line);
     let first = harness.cluster.address(NodeId(1)).unwrap();
@@ -164,7 +164,7 @@ fn third_node_is_refused(
 
 fn node_without_tls_is_refused(sockets: Sockets) {
     third_node_is_refused(
-        Harness::new(sockets, 2, 3),
+        Harness::with_early_leader(sockets, 3),
         None,
         "plain",
         ["this node requires TLS"; 2],
@@ -172,14 +172,14 @@ fn node_without_tls_is_refused(sockets: Sockets) {
 }
 
 fn node_with_expired_certificate_is_refused(sockets: Sockets) {
-    let harness = Harness::new(sockets, 2, 3);
+    let harness = Harness::with_early_leader(sockets, 3);
     let tls = harness.tls_with("old", &expiring(certificate("raft://test/node/3"), -60));
     let lines = ["of the other side has expired", "our certificate has expired"];
     third_node_is_refused(harness, Some(tls), "expired", lines);
 }
 
 fn node_of_another_authority_is_refused(sockets: Sockets) {
-    let harness = Harness::new(sockets, 2, 3);
+    let harness = Harness::with_early_leader(sockets, 3);
     Authority::new("other").issue(&harness.folder("foreign"), &certificate("raft://test/node/3"));
     let tls = Tls::open(harness.folder("foreign")).unwrap();
     let lines = ["our certificate is not signed by", "of the other side is not signed by"];
@@ -188,7 +188,7 @@ fn node_of_another_authority_is_refused(sockets: Sockets) {
 
 /// Only the dialling side checks a host name.
 fn node_with_wrong_host_name_is_refused(sockets: Sockets) {
-    let mut harness = Harness::new(sockets, 2, 3);
+    let mut harness = Harness::with_early_leader(sockets, 3);
     let mut nameless = certificate("raft://test/node/3");
     nameless.subject_alt_names.remove(0);
     harness.start(3, harness.tls_with("nameless", &nameless));

@@ -4,9 +4,9 @@ use std::fs;
 
 use raft_rsm::transport::Tls;
 use raft_rsm::{Begin, NodeId, ServeOptions, block_on};
-use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
+use rcgen::ExtendedKeyUsagePurpose;
 
-use super::harness::{Authority, Echo, Harness, Sockets, certificate};
+use super::harness::{Authority, Echo, Harness, Sockets, certificate, generate_key};
 use crate::hosts::assert_fails;
 
 #[test]
@@ -19,7 +19,7 @@ fn node_returns_after_each_file_is_replaced() {
     let read = |name| fs::read_to_string(folder.join(name)).unwrap();
     let invalid = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     for (name, contents, remedy) in [
-        ("tls.key", KeyPair::generate().unwrap().serialize_pem(), "copy both files again"),
+        ("tls.key", generate_key().serialize_pem(), "copy both files again"),
         ("tls.key", read("tls.crt"), "replace it with a private key without a password"),
         ("tls.crt", invalid.to_owned(), "copy it again"),
         ("tls.crt", String::new(), "expected a certificate in PEM form"),

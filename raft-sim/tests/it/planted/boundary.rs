@@ -43,6 +43,7 @@ fn checkers_report_disks_that_acknowledge_too_early() {
     // Only a power loss exposes this fault, so the runs have no other faults.
     let planted = disks_that_lie(disk::Lie::AcknowledgesBeforeDurable);
     Planted { bounds: Bounds { nodes: Some(3), ..bounds(15, "power-losses") }, ..planted }
+        .likely_at(4)
         .would_be_fine_without()
         // If the sync markers survive, the nodes find the loss themselves, and refuse to start.
         .is_seen_first_by(&["durability", "liveness"])
@@ -82,14 +83,14 @@ pub(super) fn network_that_lies(
 #[test]
 fn checkers_report_answers_under_wrong_node_name() {
     // A forged answer to a heartbeat confirms a read, and one to an append commits an entry.
-    network_that_lies(network::Lie::AnswersForAnother)
-        .is_seen_first_by(&["linearizability", "leader completeness", "liveness"])
-        .is_seen_by(&[
-            "leader completeness",
-            "state machine safety",
-            "exactly once",
-            "linearizability",
-        ]);
+    let planted = network_that_lies(network::Lie::AnswersForAnother);
+    planted.is_seen_first_by(&["linearizability", "leader completeness", "liveness"]);
+    planted.likely_at(4).is_seen_by(&[
+        "leader completeness",
+        "state machine safety",
+        "exactly once",
+        "linearizability",
+    ]);
 }
 
 #[test]
@@ -196,17 +197,19 @@ fn checkers_report_clocks_at_twice_the_speed() {
 /// Repeatedly makes node 1 of five the leader, and cuts it off from the other nodes but not from
 /// the clients. The clocks of nodes 1 and 2 drift by the first value of `drifts_ppm`, the other
 /// clocks by the second value. The leases assume a drift of at most `clock_drift_ppm`.
-pub(super) fn leases(
+fn leases(
+    seconds: u64,
     drifts_ppm: [i32; 2],
     clock_drift_ppm: u32,
 ) -> Planted<Registers, ReadsAndWrites> {
     let bounds = Bounds {
         nodes: Some(5),
         clients: Some(5),
-        operations: Some(1500),
+        operations: Some(usize::try_from(seconds).unwrap() * 100),
         draws_settings: false,
-        ..bounds(15, "none")
+        ..bounds(seconds, "none")
     };
+    let duration = bounds.duration;
     let workload = || ReadsAndWrites { registers: 1, value_bytes_max: 10 };
     Planted::new(bounds, Registers::default, workload).with(move |cluster| {
         for id in cluster.ids() {
@@ -218,7 +221,7 @@ pub(super) fn leases(
         let at = cluster.clone();
         let task = async move {
             let first = NodeId(1);
-            while at.now() < SECOND * 13 {
+            while at.now() + SECOND * 2 < duration {
                 at.sleep(SECOND).await;
                 if let Some(leader) = at.leader().and_then(|leader| at.replica(leader)) {
                     let _ = leader.transfer_leadership(Some(first)).await;
@@ -242,15 +245,19 @@ pub(super) fn leases(
 
 /// The clock of node 1 runs at less than a third of the normal speed. So node 1 still relies on its
 /// lease after the other nodes have elected a new leader, and answers queries with old values.
+pub(super) fn leader_with_slow_clock() -> Planted<Registers, ReadsAndWrites> {
+    leases(short_or_long(5, 15), [-700_000, 0], 1000)
+}
+
 #[test]
 fn checkers_report_clock_drift_beyond_lease_limit() {
-    leases([-700_000, 0], 1000).is_seen_first_by(&["linearizability"]);
+    leader_with_slow_clock().is_seen_first_by(&["linearizability"]);
 }
 
 #[test]
 fn leases_tolerate_clock_drift_within_their_limit() {
     for seed in 0..short_or_long(1, 40) {
-        let planted = leases([-200_000, 50_000], 200_000);
+        let planted = leases(15, [-200_000, 50_000], 200_000);
         planted.run(seed, None).unwrap_or_else(|violated| panic!("{violated}"));
     }
 }
@@ -293,6 +300,7 @@ fn checkers_report_log_memory_above_limit() {
     nodes_that_differ(bounds(10, "none"), workload, |setup| {
         setup.options.core.limits.tail_bytes_max = usize::MAX;
     })
+    .likely_at(1)
     .would_be_fine_without()
     .is_seen_first_by(&["budgets"]);
 }

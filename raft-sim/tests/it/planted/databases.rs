@@ -133,6 +133,7 @@ fn checkers_report_reader_that_misses_commits() {
 #[test]
 fn checkers_report_view_that_is_not_frozen() {
     planted(|| List { fault: Fault::ViewMoves, ..List::default() })
+        .likely_at(4)
         .is_seen_first_by(&["state machine safety"]);
 }
 

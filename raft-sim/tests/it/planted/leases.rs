@@ -15,7 +15,7 @@ use raft_sim::{Failure, Operation, Random, Requests, Session, Simulation, Violat
 use serde::{Deserialize, Serialize};
 use test_support::short_or_long;
 
-use super::{SEEDS, bounds};
+use super::{SEEDS, bounds, search_order};
 
 /// Locks, each with a token and the log time at which its lease ends. The token is the index of the
 /// command that took the lock.
@@ -191,11 +191,11 @@ fn checkers_accept_machine_with_leases() {
 
 #[test]
 fn checkers_report_replica_with_wrong_leases() {
-    for fault in [Fault::EndsEarly, Fault::NeverEnds] {
+    for (fault, likely_seed) in [(Fault::EndsEarly, 5), (Fault::NeverEnds, 0)] {
         let all = ["state machine safety", "linearizability"];
         for &checker in short_or_long(&all[..1], &all) {
             let run = |seed| run(seed, Requests::new(draw), Some(fault), Some(checker)).err();
-            let violated = (0..SEEDS).find_map(run);
+            let violated = search_order(likely_seed, SEEDS).find_map(run);
             let violated = violated.unwrap_or_else(|| panic!("{checker} misses {fault:?}"));
             println!("{violated}");
             assert_eq!(violated.violation.checker, checker);

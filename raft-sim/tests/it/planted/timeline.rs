@@ -10,9 +10,9 @@ use raft_sim::{Simulation, Timeline, Workload, checkers, disk, network};
 use serde_json::Value;
 
 use super::accounts::{Accounts, Merges, requests};
-use super::boundary::{disks_that_lie, for_ever, leases, network_that_lies};
+use super::boundary::{disks_that_lie, for_ever, leader_with_slow_clock, network_that_lies};
 use super::clients::Maybe;
-use super::{Planted, SECOND, SEEDS, bounds};
+use super::{Planted, SECOND, bounds};
 
 /// Returns the pages of the seeds in which one of `checkers` reports a violation.
 fn pages<M: StateMachine, W: Workload<Machine = M>>(
@@ -20,7 +20,7 @@ fn pages<M: StateMachine, W: Workload<Machine = M>>(
     checkers: &[&str],
 ) -> impl Iterator<Item = String> {
     let timeline = Timeline::default();
-    (0..SEEDS).filter_map(move |seed| {
+    planted.seeds().filter_map(move |seed| {
         let simulation = Simulation::new(seed).bounds(planted.bounds.clone()).watched_by(checkers);
         let simulation = simulation.timeline(&timeline).machine(planted.machine);
         simulation.workload((planted.workload)()).run_with(&planted.plant).err()?;
@@ -82,7 +82,7 @@ fn steps_show_restore_before_differing_response() {
 
 #[test]
 fn steps_show_commit_of_entry_that_leader_lacks() {
-    let planted = network_that_lies(network::Lie::AnswersForAnother);
+    let planted = network_that_lies(network::Lie::AnswersForAnother).likely_at(4);
     let page = pages(planted, &["leader completeness"]).next().unwrap();
     assert_steps(
         "commit",
@@ -124,7 +124,7 @@ fn steps_show_earlier_answer_that_another_call_gets() {
 /// A run in which a former leader answers a query, because its clock is slow. The text of the
 /// violation lists many operations.
 static OLD_LEASE: LazyLock<String> =
-    LazyLock::new(|| pages(leases([-700_000, 0], 1000), &["linearizability"]).next().unwrap());
+    LazyLock::new(|| pages(leader_with_slow_clock(), &["linearizability"]).next().unwrap());
 
 #[test]
 fn steps_show_query_that_reaches_former_leader() {

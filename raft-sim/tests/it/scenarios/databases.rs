@@ -42,8 +42,8 @@ impl StateMachine for Tally {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let mut image = self.saved.to_le_bytes().to_vec();
-        image.resize(IMAGE_BYTES, 0);
+        let mut image = vec![0; IMAGE_BYTES];
+        image[..8].copy_from_slice(&self.saved.to_le_bytes());
         Box::new(move |to: &mut dyn io::Write| to.write_all(&image))
     }
 

@@ -11,8 +11,6 @@ use super::harness::SECOND;
 /// The time in seconds after which a leader is elected and all nodes know it.
 const SETTLED_AFTER: f64 = 5.0;
 
-const IDLE_SECONDS: u32 = 1000;
-
 /// Counts a line of the trace after `SETTLED_AFTER`: a packet by its kind, any other event by its
 /// text.
 fn count(line: &str, counts: &mut BTreeMap<String, u64>) {
@@ -30,6 +28,7 @@ fn count(line: &str, counts: &mut BTreeMap<String, u64>) {
 
 #[test]
 fn idle_cluster_sends_heartbeats_and_writes_nothing() {
+    let idle_seconds: u32 = test_support::short_or_long(100, 1000);
     let counts = Arc::new(Mutex::new(BTreeMap::new()));
     let all = Arc::clone(&counts);
     let trace = Arc::new(move |line: &str| count(line, &mut all.lock().unwrap()));
@@ -38,14 +37,14 @@ fn idle_cluster_sends_heartbeats_and_writes_nothing() {
         |_| {},
         |cluster| async move {
             let settled_after = std::time::Duration::from_secs_f64(SETTLED_AFTER);
-            cluster.sleep(settled_after + SECOND * IDLE_SECONDS).await;
+            cluster.sleep(settled_after + SECOND * idle_seconds).await;
             assert!(cluster.leader().is_some());
         },
     );
     report.unwrap();
     let counts = std::mem::take(&mut *counts.lock().unwrap());
     // The leader sends ten heartbeats per second to each of two followers.
-    let expected = u64::from(IDLE_SECONDS) * 10 * 2;
+    let expected = u64::from(idle_seconds) * 10 * 2;
     let near = |kind: &str, expected: u64| {
         let count = counts.get(kind).copied().unwrap_or(0);
         assert!(count.abs_diff(expected) <= expected / 100, "{kind}: {count} of {expected}");

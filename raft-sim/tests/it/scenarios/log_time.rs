@@ -10,6 +10,7 @@ use raft_rsm::{Context, SnapshotView, StateMachine};
 use raft_sim::NodeSetup;
 use raft_sim::event::Crash;
 use raft_sim::runtime::Clock;
+use test_support::short_or_long;
 
 use super::harness::{Harness, MS, SECOND, run};
 
@@ -109,7 +110,7 @@ fn leader_writes_log_time_only_for_due_timeouts() {
         // has passed, but at most one per second. After six marks, about 4 s are left of a wait of
         // 20 s. From then on, it writes one mark per second.
         assert!((10..=14).contains(&marks), "{marks} marks");
-        harness.sleep(1000 * SECOND).await;
+        harness.sleep(short_or_long(100, 1000) * SECOND).await;
         assert_eq!(
             harness.cluster.told().len(),
             told.len(),
@@ -238,7 +239,7 @@ async fn next_leader(harness: &Harness<Alarms>, leaderless: &mut Duration) -> No
 /// each change. No alarm may be early.
 fn change_leaders(nodes: usize, change: Change, loss_first: Duration, loss_each: Duration) {
     let tenures = [300 * MS, SECOND, 2500 * MS];
-    for (seed, tenure) in (0..test_support::short_or_long(3, 6)).zip(tenures.into_iter().cycle()) {
+    for (seed, tenure) in (0..short_or_long(3, 6)).zip(tenures.into_iter().cycle()) {
         run(
             nodes,
             seed..seed + 1,

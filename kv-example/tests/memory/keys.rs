@@ -1,17 +1,11 @@
 //! Tests how much memory a node allocates for keys.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
-
-mod harness;
-
 use futures::executor::block_on;
 use futures::future::join_all;
 use kv_example::clerk::Clerk;
-use kv_example::store::{Store, Version};
-use raft_rsm::Options;
-use raft_rsm::raft_core::NodeId;
+use kv_example::store::Version;
 
-use self::harness::{Harness, allocated};
+use crate::harness::{Harness, allocated, options, scaled};
 
 const CLIENTS: u64 = 100_000;
 
@@ -24,14 +18,11 @@ const VALUE_BYTES: usize = 1_000;
 /// and its value. Each client writes one key.
 const BYTES_A_CLIENT_MAX: i64 = 200;
 
-#[test]
-fn kv_memory() {
-    let dir = tempfile::tempdir().unwrap();
-    let harness = Harness::start(dir.path(), Store::default());
+pub(crate) fn keys_take_little_memory(harness: &Harness) {
     let before = allocated();
     let mut data = 0;
     for wave in 0..CLIENTS / AT_A_TIME {
-        let keys = (0..AT_A_TIME).map(|number| key(wave * AT_A_TIME + number));
+        let keys = (0..scaled(AT_A_TIME)).map(|number| key(wave * AT_A_TIME + number));
         let puts = keys.map(|key| {
             data += i64::try_from(key.len() + VALUE_BYTES).unwrap();
             let clerk = Clerk::new(harness.client());
@@ -41,11 +32,11 @@ fn kv_memory() {
             assert_eq!(put.unwrap(), Version(1));
         }
     }
-    let clients = i64::try_from(CLIENTS).unwrap();
+    let clients = i64::try_from(scaled(CLIENTS)).unwrap();
     let with_log = allocated() - before - data;
     // The end of the log is in memory as well. Its size has a limit, which does not depend on the
     // number of clients.
-    let tail_bytes_max = Options::new(NodeId(1)).core.limits.tail_bytes_max;
+    let tail_bytes_max = options().core.limits.tail_bytes_max;
     let tail_bytes_max = i64::try_from(tail_bytes_max).unwrap();
     let log = i64::try_from(harness.raft.status().log_bytes).unwrap().min(tail_bytes_max);
     assert!(with_log - log <= BYTES_A_CLIENT_MAX * clients, "{with_log} bytes, {log} for the log");
@@ -54,7 +45,6 @@ fn kv_memory() {
     let beyond = (allocated() - before - data) / clients;
     println!("{beyond} bytes a client, {} with the log", with_log / clients);
     assert!(beyond <= BYTES_A_CLIENT_MAX, "{beyond} bytes a client beyond its data");
-    block_on(harness.raft.shutdown());
 }
 
 /// Returns keys in no particular order.

@@ -1,16 +1,11 @@
 //! Tests how much memory a node allocates for sessions and idempotency keys.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
-
-mod harness;
-
 use futures::executor::block_on;
 use futures::future::join_all;
 use kv_example::clerk::Clerk;
-use kv_example::limits::Limits;
-use kv_example::store::{Command, Store, Version};
+use kv_example::store::{Command, Version};
 
-use self::harness::{Harness, allocated};
+use crate::harness::{Harness, allocated, scaled};
 
 /// The number of sessions, which is the default limit.
 const SESSIONS: u64 = 100_000;
@@ -27,14 +22,9 @@ const BYTES_A_SESSION_MAX: i64 = 200;
 
 /// Each session writes once and is not closed. All sessions write the same keys, so any additional
 /// memory is that of the sessions.
-#[test]
-fn kv_memory_of_sessions() {
-    let dir = tempfile::tempdir().unwrap();
-    // Without this limit, the measured memory would include the history for watches.
-    let limits = Limits { history_bytes_max: 0, ..Limits::default() };
-    let harness = Harness::start(dir.path(), Store::new(limits));
+pub(crate) fn sessions_take_little_memory(harness: &Harness) {
     let wave = |wave: u64| {
-        let puts = (0..AT_A_TIME).map(|number| {
+        let puts = (0..scaled(AT_A_TIME)).map(|number| {
             let clerk = Clerk::in_session(harness.client());
             async move { clerk.put(&format!("key-{number}"), "v".into(), Version(wave)).await }
         });
@@ -49,23 +39,21 @@ fn kv_memory_of_sessions() {
         wave(number);
     }
     harness.compact();
-    let sessions = i64::try_from(SESSIONS - AT_A_TIME).unwrap();
+    let sessions = i64::try_from(scaled(SESSIONS - AT_A_TIME)).unwrap();
     let each = (allocated() - before) / sessions;
     println!("{each} bytes a session with one put");
     assert!(each <= BYTES_A_SESSION_MAX, "{each} bytes a session with one put");
-    names_take_no_more_than_they_count_for(&harness);
-    block_on(harness.raft.shutdown());
 }
 
 /// Checks that idempotency keys take no more memory than the node estimates. The node enforces its
 /// memory limit for these keys by that estimate.
-fn names_take_no_more_than_they_count_for(harness: &Harness) {
+pub(crate) fn names_take_no_more_than_they_count_for(harness: &Harness) {
     let counted = || i64::try_from(harness.raft.status().remembered.names.bytes).unwrap();
     let client = harness.client();
     let before = allocated();
     let counted_before = counted();
     for wave in 0..NAMES / AT_A_TIME {
-        let puts = (0..AT_A_TIME).map(|number| {
+        let puts = (0..scaled(AT_A_TIME)).map(|number| {
             let name = format!("{:032x}", u128::from(wave * AT_A_TIME + number));
             let key = format!("key-{number}");
             let value = "v".into();
@@ -80,7 +68,7 @@ fn names_take_no_more_than_they_count_for(harness: &Harness) {
     harness.compact();
     let taken = allocated() - before;
     let counted = counted() - counted_before;
-    let names = i64::try_from(NAMES).unwrap();
+    let names = i64::try_from(scaled(NAMES)).unwrap();
     println!("{} bytes a name, which counts for {}", taken / names, counted / names);
     assert!(counted >= names * 32, "{counted} bytes are counted");
     assert!(taken <= counted, "{taken} bytes are taken, and {counted} are counted");

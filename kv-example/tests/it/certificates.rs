@@ -1,4 +1,6 @@
 //! Tests of the commands `certs` and `token`, and of nodes and clients with `--tls`.
+//!
+//! Tests start in alphabetical order. Some of these wait for ten seconds, so the module has an early name.
 
 mod openssl;
 

@@ -1,7 +1,6 @@
-//! A node whose allocated memory can be measured. The whole process is counted, so each test needs
-//! its own binary.
+//! A node whose allocated memory can be measured.
 
-use std::path::Path;
+use std::ops::Div;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,42 +17,60 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::transport::Connector;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, Runtime};
+use tempfile::TempDir;
+use test_support::{eventually, short_or_long};
 
 #[global_allocator]
 static ALLOCATED: PeakAlloc = PeakAlloc;
 
 const ONE: NodeId = NodeId(1);
 
+/// Returns a count or a limit for this form of the test. The short form has a tenth of each, so the log and
+/// the buffers keep their share of the memory.
+pub(crate) fn scaled<T: Div<Output = T> + From<u8>>(full: T) -> T {
+    full / T::from(short_or_long(10, 1))
+}
+
+pub(crate) fn options() -> Options {
+    let mut options = Options::new(ONE);
+    options.snapshot_log_bytes = scaled(SNAPSHOT_LOG_BYTES);
+    let limits = &mut options.core.limits;
+    limits.tail_bytes_max = scaled(limits.tail_bytes_max);
+    limits.kept_bytes_max = scaled(limits.kept_bytes_max);
+    limits.kept_entries_max = scaled(limits.kept_entries_max);
+    options
+}
+
 /// A node in this process, and the connection to it.
 pub(crate) struct Harness {
     pub(crate) raft: Raft<Store>,
     runtime: Arc<dyn Runtime>,
     connector: Arc<dyn Connector>,
+    _dir: TempDir,
 }
 
 impl Harness {
     /// Starts a node, and waits until it leads.
-    pub(crate) fn start(dir: &Path, store: Store) -> Harness {
+    pub(crate) fn start(store: Store) -> Harness {
+        let dir = tempfile::tempdir().unwrap();
         let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
         let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
-        let storage = FileStorageOptions::new(dir.join("data"), ClusterId(1), ONE);
+        let storage = FileStorageOptions::new(dir.path().join("data"), ClusterId(1), ONE);
         let storage = block_on(FileStorage::create(
             storage,
             Configuration::of_members([Member::new(ONE, "")], [], []),
             Arc::new(StdFileSystem),
             Arc::clone(&runtime),
         ));
-        let mut options = Options::new(ONE);
-        options.snapshot_log_bytes = SNAPSHOT_LOG_BYTES;
         let raft = block_on(Raft::start(
-            options,
+            options(),
             store,
             Arc::new(storage.unwrap()),
             network.transport(ONE),
             Arc::clone(&runtime),
         ))
         .unwrap();
-        let harness = Harness { raft, runtime, connector: network.connector() };
+        let harness = Harness { raft, runtime, connector: network.connector(), _dir: dir };
         // The first write starts all threads, allocates buffers, and waits for a leader. The
         // measurement must not include this memory.
         let first = Clerk::new(harness.client());
@@ -72,13 +89,15 @@ impl Harness {
     pub(crate) fn compact(&self) {
         const LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
         block_on(self.raft.snapshot()).unwrap();
-        for _ in 0..1000 {
-            if self.raft.status().log_bytes <= LOG_BYTES_MAX {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        panic!("the log is not compacted: {:?}", self.raft.status());
+        eventually("the log is compacted", || {
+            (self.raft.status().log_bytes <= scaled(LOG_BYTES_MAX)).then_some(())
+        });
+    }
+}
+
+impl Drop for Harness {
+    fn drop(&mut self) {
+        block_on(self.raft.shutdown());
     }
 }
 
