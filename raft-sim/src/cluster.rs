@@ -95,9 +95,10 @@ pub struct NodeSetup {
     /// this range. The times are virtual times, so the drift of the node's clock does not change
     /// them.
     ///
-    /// A state machine can declare that it [never blocks](StateMachine::never_blocks), which lets the node
-    /// apply commands in the node's own task. Such commands take no virtual time. The simulator honours the
-    /// declaration only if this range ends at 1 ms or less, and then only at half of the node's starts.
+    /// A state machine can declare that it [never blocks](raft_rsm::StateMachine::never_blocks), which lets
+    /// the node apply commands in the node's own task. Such commands take no virtual time. The simulator
+    /// honours the declaration only if this range ends at 1 ms or less, and then only at half of the node's
+    /// starts.
     pub apply_time: Range<Duration>,
     /// Whether the node is a spare one: it starts without a configuration and waits to be added as
     /// a member.

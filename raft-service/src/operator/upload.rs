@@ -126,7 +126,8 @@ impl Upload<'_> {
             while left > 0 && sending.len() < PARTS_AT_ONCE {
                 let len = left.min(part_bytes);
                 left -= len;
-                sending.push(upload.put_part(read(&mut file, len).await?).map_ok(move |()| len));
+                let part = read(&mut file, len).await?;
+                sending.push(upload.put_part(part).map_ok(move |()| len));
             }
             let Some(len) = sending.try_next().await? else { break };
             (self.progress)(len);

@@ -103,7 +103,7 @@ impl Nemesis {
     }
 
     async fn ask(&self, replica: Arc<AnyReplica>, wish: MembershipChange) -> bool {
-        let change_timeout = self.change_timeout(&*replica);
+        let change_timeout = self.change_timeout(&replica);
         let what = describe(&wish);
         let added = added_member(&wish);
         let unnamed = added.filter(|member| member.incarnation.is_none()).map(|member| member.id);
