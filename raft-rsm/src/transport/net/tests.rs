@@ -228,7 +228,7 @@ fn new_connection_of_peer_replaces_old_one(backend: &Backend) {
     assert_closed(first.stream);
     second.send_packet(&packet(TWO, 5));
     wait_until(|| node.terms() == [5]);
-    assert_eq!(node.counters().accepted, 2);
+    wait_until(|| node.counters().accepted == 2);
 }
 
 fn connection_without_handshake_times_out(backend: &Backend) {
