@@ -45,7 +45,8 @@ spec:
   serviceName: raft-nodes
   # The first pod becomes ready only after the other pods have started.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  # Without `rollingUpdate`, a pod that you delete during a stalled update can return with the old template.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   selector: {matchLabels: *labels}
   template:
     metadata:

@@ -79,6 +79,10 @@ class StatefulSet:
     def apply(self, spec):
         """Creates and deletes pods at once. `roll` updates the others."""
         assert spec["podManagementPolicy"] == "Parallel", "the first pod would wait for ever"
+        # Kubernetes does not fill in `rollingUpdate` if `type` is given. Without it, the controller goes by
+        # its count of old pods, and creates a deleted pod with a low number from the old template again.
+        partition = spec["updateStrategy"].get("rollingUpdate", {}).get("partition")
+        assert partition == 0, "a deleted pod could return with the old template"
         self.spec = spec
         with ThreadPoolExecutor() as threads:
             list(threads.map(Pod.delete, self.pods[spec["replicas"] :]))
