@@ -65,6 +65,8 @@ impl Node {
     /// Names the voter that takes over if a change of membership removes or demotes this leader. The leader
     /// then waits until that voter has all of the leader's entries, unless the voter stops responding. With
     /// `None`, the default in each term, the voter with the longest log takes over at once.
+    ///
+    /// The named voter is also the first choice of a leader whose own disk is too slow.
     pub fn prefer_successor(&mut self, id: Option<NodeId>) {
         let Some(leader) = self.leader_state() else { return };
         if core::mem::replace(&mut leader.preferred_successor, id) != id {
@@ -106,10 +108,13 @@ impl Node {
         if leader.transfer.is_some() || self.write_waits() < self.options.election_timeout {
             return;
         }
-        let best = self.best_successor(leader, None).and_then(|id| leader.progress(id));
-        if best.is_some_and(|peer| peer.matched > self.disk.durable()) {
+        let is_ahead =
+            |id: &NodeId| leader.progress(*id).is_some_and(|it| it.matched > self.disk.durable());
+        let choices = [leader.preferred_successor, None].into_iter();
+        let best = choices.filter_map(|wanted| self.best_successor(leader, wanted)).find(is_ahead);
+        if best.is_some() {
             // `best_successor` has just returned this peer, so the transfer cannot fail.
-            let _ = self.transfer_leadership(best.map(|peer| peer.id));
+            let _ = self.transfer_leadership(best);
         }
     }
 

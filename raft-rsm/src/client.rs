@@ -67,12 +67,23 @@ pub struct ClientOptions {
     pub call_timeout: Duration,
     /// The pause after the first round without success. Default: 10 ms. In one round, the client
     /// calls each known node once. Each further pause is twice as long, up to `backoff_max`. The
-    /// client shortens every pause at random, by up to half.
+    /// client shortens every pause at random, by up to half. A value below 1 ms counts as 1 ms.
     pub backoff_min: Duration,
     /// The longest pause between two rounds of calls ([`ClientOptions::backoff_min`]). Default: 160 ms. All
     /// pauses are 32 times as long while the replicas have no room for another [`Session`], or for another
     /// command name ([`Client::propose_once`]).
     pub backoff_max: Duration,
+}
+
+impl ClientOptions {
+    /// Keeps the first pause between 1 ms and the longest pause. A pause of 0 would never grow, and an operation
+    /// would then keep its thread busy until the deadline.
+    pub(crate) fn with_valid_pauses(self) -> ClientOptions {
+        const PAUSE_MIN: Duration = Duration::from_millis(1);
+        let backoff_max = self.backoff_max.max(PAUSE_MIN);
+        let backoff_min = self.backoff_min.clamp(PAUSE_MIN, backoff_max);
+        ClientOptions { backoff_min, backoff_max, ..self }
+    }
 }
 
 impl Default for ClientOptions {
@@ -126,8 +137,8 @@ pub enum ClientError {
         /// Why the outcome is unknown.
         reason: String,
     },
-    /// *Definitely not*: no node could carry out the operation before the deadline, or TLS has
-    /// refused the connections ([`ClientError::is_tls_refusal`]).
+    /// *Definitely not*: no node could carry out the operation before the deadline, TLS has refused the
+    /// connections ([`ClientError::is_tls_refusal`]), or the client's runtime has shut down.
     #[error(
         "{}{reason}",
         if Symptom::TlsRefusal.is_in(reason) { "" } else { "no node could carry out the operation in time: " }

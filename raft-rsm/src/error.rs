@@ -47,7 +47,8 @@ pub enum ProposeError {
     },
     /// *Definitely not*, and a retry fails again: the state machine does not admit the command
     /// ([`crate::StateMachine::admission`]). The error also occurs if one of the state machine's checks has
-    /// panicked, or if the decoded command is nested too deeply or needs too much memory.
+    /// panicked, or if the decoded command is nested too deeply or needs too much memory. A node that has
+    /// founded a second cluster by mistake refuses all commands in this way.
     #[error("{problem}")]
     NotAdmitted {
         /// The reason.
@@ -108,9 +109,6 @@ pub(crate) const DISK_FULL: &str =
 /// The text of [`SnapshotError::DiskFull`]. Like [`DISK_FULL`], it must never change.
 pub(crate) const SNAPSHOT_DISK_FULL: &str =
     "the disk has no room for the snapshot; free some space";
-
-/// The beginning of the text of [`SnapshotError::Refused`]. Like [`DISK_FULL`], it must never change.
-pub(crate) const SNAPSHOT_REFUSED: &str = "the node has refused the snapshot, and keeps its log: ";
 
 /// The reason why it is not known whether an operation takes effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -241,8 +239,9 @@ pub enum MembershipError {
         /// The configuration in force.
         configuration: Configuration,
     },
-    /// *Definitely not*: the requested configuration is invalid, would have no reachable majority, or adds a
-    /// voter whose program is too old. A retry fails again until the cause has been fixed.
+    /// *Definitely not*: the requested configuration is invalid, would have no reachable majority with room
+    /// on its disks, would have no voter that [can lead](crate::Status::impaired), or adds a voter whose
+    /// program is too old. A retry fails again until the cause has been fixed.
     #[error("{problem}")]
     Invalid {
         /// The reason.
@@ -344,9 +343,10 @@ pub enum TransferError {
         to: NodeId,
     },
     /// Leadership can only go to another voter that has responded to the leader within the last election
-    /// timeout. There is no such voter, or the requested node is not such a voter.
+    /// timeout, and is not [impaired](crate::Status::impaired). There is no such voter, or the requested node
+    /// is not such a voter.
     #[error(
-        "no suitable voter can take over leadership: the node is not another voter, or was not heard lately"
+        "no suitable voter can take over leadership: the node is not another voter, was not heard lately, or cannot serve"
     )]
     NoCandidate,
     /// The chosen node did not become leader within an election timeout, or a different node became the
@@ -376,6 +376,7 @@ impl From<raft_core::TransferError> for TransferError {
 }
 
 /// The reason why a snapshot was not taken.
+// No variant may have fields, because released programs can cast this type to an integer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SnapshotError {
@@ -395,13 +396,13 @@ pub enum SnapshotError {
     /// The snapshot does not fit on the disk.
     #[error("{SNAPSHOT_DISK_FULL}")]
     DiskFull,
-    /// The state could not be restored from the snapshot: see [`crate::Status::snapshot_refusal`].
-    #[error("{SNAPSHOT_REFUSED}{problem}")]
-    #[non_exhaustive]
-    Refused {
-        /// The type of the state, the cause and the remedy.
-        problem: String,
-    },
+    /// The state could not be restored from the snapshot. [`crate::Status::snapshot_refusal`] gives the cause.
+    /// A client gets [`crate::ClientError::NotAdmitted`] with that cause instead of this error.
+    #[error(
+        "the node has refused the snapshot, and keeps its log; its status gives the cause, and docs/types.md shows \
+         how `SelfDescribing` makes a state readable"
+    )]
+    Refused,
 }
 
 /// The reason why a node could not start. After this error, no part of the node is running.

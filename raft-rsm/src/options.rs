@@ -293,6 +293,27 @@ impl Options {
         self.core.write_stall_max = self.core.write_stall_max.max(self.core.election_timeout);
     }
 
+    /// Refuses times with which a node would do nothing but send heartbeats, or would never elect a leader,
+    /// apply an entry or answer a request.
+    fn check_times(&self) -> Result<(), &'static str> {
+        const YEAR: Duration = Duration::from_secs(366 * 24 * 60 * 60);
+        // The core has an error of its own for an interval of 0.
+        let interval = self.core.heartbeat_interval;
+        if !interval.is_zero() && interval < Duration::from_micros(100) {
+            return Err("heartbeat_interval is shorter than 0.1 ms");
+        }
+        if self.request_timeout < Duration::from_millis(1) {
+            return Err("request_timeout is shorter than 1 ms");
+        }
+        if self.core.election_timeout > YEAR {
+            return Err("election_timeout is longer than a year");
+        }
+        if self.batch_delay_max > YEAR {
+            return Err("batch_delay_max is longer than a year");
+        }
+        Ok(())
+    }
+
     /// Checks the options for a transport that carries packets of up to `packet_bytes_max` bytes.
     pub(crate) fn check(&self, packet_bytes_max: Option<usize>) -> Result<(), &'static str> {
         /// The most bytes that a packet needs in addition to its chunk or command. Most of these bytes are
@@ -300,6 +321,12 @@ impl Options {
         /// joint.
         const OTHER_BYTES: usize =
             16 * KIB + 2 * Configuration::MEMBERS_MAX * (Member::ADDRESS_BYTES_MAX + 32);
+        /// The library's own entries, such as the one that opens a session, count as commands.
+        const COMMAND_BYTES_MIN: usize = 64;
+        self.check_times()?;
+        if self.core.limits.command_bytes_max < COMMAND_BYTES_MIN {
+            return Err("command_bytes_max is less than 64");
+        }
         let chunk_bytes = self.snapshot_chunk_bytes;
         if chunk_bytes == 0 {
             return Err("snapshot_chunk_bytes is 0");

@@ -89,6 +89,12 @@ pub trait Runtime: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the runtime has shut down, and so drops each new task. Clients then stop retrying.
+    #[doc(hidden)]
+    fn has_ended(&self) -> bool {
+        false
+    }
+
     /// Returns a random number. All of its bits are equally random.
     fn random(&self) -> u64;
 }

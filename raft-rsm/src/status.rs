@@ -99,9 +99,8 @@ pub struct Status {
     pub tls: Option<TlsStatus>,
     /// The reason why the node takes no part in its cluster, or cannot vote, as a text for people: see
     /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if there is no such
-    /// reason, or if the node is only waiting briefly after its start. The field is not serialized, so it is
-    /// also `None` in a status that has come over the network.
-    #[serde(skip)]
+    /// reason, or if the node is only waiting briefly after its start. Releases up to 0.1.3 send `None`.
+    #[serde(default, with = "crate::Since::<6>")]
     pub waits_for: Option<String>,
     /// The nodes that are receiving a snapshot, or that lag behind. A node is listed as lagging if it is
     /// behind by more than two election timeouts, and by at least a second. A leader lists its followers,
@@ -123,8 +122,8 @@ pub struct Status {
     #[serde(default, with = "crate::Since::<4>")]
     pub library_version_known: u32,
     /// If this node leads: the members that have not answered it for two election timeouts, sorted by id.
-    /// [`crate::Raft::followers`] tells more. The list is empty in a status that has come over the network.
-    #[serde(skip)]
+    /// [`crate::Raft::followers`] tells more. Releases up to 0.1.3 send an empty list.
+    #[serde(default, with = "crate::Since::<6>")]
     #[doc(alias = "unreachable")]
     pub silent: Vec<NodeId>,
     /// Whether the node has seen the commit of its own removal: see [`Status::is_removed`]. The field is
@@ -139,6 +138,43 @@ pub struct Status {
     /// when a snapshot succeeds. Releases up to 0.1.3 send `None`.
     #[serde(default, with = "crate::Since::<5>")]
     pub snapshot_refusal: Option<Box<SnapshotRefusal>>,
+    /// The members that run but cannot serve, sorted by id, each with its main reason. A leader lists itself
+    /// and its followers, and any other node only itself. Releases up to 0.1.3 send an empty list, and tell
+    /// their leader only of a full disk.
+    #[serde(default, with = "crate::Since::<6>")]
+    #[doc(alias = "health", alias = "unhealthy")]
+    pub impaired: Vec<(NodeId, Impairment)>,
+}
+
+/// Why a running member cannot serve clients: see [`Status::impaired`]. A leader hands over to such a member
+/// only if it has to leave and has no other choice. The `Display` text completes a sentence that begins with
+/// the name of the member.
+// A new variant needs a new form of `Status`, because earlier clients could not decode it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Impairment {
+    /// The disk has no room for more commands.
+    DiskFull,
+    /// The state machine has been busy with one entry for longer than [`crate::Options::apply_stall_max`].
+    MachineHangs,
+    /// The state machine restores a snapshot, or applies the log again after the start of the node.
+    Restoring,
+    /// The node's certificate is not valid at the time of the node's clock, so new TLS connections fail.
+    RefusesClients,
+    /// The state machine applies committed entries more than two election timeouts late, and at least a second.
+    Lagging,
+}
+
+impl fmt::Display for Impairment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Impairment::DiskFull => "has a full disk",
+            Impairment::MachineHangs => "has a state machine that hangs",
+            Impairment::Restoring => "still restores its state",
+            Impairment::RefusesClients => "has a certificate that is not valid by its own clock",
+            Impairment::Lagging => "lags in applying the log",
+        })
+    }
 }
 
 /// Why a node has [refused a snapshot](crate::guide::types#a-refused-snapshot) of its own state. The `Display`
@@ -220,6 +256,10 @@ pub struct TlsStatus {
     pub resumed: u64,
     /// The number of refused connections and requests, by reason. `docs/tls.md` lists the reasons.
     pub refused: BTreeMap<String, u64>,
+    /// When the node's certificate becomes valid, in seconds since 1970. The field is 0 in a status that has
+    /// come over the network.
+    #[serde(skip)]
+    pub valid_from_seconds: u64,
 }
 
 impl Status {

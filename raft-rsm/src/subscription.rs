@@ -124,7 +124,8 @@ pub enum SubscriptionError {
         /// The index that the cluster has reached.
         index: LogIndex,
     },
-    /// The query cannot be serialized, the node refuses it, or the client cannot read the answer.
+    /// The query cannot be serialized, the node refuses it, the client cannot read the answer, or the client's
+    /// runtime has shut down.
     #[error("the subscription has failed: {reason}")]
     Failed {
         /// The error of the query.
@@ -194,6 +195,10 @@ impl<A: Serialize> Subscriber<A> {
                     None => None,
                 },
                 Err(error) if error.ends_stream() => return Err(error),
+                Err(_) if self.runtime.has_ended() => {
+                    let reason = "its runtime has shut down".to_owned();
+                    return Err(SubscriptionError::Failed { reason });
+                }
                 Err(error) => Some(error),
             };
             let was_long_poll = self.runtime.now().saturating_sub(began_at) >= POLL_WAIT / 2;

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `tcp` | the transports and connectors over TCP, on threads and on tokio |
 //! | `options` | their options and limits |
-//! | `listen` | opens a port |
+//! | `listen` | opens a port on all addresses of a name |
 //! | `budget` | keeps clients from using up the process's file descriptors |
 //! | `net` | the implementation of `tcp` and of [`Streams`]: connections, handshakes, frames and queues |
 //! | `tls` | mutual TLS: reads certificates, and checks the other side's certificate |
@@ -34,6 +34,8 @@ use raft_core::{Member, NodeId};
 
 pub use self::budget::{ConnectionBudget, Counted};
 pub use self::listen::listen;
+#[doc(hidden)]
+pub use self::listen::{bind_addresses, bind_name, follow_name};
 pub use self::net::counters::TransportCounters;
 #[doc(hidden)]
 pub use self::net::runs::Runs;
@@ -262,7 +264,7 @@ pub struct Reply(Option<Box<dyn Recipient>>);
 pub(crate) trait Recipient: Send + 'static {
     fn send(self: Box<Self>, answer: Option<Bytes>);
 
-    /// Whether an answer can no longer reach the client.
+    /// Whether the client has closed its connection, or has dropped this request.
     fn is_gone(&self) -> bool {
         false
     }

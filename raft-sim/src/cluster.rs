@@ -139,6 +139,7 @@ struct Shared {
     /// Whether all nodes refuse their snapshots, as an injected fault.
     refuses_snapshots: Arc<AtomicBool>,
     real_refusal: OnceLock<String>,
+    liveness_problem: OnceLock<String>,
     /// The greatest version of the state machine that a node has reported as being in force.
     in_force: AtomicU32,
     bits_rot: AtomicBool,
@@ -158,6 +159,8 @@ struct Shared {
 struct Node {
     setup: NodeSetup,
     disk: Disk,
+    /// See [`AnyCluster::stall_applier`].
+    applier_stalls_until: Arc<Mutex<Duration>>,
     /// Whether the node's disk contains a data directory.
     has_data: bool,
     /// How the node starts on an empty disk after it has lost its old one. `None`: the node has
@@ -209,6 +212,7 @@ impl AnyCluster {
             let node = Node {
                 setup,
                 disk,
+                applier_stalls_until: Arc::default(),
                 has_data: false,
                 lost: None,
                 incarnation: None,
@@ -225,6 +229,7 @@ impl AnyCluster {
         let bits_rot = AtomicBool::new(false);
         let shared = Shared {
             refuses_snapshots: Arc::default(),
+            liveness_problem: OnceLock::new(),
             real_refusal: OnceLock::new(),
             executor,
             network,
@@ -527,10 +532,14 @@ fn work_time(executor: &Executor, node: &Node, random: Random) -> WorkTime {
     let now = executor.clone();
     let apply_time = node.setup.apply_time.clone();
     let random = Mutex::new(random);
+    let drawn = move || random.lock().unwrap_or_else(PoisonError::into_inner).duration(&apply_time);
+    let stalls_until = Arc::clone(&node.applier_stalls_until);
     Arc::new(move |name| match WorkKind::of(name) {
-        WorkKind::Apply | WorkKind::Query => {
-            random.lock().unwrap_or_else(PoisonError::into_inner).duration(&apply_time)
+        WorkKind::Apply => {
+            let until = *stalls_until.lock().unwrap_or_else(PoisonError::into_inner);
+            drawn() + until.saturating_sub(now.now())
         }
+        WorkKind::Query => drawn(),
         WorkKind::Disk => disk.access_time(now.now()),
         WorkKind::Other => Duration::ZERO,
     })

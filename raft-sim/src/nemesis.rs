@@ -7,6 +7,7 @@
 //! - `foreign.rs`, `clones.rs`: processes that do not belong to the cluster.
 //! - `founding.rs`: crashes nodes and wipes disks while the nodes create their cluster
 //!   automatically.
+//! - `impaired.rs`: planned work beside a voter that restores, hangs or is full.
 //! - `old_copies.rs`: restarts nodes from old copies of their disks.
 //! - `operator.rs`: membership changes, leadership transfers, and the repair of nodes that lost
 //!   their disks.
@@ -21,6 +22,7 @@ mod departures;
 mod directories;
 mod foreign;
 mod founding;
+mod impaired;
 mod invalid_changes;
 mod old_copies;
 mod operator;
@@ -39,6 +41,7 @@ use raft_rsm::raft_core::NodeId;
 
 use self::active::Active;
 pub(crate) use self::departures::Departure;
+pub(crate) use self::impaired::ImpairedWork;
 use self::operator::{Operator, POLL_INTERVAL};
 use crate::cluster::AnyCluster;
 use crate::disk::Speed;

@@ -28,7 +28,7 @@ use raft_rsm::StateMachine;
 use self::fencing::Fencing;
 use self::limits::budgets;
 use self::restores::Restores;
-use self::story::story;
+use self::story::{PlannedWork, story};
 use crate::checkers::linearizability::{Undecided, Verdict};
 use crate::checkers::stale::StaleReads;
 use crate::checkers::{self, Checker, LINEARIZABILITY, SAME_STATE, STALE_READS, WORKLOAD};
@@ -36,7 +36,7 @@ use crate::cluster::{AnyCluster, Cluster, NodeSetup, Program};
 use crate::event::Listener;
 use crate::executor::Executor;
 use crate::faults::Faults;
-use crate::nemesis::{Departure, Nemesis};
+use crate::nemesis::{Departure, ImpairedWork, Nemesis};
 use crate::network::Network;
 use crate::plan::{Bounds, Plan, PlanError, has_read_bursts};
 use crate::random::Random;
@@ -324,6 +324,10 @@ impl Settings {
             nemesis.draw_foreign_nodes(Random::new(plan.seed).fork("foreign nodes"), plan.duration);
         }
         let subscribers = Subscribers::draw(&run.cluster, plan, &*workload);
+        let planned = self.bounds.draws_settings.then(|| PlannedWork {
+            departure: Departure::draw(plan.seed, &self.bounds.faults),
+            beside_impaired: ImpairedWork::draw(plan.seed, &self.bounds.faults),
+        });
         let story = story(
             plan.clone(),
             run.cluster.clone(),
@@ -331,7 +335,7 @@ impl Settings {
             Arc::clone(&workload),
             Arc::clone(&shared),
             subscribers.clone(),
-            Departure::draw(plan.seed, &self.bounds.faults).filter(|_| self.bounds.draws_settings),
+            planned.unwrap_or_default(),
         );
         let late = plan.duration.saturating_add(OVERTIME_MAX);
         run.drive(Box::pin(story), late, &|| match shared.busy().first_key_value() {
@@ -379,7 +383,7 @@ impl Settings {
         }
         for (checker, problem) in [
             ("election safety", fencing.and_then(|fencing| fencing.problem())),
-            ("liveness", run.cluster.unsettled_leadership()),
+            ("liveness", run.cluster.liveness_problem()),
         ] {
             problem
                 .into_iter()

@@ -205,10 +205,11 @@ impl Download {
                 Err(error @ ClientError::Unavailable { .. }) => {
                     let now = runtime.now();
                     let first_failure = *failed_at.get_or_insert(now);
-                    if now.saturating_sub(first_failure) >= options.deadline {
+                    if now.saturating_sub(first_failure) >= options.deadline || runtime.has_ended()
+                    {
                         return Err(error);
                     }
-                    runtime.sleep(options.backoff_max).await;
+                    runtime.sleep(options.backoff_max.min(options.deadline)).await;
                 }
                 read => return read,
             }

@@ -190,10 +190,6 @@ fn failed(node: NodeId, failure: Failure) -> Outcome {
             NotAdmitted::SnapshotDiskFull => {
                 Outcome::Fatal(ClientError::Snapshot(SnapshotError::DiskFull))
             }
-            NotAdmitted::SnapshotRefused { problem } => {
-                let problem = problem.to_owned();
-                Outcome::Fatal(ClientError::Snapshot(SnapshotError::Refused { problem }))
-            }
             NotAdmitted::Other => Outcome::Fatal(ClientError::NotAdmitted { reason: problem }),
         },
         Failure::Unreadable { problem } => Outcome::Fatal(ClientError::Refused { reason: problem }),

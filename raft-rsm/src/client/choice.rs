@@ -86,6 +86,7 @@ impl Router {
                 Ok(cluster) => return Ok(cluster),
                 Err(tally) => tally,
             };
+            self.check_runtime()?;
             let now = self.runtime.now();
             // If the deadline has cut this round short, its answers are incomplete. So the client keeps the
             // error text of the previous round, if there was one.

@@ -120,7 +120,7 @@ pub(super) fn following(node: NodeId, nodes: &[NodeId]) -> Option<NodeId> {
 pub(crate) fn jitter(pause: Duration, random: u64) -> Duration {
     const STEPS: u32 = 1024;
     let step = u32::try_from(random % u64::from(STEPS)).unwrap_or(0);
-    pause / 2 + pause / 2 * step / STEPS
+    pause / 2 + (pause / 2).saturating_mul(step) / STEPS
 }
 
 #[cfg(test)]

@@ -40,6 +40,9 @@ const SILENT_PART: u32 = 4;
 /// certificates, and for a node to restart.
 pub(super) const REFUSED_FOR_MAX: Duration = Duration::from_secs(3);
 
+/// An operation waits for the list of members as long as it pauses at most, but at least for this time.
+const LEARN_WAIT_MIN: Duration = Duration::from_millis(100);
+
 /// The client's next step after a call that got no response, but may have taken effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum AfterMaybe {
@@ -94,7 +97,7 @@ impl Router {
             has_plain_addresses: !connector.plain_addresses().is_empty(),
             connector,
             runtime,
-            options,
+            options: options.with_valid_pauses(),
             cache: Arc::default(),
             rounds: Rounds::default(),
             calls,
@@ -105,6 +108,15 @@ impl Router {
     pub(super) fn plan(&self, required: RequiredNode, after_maybe: AfterMaybe) -> Plan {
         let ClientOptions { deadline, call_timeout, .. } = self.options;
         Plan { required, after_maybe, deadline, call_timeout, session_of: None }
+    }
+
+    /// Fails if the runtime has ended. No retry can succeed then, because no task would carry the request.
+    pub(super) fn check_runtime(&self) -> Result<(), ClientError> {
+        if self.runtime.has_ended() {
+            let reason = "the runtime of this client has shut down".to_owned();
+            return Err(ClientError::Unavailable { reason });
+        }
+        Ok(())
     }
 
     /// Calls `node` once, and no other node.
@@ -233,6 +245,9 @@ impl Router {
         let mut denied_since = None;
         let mut cluster = first_call.as_ref().map_or(session_of, |call| call.cluster);
         loop {
+            if first_call.is_none() {
+                self.check_runtime().map_err(|error| maybe_or(maybe.clone(), error))?;
+            }
             if first_call.is_none() && self.runtime.now() < ends_at {
                 let chosen = self.cluster(ends_at).await;
                 let chosen = chosen.map_err(|error| maybe_or(maybe.clone(), error))?;
@@ -437,7 +452,8 @@ impl Router {
     async fn learn_from(&self, node: NodeId, left: Duration) {
         let ClientOptions { backoff_min, backoff_max, call_timeout, .. } = self.options;
         if lock(&self.cache).may_learn(self.runtime.now(), backoff_min) {
-            self.learning(node, left.min(call_timeout).min(backoff_max)).await;
+            let wait = backoff_max.max(LEARN_WAIT_MIN);
+            self.learning(node, left.min(call_timeout).min(wait)).await;
         }
     }
 

@@ -20,7 +20,7 @@
 
 use raft_core::NodeId;
 
-use crate::error::{DISK_FULL, SNAPSHOT_DISK_FULL, SNAPSHOT_REFUSED};
+use crate::error::{DISK_FULL, SNAPSHOT_DISK_FULL};
 
 // A connector writes the following texts into the reason of a `CallError` or an `IdentifyError`.
 
@@ -112,22 +112,17 @@ impl<'r> NotSent<'r> {
 
 /// The error that a node has sent as a `Failure::NotAdmitted`.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NotAdmitted<'p> {
+pub(crate) enum NotAdmitted {
     /// [`crate::ProposeError::DiskFull`].
     DiskFull,
     /// [`crate::SnapshotError::DiskFull`].
     SnapshotDiskFull,
-    /// [`crate::SnapshotError::Refused`].
-    SnapshotRefused { problem: &'p str },
     /// Any other refusal, for example by the state machine.
     Other,
 }
 
-impl NotAdmitted<'_> {
-    pub(crate) fn of(problem: &str) -> NotAdmitted<'_> {
-        if let Some(problem) = problem.strip_prefix(SNAPSHOT_REFUSED) {
-            return NotAdmitted::SnapshotRefused { problem };
-        }
+impl NotAdmitted {
+    pub(crate) fn of(problem: &str) -> NotAdmitted {
         match problem {
             DISK_FULL => NotAdmitted::DiskFull,
             SNAPSHOT_DISK_FULL => NotAdmitted::SnapshotDiskFull,

@@ -258,6 +258,7 @@ fn status() -> Status {
         knows_removal: false,
         machine_hangs: false,
         snapshot_refusal: None,
+        impaired: Vec::new(),
         waits_for: None,
         catching_up: Vec::new(),
         priority: 0,
@@ -275,6 +276,7 @@ fn second_status() -> Status {
         reload_error: Some("problem".to_owned()),
         resumed: 57,
         refused: [("why".to_owned(), 58)].into(),
+        valid_from_seconds: 0,
     };
     Status {
         version: 59,

@@ -86,6 +86,7 @@ impl HostClient {
         runtime: Arc<dyn Runtime>,
         options: ClientOptions,
     ) -> HostClient {
+        let options = options.with_valid_pauses();
         HostClient { hosts, silence: Arc::default(), runtime, options }
     }
 
@@ -542,12 +543,19 @@ impl HostClient {
         let ends_at = self.runtime.now().saturating_add(deadline);
         loop {
             match attempt().await {
-                Err(GroupError::Unavailable(_)) if self.runtime.now() < ends_at => {}
+                Err(GroupError::Unavailable(_)) if self.may_wait_until(ends_at) => {}
                 result => return result,
             }
-            self.runtime.sleep(crate::client::jitter(pause, self.runtime.random())).await;
+            self.runtime
+                .sleep(crate::client::jitter(pause.min(deadline), self.runtime.random()))
+                .await;
             pause = pause.saturating_mul(2).min(backoff_max);
         }
+    }
+
+    /// Returns whether `time` is still to come, and a later attempt could succeed.
+    fn may_wait_until(&self, time: Duration) -> bool {
+        self.runtime.now() < time && !self.runtime.has_ended()
     }
 
     /// Returns the status of the group's replica on `host`, without waking the replica.

@@ -208,6 +208,7 @@ impl Applier {
                     }
                 }
                 Work::EndWaits => self.end_waits(),
+                Work::KeepQueries(ids) => self.waiting.retain(|query| query.is_among(&ids)),
                 Work::Snapshot { after } => self.snapshot(after)?,
                 Work::Stub => self.save_with_stub()?,
                 // At startup, the database already contained the entries that the core has handed out so far.

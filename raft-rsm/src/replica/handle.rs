@@ -158,6 +158,7 @@ impl Handle {
             status.transferring = None;
             status.catching_up.clear();
             status.silent.clear();
+            status.impaired.clear();
             std::mem::take(&mut status.running)
         });
         self.published.close();

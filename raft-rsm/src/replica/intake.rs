@@ -45,6 +45,8 @@ pub(crate) enum Completion {
     /// A call of [`crate::Raft::followers`]. It is not a `Request`, because a node that refuses requests as
     /// `Busy` must still answer it.
     AskFollowers(oneshot::Sender<Vec<FollowerStatus>>),
+    /// Another cluster has this founder as a member: see `start/auto/claims.rs`.
+    Claimed,
     /// The node must stop.
     Stop(StopReason),
 }

@@ -292,11 +292,10 @@ impl<M: StateMachine> Raft<M> {
         self.call(|respond| Request::Change { change, respond }, lost).await
     }
 
-    /// Transfers the leadership to `to` (diss. §3.10). If `to` is `None`, the leader chooses the healthy
-    /// voter with the highest [priority](Options::priority). If there is no such voter, the leader chooses
-    /// the voter with the longest log among those that have room on their disks. If this choice fails too, or
-    /// if the chosen voter has not answered lately, the leader takes the voter with the longest log among
-    /// those that have answered lately. Returns the new leader.
+    /// Transfers the leadership to `to` (diss. §3.10). The target must have answered lately, and must not
+    /// be [impaired](Status::impaired). If `to` is `None`, the leader chooses the voter with the highest
+    /// [priority](Options::priority) among these, and else the one with the longest log. Returns the new
+    /// leader.
     ///
     /// The leader refuses proposals during the transfer, which takes at most one election timeout.
     ///
@@ -426,8 +425,9 @@ impl<M: StateMachine> Raft<M> {
     ///
     /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership.
     /// If it has answered commands that are not yet durable on its own disk, it also finishes writing them.
-    /// Each of these steps takes at most one election timeout. Then all callers that still wait are answered
-    /// at once, and the work in progress is ended.
+    /// Each of these steps takes at most one election timeout. The only voter of a cluster has no successor,
+    /// so it answers the commands in its log itself, for up to another `shutdown_timeout`. Then all callers
+    /// that still wait are answered at once, and the work in progress is ended.
     pub async fn shutdown(&self) {
         self.erased().begin_shutdown();
         self.stopped().await;
@@ -507,6 +507,7 @@ pub(crate) fn first_status(
         knows_removal: false,
         machine_hangs: false,
         snapshot_refusal: None,
+        impaired: Vec::new(),
     }
 }
 

@@ -84,6 +84,17 @@ impl<T, E> Responder<T, E> {
         }
     }
 
+    /// Gives a local caller `error`, and a client [`Failure::NotAdmitted`] with `problem`.
+    pub(crate) fn refuse(self, error: E, problem: &str) {
+        match self {
+            Responder::Local(sender) => drop(sender.send(Err(error))),
+            Responder::Remote { reply, .. } => {
+                let failure = Failure::NotAdmitted { problem: problem.to_owned() };
+                reply.send(protocol::encode_response::<()>(Err(failure)));
+            }
+        }
+    }
+
     pub(crate) fn form(&self) -> Form {
         match self {
             Responder::Local(_) => Form::Value,

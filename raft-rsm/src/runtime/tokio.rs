@@ -1,16 +1,23 @@
 //! A runtime on tokio (feature `tokio`).
 
 use std::fmt;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::channel::oneshot;
+use futures::future::{BoxFuture, maybe_done};
 use tokio::runtime::{Handle, TryCurrentError};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 use super::Runtime;
 use super::pool::Pool;
 use super::random::Random;
 use super::suspension::Suspension;
+use super::timer::Timer;
 
 /// Runs tasks on a tokio runtime, either multi-threaded or `current_thread`. The time driver of the
 /// tokio runtime must be enabled. The TCP transport on tokio also needs the I/O driver.
@@ -21,24 +28,63 @@ use super::suspension::Suspension;
 ///
 /// The clock follows tokio's clock, which tests can pause. On Linux, Android and Windows, it also counts the
 /// time for which the computer is suspended.
+///
+/// After the tokio runtime has shut down, the calls of nodes and clients on it return errors.
 pub struct TokioRuntime {
     handle: Handle,
     origin: Instant,
     suspension: Suspension,
     pool: Pool,
     random: Random,
+    lifetime: Arc<Lifetime>,
+}
+
+/// Notices the end of the tokio runtime. A sleep of tokio panics if it is polled after that, but the futures of
+/// nodes and clients may outlive the runtime, because any thread can poll them.
+struct Lifetime {
+    /// A task on tokio holds the receiver. Tokio drops its tasks before it stops its timer.
+    /// `AssertUnwindSafe` keeps [`TokioRuntime`] `UnwindSafe`.
+    sentinel: AssertUnwindSafe<oneshot::Sender<()>>,
+    /// Replaces the timer of tokio after the end. It has no thread before then.
+    timer: Arc<Timer>,
+}
+
+impl Lifetime {
+    fn has_ended(&self) -> bool {
+        self.sentinel.is_canceled()
+    }
+
+    async fn sleep(self: Arc<Self>, sleep: Sleep) {
+        let mut sleep = pin!(sleep);
+        let has_slept = poll_fn(|cx| {
+            if self.has_ended() {
+                return Poll::Ready(false);
+            }
+            // The runtime may end between the check and this poll.
+            let polled = catch_unwind(AssertUnwindSafe(|| sleep.as_mut().poll(cx)));
+            polled.map_or(Poll::Ready(false), |poll| poll.map(|()| true))
+        })
+        .await;
+        if !has_slept {
+            self.timer.sleep(sleep.deadline().saturating_duration_since(Instant::now())).await;
+        }
+    }
 }
 
 impl TokioRuntime {
     /// Creates a runtime that uses the tokio runtime of `handle`.
     #[must_use]
     pub fn new(handle: Handle) -> TokioRuntime {
+        let (sentinel, watched) = oneshot::channel();
+        handle.spawn(watched);
+        let lifetime = Lifetime { sentinel: AssertUnwindSafe(sentinel), timer: Timer::new() };
         TokioRuntime {
             handle,
             origin: Instant::now(),
             suspension: Suspension::new(),
             pool: Pool::default(),
             random: Random::new(),
+            lifetime: Arc::new(lifetime),
         }
     }
 
@@ -80,7 +126,8 @@ impl Runtime for TokioRuntime {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let _entered = self.handle.enter();
-        Box::pin(tokio::time::sleep(duration))
+        // `maybe_done` allows a poll after the end of the sleep, as the sleeps of the other runtimes do.
+        Box::pin(maybe_done(Arc::clone(&self.lifetime).sleep(tokio::time::sleep(duration))))
     }
 
     fn now(&self) -> Duration {
@@ -90,6 +137,10 @@ impl Runtime for TokioRuntime {
 
     fn counts_suspension(&self) -> bool {
         Suspension::IS_COUNTED
+    }
+
+    fn has_ended(&self) -> bool {
+        self.lifetime.has_ended()
     }
 
     fn random(&self) -> u64 {

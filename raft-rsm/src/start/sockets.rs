@@ -21,9 +21,11 @@ use crate::transport::net::security::MaybeTls;
 use crate::transport::net::socket::Network;
 use crate::transport::{
     BindError, Connector, Streams, TcpConnector, TcpLimits, TcpOptions, TcpTransport,
-    TransportFactory,
+    TransportFactory, bind_addresses,
 };
-use crate::{Cluster, ClusterId, Identity, Quoted, Runtime, ServeError, Transport, check_address};
+use crate::{
+    Cluster, ClusterId, Identity, Quoted, Runtime, ServeError, StartError, Transport, check_address,
+};
 
 /// How long a starting node waits for its previous process to release the directory or the port. The kernel
 /// needs a few milliseconds to clean up a killed process, and longer if the process used a lot of memory.
@@ -106,6 +108,7 @@ impl Sockets {
     /// Checks the settings, and creates the runtime if the user has chosen none.
     pub(crate) fn prepare(self) -> Result<Prepared, ServeError> {
         self.refuse_unsupported()?;
+        self.limits.check().map_err(StartError::Options)?;
         if self.listen_address().is_none() && (self.has_port() || self.advertise.is_none()) {
             return Err(ServeError::NotAMember { id: self.id, cluster: self.cluster });
         }
@@ -205,7 +208,8 @@ impl Prepared {
     }
 
     pub(crate) fn check_port(&self) -> Result<(), BindError> {
-        let bound = self.port().map(TcpListener::bind).transpose();
+        let Some(address) = self.port() else { return Ok(()) };
+        let bound = address.to_socket_addrs().and_then(|found| bind_addresses(found.collect()));
         bound.map(drop).map_err(|source| self.sockets.cannot_listen(source))
     }
 

@@ -301,7 +301,7 @@ impl FileSystem for StdFileSystem {
 
 fn try_lock(file: fs::File) -> io::Result<Option<Box<dyn Lock>>> {
     match file.try_lock() {
-        Ok(()) => Ok(Some(Box::new(StdLock { _file: file }))),
+        Ok(()) => Ok(Some(Box::new(StdLock { file }))),
         Err(fs::TryLockError::WouldBlock) => Ok(None),
         Err(fs::TryLockError::Error(error)) => Err(error),
     }
@@ -425,7 +425,27 @@ impl File for StdFile {
 /// The operating system releases the lock when the file is closed.
 #[derive(Debug)]
 struct StdLock {
-    _file: fs::File,
+    file: fs::File,
 }
 
 impl Lock for StdLock {}
+
+impl Drop for StdLock {
+    /// Closing the file is not enough. If another thread is starting a process, that process shares the lock until
+    /// it executes its program.
+    fn drop(&mut self) {
+        // After an error, the lock ends with the last handle of the file.
+        let _ = self.file.unlock();
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn lock_ends_although_a_copy_of_its_handle_is_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || fs::File::open(dir.path()).unwrap();
+    let file = open();
+    let _in_child = file.try_clone().unwrap();
+    drop(try_lock(file).unwrap().unwrap());
+    assert!(try_lock(open()).unwrap().is_some());
+}

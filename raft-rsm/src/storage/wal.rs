@@ -182,7 +182,8 @@ impl Wal {
             synced: None,
             buffer: Vec::new(),
             offsets: Vec::new(),
-            zeroes: vec![0; usize::try_from(env.options.preallocate_bytes).unwrap_or(0)],
+            // The option may be larger than the memory. The log does not preallocate more than 64 MiB at once.
+            zeroes: vec![0; env.options.preallocate_bytes.min(64 << 20).try_into().unwrap_or(0)],
         };
         let removal = Removal::new(fs, dir, *numbers.first().unwrap_or(&writer.last.segment));
         let spare = Arc::default();

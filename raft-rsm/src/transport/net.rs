@@ -10,7 +10,7 @@
 //! | [`endpoint`] | start, shutdown, and the peer list |
 //! | [`link`] | the connection to one peer: sends packets, and dials again |
 //! | [`target`], [`moved`] | choose the address at which a peer is dialled |
-//! | [`own_name`] | opens the port again when the node's host name gets another IP address |
+//! | [`own_name`] | moves the port when the node's host name gets other IP addresses |
 //! | [`incoming`] | accepts connections, and answers their handshake |
 //! | [`packets`] | receives the packets of one peer |
 //! | [`accepted`] | the table of accepted connections, and its limits |

@@ -14,7 +14,7 @@ pub struct TcpOptions {
     /// contains another incarnation for this node.
     pub identity: Identity,
     /// The address on which the node listens for peers and clients, `HOST:PORT`. Port 0 selects a
-    /// free port.
+    /// free port. The node listens on all addresses of a host name that this machine has.
     ///
     /// On some systems, `/etc/hosts` maps the machine's own name to a loopback address, where other machines
     /// cannot reach the node. If the host name resolves only to such addresses, and `peers` includes other
@@ -68,6 +68,9 @@ impl TcpOptions {
 
 /// The limits of all queues, buffers and waits of a transport or connector, over TCP or over
 /// [`Streams`](super::Streams).
+///
+/// `connect_timeout`, `handshake_timeout`, `write_timeout`, `keep_alive` and `silence_max` must be at least 1 ms,
+/// and `requests_inflight_max` must not be 0. Otherwise a node does not start, and each call of a client fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpLimits {
     /// The maximum length of a packet, request or answer, in bytes. A longer one is not sent, and a
@@ -136,6 +139,28 @@ pub struct TcpLimits {
     pub place_held: Duration,
     /// How long a shutdown waits for running tasks.
     pub shutdown_timeout: Duration,
+}
+
+impl TcpLimits {
+    /// Refuses limits with which no connection can work.
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        const TIME_MIN: Duration = Duration::from_millis(1);
+        for (time, problem) in [
+            (self.connect_timeout, "connect_timeout is shorter than 1 ms"),
+            (self.handshake_timeout, "handshake_timeout is shorter than 1 ms"),
+            (self.write_timeout, "write_timeout is shorter than 1 ms"),
+            (self.keep_alive, "keep_alive is shorter than 1 ms"),
+            (self.silence_max, "silence_max is shorter than 1 ms"),
+        ] {
+            if time < TIME_MIN {
+                return Err(problem);
+            }
+        }
+        if self.requests_inflight_max == 0 {
+            return Err("requests_inflight_max is 0");
+        }
+        Ok(())
+    }
 }
 
 impl Default for TcpLimits {

@@ -40,7 +40,7 @@ macro_rules! transport_and_connector {
             /// [`Transport::start`].
             ///
             /// # Errors
-            /// The listen address is invalid, or its port is in use.
+            /// The listen address or a limit is invalid, or the port is in use.
             pub fn bind(
                 options: TcpOptions,
                 runtime: Arc<$runtime>,
@@ -51,7 +51,7 @@ macro_rules! transport_and_connector {
             /// Does the same as [`Self::bind`], with mutual TLS. `None` means plain TCP.
             ///
             /// # Errors
-            /// The listen address is invalid, or its port is in use.
+            /// The listen address or a limit is invalid, or the port is in use.
             #[cfg(feature = "tls")]
             pub fn bind_with_tls(
                 options: TcpOptions,
@@ -81,7 +81,7 @@ macro_rules! transport_and_connector {
             }
 
             /// Returns the address on which the transport listens, with the actual port if port 0
-            /// was requested.
+            /// was requested. If a host name has several addresses, this is the first.
             #[must_use]
             pub fn local_address(&self) -> SocketAddr {
                 // Only a transport on `Streams` has no address, and users cannot get hold of such a transport.

@@ -336,8 +336,9 @@ impl Security for Tls {
 
     fn status(&self) -> TlsStatus {
         let accepts_plain = self.accepts_plain;
-        let expires_at_seconds = self.current().expires_at_seconds;
-        TlsStatus { accepts_plain, expires_at_seconds, ..lock(&self.shared.status).clone() }
+        let Credentials { valid_from_seconds, expires_at_seconds, .. } = *self.current();
+        let counts = lock(&self.shared.status).clone();
+        TlsStatus { accepts_plain, valid_from_seconds, expires_at_seconds, ..counts }
     }
 }
 

@@ -305,6 +305,8 @@ fn status_shows_no_leader_during_a_long_shutdown(runtime: On) {
     let cluster = Cluster::with(1, runtime, |options| {
         // This timeout is longer than the test, so the shutdown cannot end before the write.
         options.shutdown_timeout = Duration::from_secs(3600);
+        // The only voter stays until its caller has an answer.
+        options.request_timeout = Duration::from_secs(1);
     });
     let leader = cluster.leader();
     let raft = cluster.raft(leader).clone();
@@ -317,8 +319,9 @@ fn status_shows_no_leader_during_a_long_shutdown(runtime: On) {
         async move { raft.shutdown().await }
     });
     cluster.block_on(caller).expect("answered").expect_err("it is not durable");
+    cluster.eventually("the end of the driver", || !raft.status().running);
     let status = raft.status();
-    assert_eq!((status.running, status.role, status.leader), (false, Role::Follower, None));
+    assert_eq!((status.role, status.leader), (Role::Follower, None));
     assert_eq!(ended.try_recv(), Ok(None), "the shutdown waits for the write");
     disk.writes.release();
     cluster.block_on(ended).expect("it ends");

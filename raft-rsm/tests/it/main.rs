@@ -21,8 +21,12 @@ mod configuration_table;
 mod database_commits;
 mod database_released;
 mod database_saves;
+mod dropped_futures;
 mod embedding;
+#[cfg(feature = "tokio")]
+mod ended_runtime;
 mod error_texts;
+mod extreme_options;
 #[path = "../../src/testing/fakes.rs"]
 mod fakes;
 mod hosts;

@@ -1,10 +1,13 @@
-//! Starts the tasks of a scenario, and makes the nodes refuse their snapshots.
+//! Starts the tasks of a scenario, injects the faults of state machines, and keeps what a story has found.
 
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
+use raft_rsm::NodeId;
 
 use super::AnyCluster;
 use crate::executor::ProcessId;
@@ -12,6 +15,23 @@ use crate::executor::ProcessId;
 impl AnyCluster {
     pub(crate) fn set_refuses_snapshots(&self, refuses: bool) {
         self.shared.refuses_snapshots.store(refuses, Ordering::Relaxed);
+    }
+
+    /// Delays all work of the node's applier up to the time `until`, also after a restart. Commands that the
+    /// driver applies itself are not delayed.
+    pub(crate) fn stall_applier(&self, id: NodeId, until: Duration) {
+        if let Some(node) = self.nodes().get(&id) {
+            *node.applier_stalls_until.lock().unwrap_or_else(PoisonError::into_inner) = until;
+        }
+    }
+
+    /// Makes the run fail at its end. Only the first problem is kept.
+    pub(crate) fn report_liveness(&self, problem: String) {
+        self.shared.liveness_problem.get_or_init(|| problem);
+    }
+
+    pub(crate) fn liveness_problem(&self) -> Option<String> {
+        self.shared.liveness_problem.get().cloned()
     }
 
     pub(crate) fn spawn_in<T: Send + 'static>(

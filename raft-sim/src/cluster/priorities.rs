@@ -32,7 +32,6 @@ pub(super) struct Priorities {
     are_drawn: bool,
     /// The number of transfers that leaders have begun, for any reason.
     transfers: u64,
-    problem: Option<String>,
 }
 
 impl AnyCluster {
@@ -101,12 +100,7 @@ impl AnyCluster {
                 return;
             }
         };
-        self.priorities().problem = Some(problem);
-    }
-
-    /// Returns the violation that [`AnyCluster::settle_leadership`] has found.
-    pub(crate) fn unsettled_leadership(&self) -> Option<String> {
-        self.priorities().problem.clone()
+        self.report_liveness(problem);
     }
 
     /// Returns the status of the leader, if all voters follow it and none has a higher priority.

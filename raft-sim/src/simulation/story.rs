@@ -12,7 +12,7 @@ use super::RECOVERED_WITHIN;
 use crate::checkers;
 use crate::cluster::AnyCluster;
 use crate::executor::WORLD;
-use crate::nemesis::{Departure, Nemesis};
+use crate::nemesis::{Departure, ImpairedWork, Nemesis};
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::workload::subscribers::Subscribers;
@@ -31,6 +31,13 @@ const MISSED_OPERATIONS: usize = 30;
 /// How many operations each client does while the leader is being made to give up its leadership.
 const OPERATIONS_BESIDE_DEPARTURE: usize = 10;
 
+/// What the operator does at the end of a run.
+#[derive(Default)]
+pub(super) struct PlannedWork {
+    pub(super) departure: Option<Departure>,
+    pub(super) beside_impaired: Option<ImpairedWork>,
+}
+
 /// A whole run: the clients work while faults happen. Then all faults end, and every further
 /// operation must be answered.
 pub(super) async fn story(
@@ -40,7 +47,7 @@ pub(super) async fn story(
     workload: Arc<dyn AnyWorkload>,
     shared: Arc<Shared>,
     subscribers: Subscribers,
-    departure: Option<Departure>,
+    planned: PlannedWork,
 ) {
     cluster.start_all();
     let faults = nemesis.schedule(&plan.faults, plan.duration);
@@ -85,7 +92,14 @@ pub(super) async fn story(
         nemesis.catch_up_slowly(Random::new(plan.seed).fork("slow catch-up"), work).await;
         catch_up(&cluster).await;
     }
-    if let Some(departure) = departure.filter(|_| nemesis.can_spare_leader()) {
+    if let Some(work) = planned.beside_impaired {
+        if let Err(problem) = nemesis.work_beside_impaired(work).await {
+            cluster.report_liveness(problem);
+        }
+        nemesis.shut_down_others(checkers::LEADER_WITHIN).await;
+        catch_up(&cluster).await;
+    }
+    if let Some(departure) = planned.departure.filter(|_| nemesis.can_spare_leader()) {
         let work = sessions.iter_mut().map(|session| work_beside_departure(&mut **session));
         let work: Vec<_> = work.collect();
         futures::join!(join_all(work), nemesis.depart(departure));

@@ -153,7 +153,7 @@ impl HostClient {
 
     /// Returns whether one of the silent hosts answers before the time `until`.
     async fn any_returns(&self, silent: &BTreeMap<NodeId, GroupError>, until: Duration) -> bool {
-        while self.runtime.now() < until {
+        while self.may_wait_until(until) {
             self.runtime.sleep(ASK_AGAIN).await;
             for host in silent.keys() {
                 if self.status(*host).await.is_ok() {

@@ -38,7 +38,7 @@ impl OnHost {
         let wants_to_lead = self.leader_priority < state.priority
             && node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
             && node.configuration().is_voter_as(node.id(), node.incarnation())
-            && !duties.disk_space.is_full();
+            && duties.health.own().is_none();
         match &self.offering {
             _ if !wants_to_lead => self.offering = Offering::No,
             _ if state.now < at => self.offering = Offering::At(at),

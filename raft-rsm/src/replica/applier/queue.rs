@@ -37,6 +37,8 @@ pub(crate) enum Work {
     Query(Query),
     /// Answer the queries whose wait for the machine is over, even if the machine is not ready.
     EndWaits,
+    /// Forget all queries except these, because the callers of the others are gone. The ids are sorted.
+    KeepQueries(Vec<QueryId>),
     /// Take a snapshot, if the state contains entries after this index.
     Snapshot { after: LogIndex },
     /// Save the state in the machine's own database, and store a stub as the snapshot.
@@ -69,6 +71,10 @@ pub(crate) struct Query {
 }
 
 impl Query {
+    pub(super) fn is_among(&self, sorted: &[QueryId]) -> bool {
+        sorted.binary_search(&self.id).is_ok()
+    }
+
     /// Whether this is a plain query: one that may be answered from any later state.
     pub(super) fn is_plain(&self) -> bool {
         self.seen.is_none() && self.wait_until.is_none()
@@ -133,8 +139,8 @@ pub(crate) struct Summary {
 /// The queued work is limited. The core hands out only a limited number of entries that are not
 /// applied yet, and a received snapshot replaces all queued entries. The intake limits the queries, and
 /// queries that time out are removed. Each [`Work::Save`] follows a batch of entries, and each
-/// [`Work::Freeze`] belongs to a transfer. There are at most two of [`Work::Commit`], and one
-/// [`Work::EndWaits`]. Reports and answers are limited by the work.
+/// [`Work::Freeze`] belongs to a transfer. There are at most two of [`Work::Commit`], and one each of
+/// [`Work::EndWaits`] and [`Work::KeepQueries`]. Reports and answers are limited by the work.
 #[derive(Default)]
 pub(crate) struct Queue {
     inner: Mutex<Inner>,
@@ -191,7 +197,7 @@ pub(crate) struct Progress {
 /// The driver's side.
 impl Queue {
     pub(crate) fn push(&self, work: Work) {
-        let queued = &mut lock(&self.inner).work;
+        let Inner { work: queued, reads, .. } = &mut *lock(&self.inner);
         match work {
             // The snapshot covers the queued entries, so they are removed. Otherwise the queue would grow while
             // snapshots arrive faster than a slow machine restores them. The answers to queued queries must
@@ -202,6 +208,16 @@ impl Queue {
                 queued.push_front(work);
             }
             Work::EndWaits if queued.iter().any(|old| matches!(old, Work::EndWaits)) => {}
+            // The queued queries are removed here, because the machine may hang. A newer list takes the place
+            // of a queued one, so that an applier with a backlog reaches it.
+            Work::KeepQueries(ids) => {
+                queued.retain(|old| !matches!(old, Work::Query(query) if !query.is_among(&ids)));
+                reads.retain(|query| query.is_among(&ids));
+                match queued.iter().position(|old| matches!(old, Work::KeepQueries(_))) {
+                    Some(at) => queued[at] = Work::KeepQueries(ids),
+                    None => queued.push_back(Work::KeepQueries(ids)),
+                }
+            }
             // Of the queued `Work::Commit`s, only the oldest one stays, and the new one is added. If the
             // oldest one were removed too, the only queued commit would move to the end of the queue with
             // each push, and an applier with a backlog would never reach a commit.
@@ -255,7 +271,7 @@ impl Queue {
         let items = |work: &Work| match work {
             Work::Apply(applies, _) => Some(applies.entries.len()),
             Work::Query(_) => Some(1),
-            Work::EndWaits => Some(0),
+            Work::EndWaits | Work::KeepQueries(_) => Some(0),
             Work::Restore(_)
             | Work::Snapshot { .. }
             | Work::Stub
@@ -538,6 +554,7 @@ mod tests {
             Work::Apply(applies, _) => format!("apply {}", applies.entries.len()),
             Work::Query(query) => format!("answer {}", query.id.0),
             Work::EndWaits => "end waits".to_owned(),
+            Work::KeepQueries(ids) => format!("keep {}", ids.len()),
             Work::Commit => "commit".to_owned(),
             Work::Snapshot { .. } | Work::Stub | Work::Save | Work::Freeze(_) => {
                 "snapshot".to_owned()
@@ -560,6 +577,16 @@ mod tests {
             queued(&queue),
             ["apply 1", "end waits", "commit", "answer 100", "answer 101", "commit"]
         );
+    }
+
+    #[test]
+    fn dropped_queries_leave_the_queue_of_a_hanging_machine() {
+        let queue = Queue::default();
+        for number in 1..100 {
+            queue.push(query(number));
+            queue.push(Work::KeepQueries(vec![QueryId(number)]));
+        }
+        assert_eq!(queued(&queue), ["keep 1", "answer 99"]);
     }
 
     /// Snapshots may arrive faster than a slow machine restores them, with entries between them.

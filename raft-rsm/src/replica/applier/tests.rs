@@ -421,6 +421,17 @@ fn applier_forgets_a_query_that_has_timed_out() {
     assert!(applier.waiting.is_empty() && answers(&applier).is_empty());
 }
 
+#[test]
+fn applier_forgets_a_waiting_query_whose_caller_is_gone() {
+    let mut applier = applier();
+    let waits = query(Some(Duration::MAX), Duration::MAX);
+    let id = waits.id;
+    carry_out(&mut applier, [Work::Query(waits), Work::KeepQueries(vec![id])]);
+    assert_eq!(applier.waiting.len(), 1);
+    carry_out(&mut applier, [Work::KeepQueries(Vec::new())]);
+    assert!(applier.waiting.is_empty() && answers(&applier).is_empty());
+}
+
 const LIMITS: TableLimits =
     TableLimits { age_max_nanos: 60_000_000_000, count_max: 10, bytes_max: 10_000 };
 

@@ -5,12 +5,17 @@
 //! in `proposals.rs` for a delayed proposal, and in `duties/membership.rs` for a change that waits for an
 //! `IncarnationLookup`.
 //!
+//! A caller may drop its future, or close its connection. It tells the driver nothing, because each request
+//! would pay for such a path. So the driver searches for these callers from time to time, and forgets their
+//! queries. A dropped proposal keeps its place until it ends, because its entry still takes memory.
+//!
 //! `callers/waiters.rs` has the callers of proposals, and `callers/queries.rs` those of queries.
 
 mod queries;
 mod waiters;
 
 use std::collections::VecDeque;
+use std::mem;
 use std::time::Duration;
 
 use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Read, ReadId};
@@ -19,7 +24,7 @@ use self::queries::Queries;
 use self::waiters::Waiters;
 use super::state::State;
 use crate::error::{ConfirmError, MembershipError, SnapshotError, TransferError, Uncertain};
-use crate::replica::applier::{Answer, Query};
+use crate::replica::applier::{Answer, Query, QueryId};
 use crate::replica::intake::Pending;
 use crate::replica::machine::Value;
 use crate::replica::request::ConfirmCaller;
@@ -29,6 +34,16 @@ use crate::replica::responder::{
 
 /// The shortest time between two checks of all deadlines.
 const SWEEP_EACH: Duration = Duration::from_millis(20);
+
+/// While queries or operations wait, the driver searches for dropped callers at this interval.
+const SEARCH_EACH: Duration = Duration::from_secs(1);
+
+/// If a query arrives while many others wait, the next search follows after this time.
+const CROWDED_SEARCH_AFTER: Duration = Duration::from_millis(50);
+
+/// This number of queries counts as many, and so does half of a limit of the node. The number is well below the
+/// default limit of one connection, which dropped queries could use up too.
+const CROWDED_QUERIES: usize = 256;
 
 /// If a node has known no leader for this many election timeouts, it stops waiting for the outcome of the
 /// entries that it proposed as a leader. The node is then probably cut off from the majority. In a healthy
@@ -48,6 +63,8 @@ pub(crate) struct Callers {
     operations: Vec<(Operation, Duration)>,
     /// When all deadlines are checked next. `None` if there is no deadline.
     sweep_at: Option<Duration>,
+    /// When the driver next searches for dropped callers. The search is a part of the check of all deadlines.
+    search_at: Option<Duration>,
     /// When the callers in `proposed` get an error, unless the node learns of a leader before.
     leaderless_until: Option<Duration>,
 }
@@ -70,6 +87,8 @@ enum Operation {
 pub(super) struct Swept {
     /// Whether any query has reached its `wait_until`, and so must stop waiting for the machine to be ready.
     pub(super) has_ended_waits: bool,
+    /// If any queries were forgotten because their callers are gone: the ids of all others, in ascending order.
+    pub(super) awaited: Option<Vec<QueryId>>,
 }
 
 impl Callers {
@@ -77,6 +96,12 @@ impl Callers {
     fn watch(&mut self, deadline: Duration) -> Duration {
         self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
         deadline
+    }
+
+    /// Makes sure that a search for dropped callers happens by `time`.
+    fn search_by(&mut self, time: Duration) {
+        let time = self.search_at.map_or(time, |at| at.min(time));
+        self.search_at = Some(self.watch(time));
     }
 
     pub(super) fn add_proposal(&mut self, id: EntryId, caller: Proposer, state: &State) {
@@ -103,6 +128,10 @@ impl Callers {
         let query =
             Query { id, value, form, seen: None, arrived_at: state.now, wait_until, deadline };
         self.queries.add(&query, len_bytes, caller);
+        let load = self.queries.load();
+        let is_crowded = load.count >= CROWDED_QUERIES.min(state.options.queries_pending_max / 2)
+            || load.bytes >= state.options.queries_pending_bytes_max / 2;
+        self.search_by(state.after(if is_crowded { CROWDED_SEARCH_AFTER } else { SEARCH_EACH }));
         query
     }
 
@@ -116,6 +145,7 @@ impl Callers {
 
     pub(super) fn add_snapshot(&mut self, caller: SnapshotCaller, state: &State) {
         self.add(Operation::NextSnapshot(caller), state.after(state.options.snapshot_timeout));
+        self.search_by(state.after(SEARCH_EACH));
     }
 
     pub(super) fn add_confirmation(&mut self, caller: ConfirmCaller, read: ReadId, state: &State) {
@@ -192,7 +222,7 @@ impl Callers {
             | Operation::Snapshot(_)
             | Operation::Confirm(..) => (operation, deadline),
         };
-        self.operations = std::mem::take(&mut self.operations).into_iter().map(begun).collect();
+        self.operations = mem::take(&mut self.operations).into_iter().map(begun).collect();
     }
 
     /// Answers the callers of the snapshot in progress. Returns whether there were any.
@@ -205,6 +235,16 @@ impl Callers {
             }
         }
         had_callers
+    }
+
+    /// Answers the callers of a snapshot that the node has refused. Only a client gets `cause`, because
+    /// [`SnapshotError`] has no room for it.
+    pub(super) fn snapshot_refused(&mut self, cause: &str) {
+        for operation in self.take(|it| matches!(it, Operation::Snapshot(_))) {
+            if let Operation::Snapshot(caller) = operation {
+                caller.refuse(SnapshotError::Refused, cause);
+            }
+        }
     }
 
     fn take(&mut self, is_wanted: impl Fn(&Operation) -> bool) -> Vec<Operation> {
@@ -246,12 +286,32 @@ impl Callers {
         for (operation, _) in self.operations.extract_if(.., |(_, deadline)| *deadline <= now) {
             operation.fail(Uncertain::TimedOut);
         }
+        let is_search_due = self.search_at.take_if(|at| *at <= now).is_some();
+        let awaited = if is_search_due { self.forget_dropped(state) } else { None };
         let has_ended_waits = self.queries.end_waits(now);
         let next = [self.proposed.sweep(now), self.committed.sweep(now), self.queries.sweep(now)];
         let operations = self.operations.iter().map(|(_, deadline)| *deadline);
-        let earliest = next.into_iter().flatten().chain(operations).min();
+        let earliest = next.into_iter().flatten().chain(operations).chain(self.search_at).min();
         self.sweep_at = earliest.map(|at| at.max(state.after(SWEEP_EACH)));
-        Some(Swept { has_ended_waits })
+        Some(Swept { has_ended_waits, awaited })
+    }
+
+    /// Forgets the callers that are gone, and plans the next search. Returns [`Swept::awaited`].
+    fn forget_dropped(&mut self, state: &State) -> Option<Vec<QueryId>> {
+        // A snapshot is taken even if its caller has left, so one caller of each snapshot stays.
+        let mut is_first_of_next = true;
+        let mut is_first_of_current = true;
+        self.operations.retain(|(operation, _)| match operation {
+            Operation::NextSnapshot(it) => mem::take(&mut is_first_of_next) || !it.is_gone(),
+            Operation::Snapshot(it) => mem::take(&mut is_first_of_current) || !it.is_gone(),
+            Operation::Confirm(caller, _) => !caller.is_canceled(),
+            Operation::Change(_) | Operation::Transfer(..) => true,
+        });
+        let awaited = self.queries.forget_dropped();
+        if self.queries.load().count + self.operations.len() > 0 {
+            self.search_at = Some(state.after(SEARCH_EACH));
+        }
+        awaited
     }
 
     pub(super) fn next_deadline(&self) -> Duration {
@@ -330,7 +390,10 @@ mod tests {
         callers.add_transfer(transfer.0, NodeId(2), &state);
         callers.add_snapshot(snapshot.0, &state);
         assert!(callers.expire(&state).is_none());
-        assert_eq!((callers.next_deadline(), callers.pending().others), (deadline, 4));
+        assert_eq!(
+            (callers.next_deadline(), callers.pending().others),
+            (state.after(SEARCH_EACH), 4)
+        );
 
         state.now = deadline;
         assert!(callers.expire(&state).is_some());
@@ -343,6 +406,30 @@ mod tests {
             (callers.next_deadline(), callers.pending()),
             (Duration::MAX, Pending::default())
         );
+    }
+
+    #[test]
+    fn dropped_callers_are_forgotten_long_before_their_deadline() {
+        let mut callers = Callers::default();
+        let mut state = leader();
+        let wait = state.options.request_timeout;
+        let (respond, receipt) = caller();
+        let id = callers.add_query(Value::new(()), wait, 1, respond, &state).id;
+        for _ in 0..CROWDED_QUERIES {
+            callers.add_query(Value::new(()), wait, 1, caller().0, &state);
+            callers.add_snapshot(caller().0, &state);
+        }
+        state.now = state.after(CROWDED_SEARCH_AFTER);
+        assert_eq!(callers.next_deadline(), state.now);
+        assert_eq!(callers.expire(&state).unwrap().awaited, Some(vec![id]));
+        let Pending { queries, others } = callers.pending();
+        assert_eq!((queries.count, queries.bytes, others), (1, 1, 1));
+
+        drop(receipt);
+        state.now = state.after(SEARCH_EACH);
+        assert_eq!(callers.next_deadline(), state.now);
+        assert_eq!(callers.expire(&state).unwrap().awaited, Some(vec![]));
+        assert_eq!(callers.pending().queries.count, 0);
     }
 
     #[test]

@@ -40,6 +40,11 @@ impl DateClock {
         }
     }
 
+    /// Returns the latest reading of the wall clock.
+    pub(super) fn latest(&self) -> Option<Duration> {
+        self.read.map(|(date, _)| date)
+    }
+
     /// Returns the date to write into an entry with this log time. Returns `None` if the entry needs no date,
     /// because the replicas would compute nearly the same one.
     #[inline]

@@ -15,7 +15,8 @@
 //! | `storage_check.rs` | stops the node if its files are gone |
 //! | `peers.rs` | notices another cluster with the same id, or that the node runs on an old copy |
 //! | `versions.rs` | raises the version of the state machine once all members have it |
-//! | `disk_space.rs` | refuses commands, and gives up the leadership, before the disk is full |
+//! | `disk_space.rs` | refuses commands before the disk is full |
+//! | `health.rs` | knows which members can serve; ranks the successors, and judges changes of the voters |
 //! | `membership.rs` | checks and begins changes of the members |
 //! | `tick_entries.rs` | advances the log time while no commands arrive |
 //! | `apply_stall.rs` | gives up the leadership if the state machine hangs; runs at the end of each round |
@@ -34,6 +35,7 @@ mod catch_up;
 mod disk_space;
 mod divergence;
 mod followers;
+mod health;
 mod leadership;
 mod membership;
 mod peers;
@@ -49,13 +51,14 @@ mod warnings;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use raft_core::{LogIndex, NodeId};
+use raft_core::{Configuration, LogIndex, NodeId};
 
 use self::apply_stall::ApplyStall;
 use self::catch_up::CatchUps;
 use self::disk_space::DiskSpace;
 use self::divergence::Comparison;
 use self::followers::Followers;
+use self::health::{Health, Signs, View};
 use self::leadership::LeadershipTransfer;
 use self::membership::Membership;
 use self::peers::Peers;
@@ -73,6 +76,8 @@ use super::state::State;
 use super::{Home, Stored};
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
+use crate::membership::MembershipChange;
+use crate::replica::responder::ChangeCaller;
 use crate::replica::snapshot_transfer::receiving::Chunks;
 use crate::status::Status;
 use crate::storage::room::Claim;
@@ -80,12 +85,17 @@ use crate::storage::room::Claim;
 /// The result of a duty that needs no timer.
 const NEVER: Duration = Duration::MAX;
 
+/// The answer to each command while [`State::is_claimed`] is set.
+const CLAIMED: &str = "this node has founded a cluster alone, but another cluster has it as a member, so it accepts no \
+                       commands; its log says what to do";
+
 pub(crate) struct Duties {
     pub(super) storage_check: StorageCheck,
     /// `None` if the node has no connector.
     pub(crate) peers: Option<Box<Peers>>,
     pub(crate) versions: Versions,
     pub(crate) disk_space: DiskSpace,
+    pub(crate) health: Health,
     pub(super) membership: Membership,
     pub(super) tick_entries: TickEntries,
     apply_stall: ApplyStall,
@@ -128,6 +138,7 @@ impl Duties {
                 Home::Snapshots | Home::OwnDatabase => DiskSpace::new(stored.free_bytes),
             }
             .with_claim(claim),
+            health: Health::new(state),
             membership: Membership::default(),
             tick_entries: TickEntries::default(),
             apply_stall: ApplyStall::new(
@@ -156,6 +167,7 @@ impl Duties {
             || self.peers.as_ref().is_some_and(|peers| peers.are_checking())
             || self.versions.is_raising()
             || self.disk_space.has_work(state)
+            || self.health.has_work()
             || self.membership.is_changing(state)
             || self.tick_entries.has_work(state)
             || self.priorities.has_work(state)
@@ -174,12 +186,16 @@ impl Duties {
             ("plans a snapshot", self.snapshots.has_plans),
             ("waits for the disk", self.snapshots.waits_for_disk()),
             ("silent followers", self.followers.silent.clone()),
+            ("impaired members", self.health.shown.clone()),
         )
     }
 
     /// `completed` is the last entry that the applier has applied, even if it has not reported this yet.
     pub(super) fn watch_machine(&mut self, state: &mut State, completed: LogIndex) {
-        if self.apply_stall.run(state, completed, &self.snapshots) {
+        let Duties { health, followers, catch_ups, priorities, .. } = self;
+        let successor =
+            |state: &State| health.able_successor(state, View { followers, catch_ups, priorities });
+        if self.apply_stall.run(state, completed, &self.snapshots, successor) {
             self.request_review();
         }
     }
@@ -197,31 +213,41 @@ impl Duties {
         let peers_at = self.peers.as_mut().map_or(NEVER, |peers| peers.run(state));
         self.versions_at = self.versions.run(state);
         let was_removed = self.warnings.is_removed;
+        let disk_at = self.disk_space.run(state);
+        let followers_at = self.followers.run(state);
+        self.review_health(state);
+        let judge = |target: &Configuration, state: &State| {
+            self.health.check_change(target, state, &self.followers)
+        };
         let deadlines = [
-            self.disk_space.run(state),
-            self.membership.run(state, callers, &self.versions),
+            disk_at,
+            followers_at,
+            self.membership.run(state, callers, &self.versions, &judge),
             self.tick_entries.run(state),
             self.leadership.next_deadline(),
-            self.priorities.run(state, self.disk_space.is_full(), &self.membership),
+            self.priorities.run(state, self.health.own().is_some(), &self.membership),
             self.warnings.run(state),
             self.transfers.run(state, &self.snapshots),
             self.snapshots.run(state, callers, &self.disk_space, &self.transfers),
             self.catch_ups.run(state, &self.transfers, &self.snapshots, chunks),
-            self.followers.run(state),
         ];
-        if state.leads() && (state.node.configuration().is_joint() || state.is_retiring()) {
-            let successor = self.successor(state);
+        // The core itself hands over when this leader is removed, and when its write takes too long.
+        let writes_slowly = |since| state.now.saturating_sub(since) >= state.election_timeout() / 2;
+        let may_leave = state.node.configuration().is_joint()
+            || state.is_retiring()
+            || state.writing_since.is_some_and(writes_slowly);
+        if state.leads() && may_leave {
+            let successor = self.successors(state).first().copied();
             state.node.prefer_successor(successor);
         }
         if self.warnings.is_removed && !was_removed {
             callers.queries.send_elsewhere();
         }
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
-        // The node needs regular reviews while it restores a snapshot, plans a snapshot or has a full disk.
-        // But the duties concerned set no timer, and rely on the timer of the storage check. So in these
-        // cases that timer is set even if there are no files to check.
-        let needs_rounds =
-            self.snapshots.is_restoring() || self.snapshots.has_plans || self.disk_space.is_full();
+        // The node needs regular reviews while it is impaired or plans a snapshot. But the duties concerned set
+        // no timer, and rely on the timer of the storage check. So in these cases that timer is set even if
+        // there are no files to check.
+        let needs_rounds = self.health.own().is_some() || self.snapshots.has_plans;
         let check_at = if needs_rounds || state.has_files { check_at } else { NEVER };
         self.deadline = Some(firm_at.min(check_at).min(peers_at).min(self.versions_at));
         self.deadline_asleep = firm_at
@@ -237,18 +263,42 @@ impl Duties {
         state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
     }
 
-    /// Returns the voter that should take over if this leader gives up its leadership voluntarily. The first
-    /// choice is the healthy voter with the highest priority. If no healthy voter has offered to take over,
-    /// the choice is the voter with the longest log among those with room on their disks.
-    pub(super) fn successor(&self, state: &State) -> Option<NodeId> {
-        let stays = |id: NodeId| state.node.configuration().voters().iter().any(|it| it.id == id);
-        let by_log = || {
-            let peers = state.node.status().peers.into_iter();
-            let healthy =
-                peers.filter(|it| stays(it.id) && self.disk_space.has_space(it.id, state));
-            healthy.max_by_key(|peer| peer.matched).map(|peer| peer.id)
+    /// Updates the impairments. A request must not rely on the last review, because a sleeping leader learns of
+    /// full disks only in the round of that request.
+    fn update_health(&mut self, state: &mut State) {
+        let signs = Signs {
+            restores_snapshot: self.snapshots.is_restoring(),
+            machine_hangs: self.apply_stall.is_late(),
         };
-        self.priorities.successor(state, stays).or_else(by_log)
+        self.health.run(state, signs, &self.disk_space);
+    }
+
+    /// A leader that cannot serve hands over, if another voter can.
+    fn review_health(&mut self, state: &mut State) {
+        self.update_health(state);
+        let Duties { health, disk_space, followers, catch_ups, priorities, .. } = self;
+        health.hand_over(state, disk_space, View { followers, catch_ups, priorities });
+    }
+
+    /// Returns the other voters, the best successor of this leader first.
+    pub(super) fn successors(&mut self, state: &mut State) -> Vec<NodeId> {
+        self.update_health(state);
+        let Duties { health, followers, catch_ups, priorities, .. } = self;
+        health.successors(state, View { followers, catch_ups, priorities })
+    }
+
+    pub(super) fn change_members(
+        &mut self,
+        change: MembershipChange,
+        caller: ChangeCaller,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        self.update_health(state);
+        let judge = |target: &Configuration, state: &State| {
+            self.health.check_change(target, state, &self.followers)
+        };
+        self.membership.change(change, caller, state, callers, &judge);
     }
 
     /// Returns whether the node knows that its removal is committed. The leader then sends this node no more
@@ -295,7 +345,6 @@ impl Duties {
     /// Records that the host of `peer` has sent a beat at the time `at`. In a sleeping group, this counts as
     /// an answer to a heartbeat.
     pub(crate) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
-        self.disk_space.heard_beat(peer, at);
         self.tick_entries.heard_beat(peer, at);
         self.followers.heard(peer, at);
     }
@@ -310,6 +359,13 @@ impl Duties {
         if !state.leads() {
             return Ok(());
         }
+        if state.is_claimed {
+            return Err(ProposeError::NotAdmitted { problem: CLAIMED.to_owned() });
+        }
+        // A leader without a successor is about to stop, so it could not tell the outcome of a further command.
+        if self.leadership.shuts_down() && state.node.transferring().is_none() {
+            return Err(ProposeError::Stopped);
+        }
         // If the session table is full, the leader refuses a new session here, without an entry. Otherwise each
         // attempt would become an entry that all nodes store and then refuse, and clients repeat refused
         // requests. A named command is not refused here, even if the table of names is full: the command may be
@@ -322,7 +378,12 @@ impl Duties {
         }
         self.versions.admit(draft.needs(), state)?;
         self.versions.admit_fingerprint(draft, state)?;
-        self.disk_space.admit(draft.overhead() + draft.encoded().len(), state)
+        let bytes = draft.overhead() + draft.encoded().len();
+        self.disk_space.admit(bytes, state, &self.followers).or_else(|full| {
+            self.review_health(state);
+            // During a transfer, the core refuses the command instead, and sends the client to the next leader.
+            state.node.transferring().map(drop).ok_or(full)
+        })
     }
 
     /// Updates the fields of the status that the duties own.
@@ -331,6 +392,9 @@ impl Duties {
         status.diverged = self.divergence.found();
         status.machine_hangs = self.apply_stall.is_late();
         status.disk_full = self.disk_space.is_full();
+        if *status.impaired != *self.health.shown {
+            status.impaired = self.health.shown.to_vec();
+        }
         status.version_waits_for = self.versions.awaited(state);
         status.forgetful.clone_from(&self.warnings.ever_forgetful);
         self.snapshots.publish(status);

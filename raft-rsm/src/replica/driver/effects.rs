@@ -123,6 +123,7 @@ impl Driver {
             callers.passed_by_snapshot(meta.last);
             duties.snapshots.restoring(meta.last, state.now);
             self.applying.push(Work::Restore(meta));
+            duties.request_review();
         }
         if let Some(applies) = applies.take() {
             state.queued = applies.entries.last().map_or(state.queued, |last| last.id.index);

@@ -39,7 +39,8 @@ impl Driver {
             self.duties.request_review();
             self.duties.transfers.disconnected(peer);
             self.duties.tick_entries.disconnected(peer);
-            self.duties.priorities.disconnected(peer);
+            self.duties.priorities.forget(peer);
+            self.duties.health.take_report(peer, None);
             self.duties.followers.disconnected(peer);
             self.state.node.step(Input::Disconnected(peer));
         }
@@ -206,6 +207,7 @@ impl Driver {
             // Only the host needs this input, and `Hosting::begin_round` has already handled it.
             Completion::Awaited => {}
             Completion::AskFollowers(respond) => drop(respond.send(duties.followers.report(state))),
+            Completion::Claimed => state.is_claimed = true,
             Completion::NoReplica(host) => {
                 if let Some(peers) = &mut duties.peers {
                     peers.host_answered(host, false);
@@ -214,8 +216,8 @@ impl Driver {
             }
             Completion::Stop(StopReason::Shutdown) => {
                 self.propose_all();
-                let preferred = self.duties.successor(&self.state);
-                self.duties.leadership.shut_down(preferred, &mut self.state)?;
+                let successors = self.duties.successors(&mut self.state);
+                self.duties.leadership.shut_down(&successors, &mut self.state, &self.callers)?;
             }
             Completion::Stop(reason) => return Err(reason),
         }
@@ -258,13 +260,12 @@ impl Driver {
         duties.membership.heard(from, incarnation);
         duties.catch_ups.take_message(&envelope, state);
         if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
-            duties.disk_space.heard(from, state.now);
             duties.followers.answered(from, incarnation, state);
+            duties.health.heartbeat_answered(from, state);
             // A sleeping leader notices a failed follower by the missing beats of the follower's host.
-            // Without a host session, this leader does not watch those beats. So the follower is marked as
-            // disconnected, which makes `Followers` watch it with a timer instead.
+            // Without a host session, this leader does not watch those beats. So it needs a timer.
             if self.hosting.as_ref().is_some_and(|hosting| !hosting.has_session_with(from)) {
-                duties.followers.disconnected(from);
+                duties.followers.watch_with_timer(from);
             }
             duties.transfers.alive_until(from, state.after(state.election_timeout()));
         }
@@ -288,10 +289,14 @@ impl Driver {
         }
         let is_of_leader =
             matches!(envelope.message, Message::AppendEntries { .. } | Message::Heartbeat { .. });
+        let is_round = matches!(envelope.message, Message::Heartbeat { round: Some(_), .. });
         state.node.step(Input::Receive(envelope));
         if is_of_leader && term == state.node.term() && state.node.leader() == Some(from) {
             duties.routes.heard_leader(term, from, incarnation);
             state.clock.heard(term, state.now);
+            if is_round {
+                duties.health.heartbeat_arrived(from, state);
+            }
         }
     }
 
@@ -327,6 +332,13 @@ impl Driver {
             // retransmit all entries that this follower has not acknowledged.
             PeerMessage::Resend if state.leads() => state.node.step(Input::Disconnected(from)),
             PeerMessage::Resend => {}
+            PeerMessage::Impaired(impairment) if is_member => {
+                duties.health.take_report(from, impairment);
+                if impairment.is_some() {
+                    duties.priorities.forget(from);
+                }
+            }
+            PeerMessage::Impaired(_) => {}
         }
         Ok(())
     }

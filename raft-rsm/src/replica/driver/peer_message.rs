@@ -6,6 +6,7 @@
 use raft_core::{LogIndex, NodeId};
 
 use crate::replica::checksum::ChecksumPoint;
+use crate::status::Impairment;
 use crate::transport::{Checksum, Packet};
 
 const VERSION_QUESTION: LogIndex = LogIndex(u64::MAX);
@@ -14,6 +15,7 @@ const DISK_STATE: LogIndex = LogIndex(u64::MAX - 2);
 const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
 const RESEND: LogIndex = LogIndex(u64::MAX - 5);
+const IMPAIRED: LogIndex = LogIndex(u64::MAX - 6);
 /// The 2^33 indexes from this one on encode a [`Program`]. The index is `PROGRAM + 2 * library`, plus 1 if
 /// `holds_library_back` is set.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
@@ -67,6 +69,31 @@ pub(crate) enum PeerMessage {
     Chosen,
     /// The sender has dropped entries that the receiver sent it, and now has room for them.
     Resend,
+    /// Why the sender cannot serve, or `None` if it can again. A follower sends this to its leader.
+    Impaired(Option<Impairment>),
+}
+
+fn code_of(impairment: Option<Impairment>) -> u32 {
+    match impairment {
+        None => 0,
+        Some(Impairment::DiskFull) => 1,
+        Some(Impairment::MachineHangs) => 2,
+        Some(Impairment::Restoring) => 3,
+        Some(Impairment::RefusesClients) => 4,
+        Some(Impairment::Lagging) => 5,
+    }
+}
+
+/// A code of a later release counts as the mildest impairment.
+fn impairment_of(code: u32) -> Option<Impairment> {
+    match code {
+        0 => None,
+        1 => Some(Impairment::DiskFull),
+        2 => Some(Impairment::MachineHangs),
+        3 => Some(Impairment::Restoring),
+        4 => Some(Impairment::RefusesClients),
+        _ => Some(Impairment::Lagging),
+    }
 }
 
 impl PeerMessage {
@@ -85,6 +112,7 @@ impl PeerMessage {
             OFFER => PeerMessage::Offer { priority: checksum },
             CHOSEN => PeerMessage::Chosen,
             RESEND => PeerMessage::Resend,
+            IMPAIRED => PeerMessage::Impaired(impairment_of(checksum)),
             _ => PeerMessage::Checksum(ChecksumPoint { index, checksum }),
         }
     }
@@ -106,6 +134,7 @@ impl PeerMessage {
             PeerMessage::Offer { priority } => (OFFER, priority),
             PeerMessage::Chosen => (CHOSEN, 0),
             PeerMessage::Resend => (RESEND, 0),
+            PeerMessage::Impaired(impairment) => (IMPAIRED, code_of(impairment)),
         };
         Packet::Checksum(Checksum { from, to, index, checksum })
     }
@@ -130,6 +159,12 @@ mod tests {
             (PeerMessage::Offer { priority: 5 }, u64::MAX - 3, 5),
             (PeerMessage::Chosen, u64::MAX - 4, 0),
             (PeerMessage::Resend, u64::MAX - 5, 0),
+            (PeerMessage::Impaired(None), u64::MAX - 6, 0),
+            (PeerMessage::Impaired(Some(Impairment::DiskFull)), u64::MAX - 6, 1),
+            (PeerMessage::Impaired(Some(Impairment::MachineHangs)), u64::MAX - 6, 2),
+            (PeerMessage::Impaired(Some(Impairment::Restoring)), u64::MAX - 6, 3),
+            (PeerMessage::Impaired(Some(Impairment::RefusesClients)), u64::MAX - 6, 4),
+            (PeerMessage::Impaired(Some(Impairment::Lagging)), u64::MAX - 6, 5),
         ] {
             let from = NodeId(1);
             let to = NodeId(2);

@@ -7,7 +7,8 @@
 //!   small batches would soon reach that limit, and the leader could send nothing for the rest of the round
 //!   trip.
 //! - Large commands let short ones overtake them (`proposals/large.rs`).
-//! - A new cluster accepts no command until it is founded (`State::is_founding`).
+//! - A new cluster accepts no command until it is founded, and a new leader none until it has loaded the
+//!   replicated state (`State::holds_commands`).
 //! - If the state machine has a database, a new cluster's first commands wait briefly until a state machine
 //!   version is in force (`State::lacks_rules`).
 
@@ -71,9 +72,9 @@ impl Proposals {
             self.rules_wait_term = state.node.term();
             self.rules_wait_until = state.after(RULES_WAIT_MAX);
         }
-        if state.is_founding() {
-            // While the cluster is being founded, the proposals wait here, where the core's limit on proposed
-            // bytes does not apply. So the batch needs a limit of its own.
+        if state.holds_commands() {
+            // The proposals wait here, where the core's limit on proposed bytes does not apply. So the batch
+            // needs a limit of its own.
             let bytes_max = state.options.requests_pending_bytes_max;
             if !self.batch.is_empty() && self.batch_bytes + bytes > bytes_max {
                 return self.refuse(proposal, state);
@@ -99,10 +100,9 @@ impl Proposals {
         proposal.respond.fail(ProposeError::Busy);
     }
 
-    /// Returns whether the batch is due. Refuses proposals that have waited too long for a new
-    /// cluster to be founded.
+    /// Returns whether the batch is due. Refuses proposals that the leader has held for too long.
     pub(super) fn release_short(&mut self, state: &mut State) -> bool {
-        while state.is_founding()
+        while state.holds_commands()
             && self.batch_deadline(state) <= state.now
             && let Some(late) = self.batch.pop_front()
         {
@@ -118,13 +118,13 @@ impl Proposals {
         let due = self.large.take_due(state.applied, state.node.last().index, state.now);
         let is_due = !due.is_empty();
         due.into_iter().for_each(|proposal| self.add_to_batch(proposal));
-        is_due && !state.is_founding()
+        is_due && !state.holds_commands()
     }
 
     /// Adds all large commands to the batch. Returns whether the driver may pass the batch to the core.
     pub(super) fn release_all(&mut self, state: &State) -> bool {
         self.large.take_all().into_iter().for_each(|proposal| self.add_to_batch(proposal));
-        !state.is_founding()
+        !state.holds_commands()
     }
 
     /// Returns the next proposal of the batch. The caller must then report to [`Proposals::count`] whether
@@ -166,7 +166,7 @@ impl Proposals {
 
     fn batch_deadline(&self, state: &State) -> Duration {
         let Some(first) = self.batch.front() else { return Duration::MAX };
-        if state.is_founding() {
+        if state.holds_commands() {
             first.arrived_at.saturating_add(state.options.request_timeout)
         } else if state.lacks_rules() && state.now < self.rules_wait_until {
             self.rules_wait_until
@@ -234,6 +234,24 @@ mod tests {
         assert_eq!(proposals.next_deadline(&state), state.after(state.options.batch_delay_max));
         push(&mut proposals, BATCH_BYTES_MAX, &mut state);
         assert!(proposals.release_short(&mut state));
+    }
+
+    #[test]
+    fn new_leader_holds_commands_until_its_state_is_loaded() {
+        let latest = crate::versions::LIBRARY;
+        for (library_version, is_machine_behind, holds) in
+            [(0, false, true), (latest, true, true), (latest, false, false)]
+        {
+            let mut proposals = Proposals::default();
+            let mut state = leader();
+            let term = state.up_to_date_in.take();
+            state.library_version = library_version;
+            state.is_machine_behind = is_machine_behind;
+            let _receipt = push(&mut proposals, 1, &mut state);
+            assert_eq!(proposals.release_short(&mut state), !holds);
+            state.up_to_date_in = term;
+            assert!(proposals.release_short(&mut state));
+        }
     }
 
     #[test]

@@ -55,14 +55,15 @@ impl Driver {
                     }
                 }
                 Request::Change { change, respond } => {
-                    duties.membership.change(change, respond, state, callers);
+                    duties.change_members(change, respond, state, callers);
                 }
                 Request::Rejoin { member, respond } => {
                     duties.membership.rejoin(member, respond, state, callers);
                 }
                 Request::Transfer { to, respond } => {
-                    let preferred = duties.successor(state);
-                    duties.leadership.transfer(to, preferred, respond, state, callers);
+                    let mut able = duties.successors(state);
+                    able.retain(|id| duties.health.of(*id).is_none());
+                    duties.leadership.transfer(to, &able, respond, state, callers);
                 }
                 Request::Snapshot(respond) => callers.add_snapshot(respond, state),
                 Request::Confirm { fencing_number, respond } => {
@@ -83,7 +84,12 @@ impl Driver {
 
     fn expire_callers(&mut self) {
         self.applying.abandon_queries(&self.state, &self.callers);
-        let Some(Swept { has_ended_waits }) = self.callers.expire(&self.state) else { return };
+        let Some(Swept { has_ended_waits, awaited }) = self.callers.expire(&self.state) else {
+            return;
+        };
+        if let Some(awaited) = awaited {
+            self.applying.push(Work::KeepQueries(awaited));
+        }
         self.applying.queue.expire_queries(self.state.now);
         if has_ended_waits {
             self.applying.push(Work::EndWaits);

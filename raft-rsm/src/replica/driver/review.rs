@@ -95,6 +95,7 @@ impl Driver {
 
     pub(super) fn review(&mut self) {
         let facts = self.facts();
+        self.duties.health.check_certificate(|| self.io.parts.transport.tls_status(), &self.state);
         self.duties.run(&mut self.state, &mut self.callers, self.io.chunks(), facts.commit_waits);
         let configuration = self.state.node.configuration().clone();
         self.reviewed = Some(Reviewed { facts, configuration });

@@ -60,6 +60,10 @@ pub(crate) struct State {
     pub(super) dated_versions: Vec<u32>,
     /// Whether the cluster can be distinguished from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
+    /// Whether the machine restores its state, hangs or lags: see `duties/health.rs`.
+    pub(super) is_machine_behind: bool,
+    /// Whether the node has founded this cluster by mistake: see `start/auto/claims.rs`.
+    pub(super) is_claimed: bool,
     pub(crate) is_on_host: bool,
     /// Whether [`crate::Storage::check`] has any files to check.
     pub(super) has_files: bool,
@@ -130,6 +134,8 @@ impl State {
             own_version,
             library_version: 0,
             is_founded: true,
+            is_machine_behind: false,
+            is_claimed: false,
             is_on_host: false,
             has_files: true,
             may_offer: true,
@@ -207,6 +213,17 @@ impl State {
     /// tell its own cluster from another one with the same id.
     pub(super) fn is_founding(&self) -> bool {
         !self.is_founded && self.leads()
+    }
+
+    /// Whether this node leads, but must not add commands to its log yet.
+    ///
+    /// A new leader may have to load the replicated state first. Until then it does not know the version of
+    /// the library, which decides whether an entry carries the date. A command without one would get the date
+    /// of the entry before it, which may be days old. The version only grows, so a leader that has seen the
+    /// latest one need not wait, unless its machine is far behind.
+    pub(super) fn holds_commands(&self) -> bool {
+        let may_be_loading = self.is_machine_behind || self.library_version < versions::LIBRARY;
+        self.is_founding() || (may_be_loading && self.leads() && !self.leads_up_to_date())
     }
 
     /// Whether the core holds back entries that the applier could apply.

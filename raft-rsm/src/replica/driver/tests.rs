@@ -12,6 +12,7 @@ use super::*;
 use crate::consistency::Consistency;
 use crate::error::{ProposeError, QueryError, Uncertain};
 use crate::replica::handle::{Handle, StopGuard};
+use crate::replica::intake::Completion;
 use crate::replica::machine::Value;
 use crate::replica::raft::first_status;
 use crate::replica::request::Request;
@@ -119,6 +120,20 @@ impl Harness {
         self.pass(Duration::ZERO);
         receipt
     }
+}
+
+#[test]
+fn sole_voter_answers_its_last_command_before_it_stops() {
+    let mut harness = Harness::new();
+    let mut last = harness.propose();
+    harness.driver().intake().complete(Completion::Stop(StopReason::Shutdown));
+    harness.pass(SECOND);
+    assert_eq!(harness.propose().error(), Some(ProposeError::Stopped));
+    let published = Arc::clone(&harness.driver().io.handle().published);
+    harness.run_blocking_work();
+    let _ = harness.worker.poll(&mut Context::from_waker(Waker::noop()));
+    assert!(matches!(last.result(), Some(Ok(_))));
+    assert!(!published.read(|status| status.running));
 }
 
 #[test]

@@ -282,6 +282,11 @@ impl Raft<()> {
         }
     }
 
+    /// Makes the node refuse all further commands.
+    pub(crate) fn set_claimed(&self) {
+        self.handle.intake.complete(Completion::Claimed);
+    }
+
     pub(crate) fn wait_kind(&self) -> Option<WaitKind> {
         self.handle.wait_kind()
     }

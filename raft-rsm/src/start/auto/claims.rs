@@ -1,5 +1,6 @@
 //! Detects that a node has founded a cluster alone, although it is a member of another cluster. The node then
-//! sets `Status::waits_for`, so that it does not count as ready.
+//! refuses commands, because the remedy deletes them. It also sets `Status::waits_for`, so that it does not
+//! count as ready.
 //!
 //! Suppose that a cluster began with only this node and has grown since, but the node's list of nodes
 //! (`Cluster`) still contains only the node itself. If the node loses its disk, it founds a second cluster,
@@ -7,7 +8,6 @@
 //! consider it a member of their cluster. This file calls such a connection attempt a *claim*.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use futures::future::select;
 use tracing::Instrument;
@@ -18,29 +18,27 @@ use super::rejoin::{LOOK_AGAIN, all_members};
 use crate::replica::wait::Wait;
 use crate::{Cluster, Identity, Raft, Status};
 
-/// How long a claim stays in effect after the other cluster's last connection attempt. That cluster's nodes
-/// retry at shorter intervals, so the claim does not expire while they are up.
-const CLAIM_LASTS: Duration = Duration::from_secs(30);
-
-/// The current claim, if any: the reason why the node is not ready, and the time at which the claim expires.
+/// The reason why the node is not ready, once it has seen a claim. A claim lasts until the node stops, because
+/// the other cluster may be down just while an operator looks for the cause.
 #[derive(Default)]
-pub(super) struct Claim(Option<(String, Duration)>);
+pub(super) struct Claim(Option<String>);
 
 impl Claim {
-    /// Returns the reason to show in `Status::waits_for`, or `None` if no other cluster claims this node.
-    pub(super) fn check(&mut self, raft: &Raft<()>, own: Identity, now: Duration) -> Option<Wait> {
-        if let Some((cluster, peer)) = raft.take_foreign_peer()
+    /// Returns the reason to show in `Status::waits_for`, or `None` if no other cluster has claimed this node.
+    pub(super) fn check(&mut self, raft: &Raft<()>, own: Identity) -> Option<Wait> {
+        if self.0.is_none()
+            && let Some((cluster, peer)) = raft.take_foreign_peer()
             && is_sole_founder(&raft.status(), own)
         {
-            let text = format!(
+            raft.set_claimed();
+            self.0 = Some(format!(
                 "an operator: this node has founded a cluster alone, but node {peer} of cluster {cluster} has it as a \
-                 member; to return to that cluster, stop this node, empty its directory, and list all members; to \
-                 stay alone, remove this node there"
-            );
-            self.0 = Some((text, now.saturating_add(CLAIM_LASTS)));
+                 member, so it accepts no commands; to return to that cluster, stop this node, move its directory \
+                 away, and start it with an empty one and a list of all members; to stay alone, remove this node \
+                 there, and restart it"
+            ));
         }
-        self.0.take_if(|(_, until)| *until <= now);
-        self.0.as_ref().map(|(text, _)| Wait::for_cluster(text.clone()))
+        self.0.clone().map(Wait::for_cluster)
     }
 }
 
@@ -69,7 +67,7 @@ impl Automatic {
                 let mut claim = Claim::default();
                 loop {
                     self.runtime.sleep(LOOK_AGAIN).await;
-                    raft.set_waits_for(claim.check(&raft, own, self.runtime.now()));
+                    raft.set_waits_for(claim.check(&raft, own));
                 }
             };
             select(pin!(raft.stopped()), pin!(watch)).await;

@@ -70,7 +70,7 @@ impl Automatic {
             placed_at = is_placed.then(|| placed_at.map_or(last, |index| last.min(index)));
             let is_committed = placed_at.is_some_and(|index| index <= status.commit);
             if is_committed {
-                raft.set_waits_for(claim.check(raft, identity, self.runtime.now()));
+                raft.set_waits_for(claim.check(raft, identity));
             }
             if !is_placed || status.leader.is_none() {
                 let text = self.ask_for_place(&own, &status, &mut asker).await;

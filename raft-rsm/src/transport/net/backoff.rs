@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// The lowest base wait. A wait of 0 would never grow, and the dialling task might never yield its thread.
+const STEP_MIN: Duration = Duration::from_millis(1);
+
 /// Exponential backoff with jitter. The first wait is short, so that a restarted peer is found quickly. The
 /// wait is capped, so that a peer is found soon even after a long outage.
 #[derive(Clone, Debug)]
@@ -13,6 +16,8 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new(min: Duration, max: Duration) -> Backoff {
+        let max = max.max(STEP_MIN);
+        let min = min.clamp(STEP_MIN, max);
         Backoff { min, max, next: min }
     }
 
@@ -65,7 +70,8 @@ mod tests {
     }
 
     #[test]
-    fn backoff_accepts_zero_limits() {
-        assert_eq!(Backoff::new(Duration::ZERO, Duration::ZERO).next(7), Duration::ZERO);
+    fn backoff_is_never_zero_and_never_above_its_maximum() {
+        assert_eq!(Backoff::new(Duration::ZERO, Duration::ZERO).next(0), STEP_MIN / 2);
+        assert_eq!(Backoff::new(Duration::MAX, MAX).next(0), MAX / 2);
     }
 }

@@ -6,11 +6,17 @@
 //! report that a command has definitely not taken effect, although the cluster applies it. So the writer
 //! marks each request as sent before encoding it, and skips the request of a call that has timed out.
 //! `Calls::send`, which sets the mark, and `Call::expire`, which handles the timeout, take the same lock.
+//!
+//! If a caller stops waiting after its request was sent, the writer tells the node so, before it sends any later
+//! request. Otherwise dropped queries that wait for the state machine could use up the node's limit for this
+//! connection, and the node would read no further requests until those waits had ended. The notice comes too
+//! late if a request beyond that limit is already on its way, because the node then reads nothing behind it.
 
 mod waiting;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
@@ -22,7 +28,7 @@ use futures::future::BoxFuture;
 use self::waiting::Waiting;
 use super::batch::WriteBatch;
 use super::context::Context;
-use super::frame::{Frame, FrameKind};
+use super::frame::{DROPPED_TAG, Frame, FrameKind};
 use super::queue::BatchQueue;
 use super::reader::FrameReader;
 use super::writer::{FrameWriter, KeepAlive};
@@ -37,6 +43,9 @@ use crate::transport::TcpLimits;
 /// pending when the alarm goes off, or if its timeout is shorter than this duration.
 const ALARM_AFTER: Duration = Duration::from_millis(200);
 
+/// The most request ids in one frame that lists dropped requests.
+const DROPPED_IDS_MAX: usize = 1024;
+
 /// The calls on one connection, which may still be connecting.
 pub(crate) struct Calls {
     /// Requests that the writer has not taken yet.
@@ -46,6 +55,8 @@ pub(crate) struct Calls {
     /// has to poll the timer.
     alarm: Mutex<Option<BoxFuture<'static, ()>>>,
     waiting: Waiting,
+    /// Whether [`State::dropped`] has any ids. The writer checks this for each request, without the lock.
+    has_dropped: AtomicBool,
     requests_max: usize,
     frame_bytes_max: usize,
 }
@@ -58,6 +69,9 @@ struct State {
     entries: BTreeMap<u64, Entry>,
     /// The number of entries without an outcome.
     open: usize,
+    /// The ids of the sent requests whose callers have stopped waiting. The writer empties this list before each
+    /// request, so the limit on open calls limits the list too.
+    dropped: Vec<u64>,
     is_alarm_set: bool,
     last_id: u64,
     /// The number of calls that were answered since the writer last took requests.
@@ -123,6 +137,7 @@ impl Calls {
             table: Arc::default(),
             alarm: Mutex::default(),
             waiting: Waiting::default(),
+            has_dropped: AtomicBool::new(false),
             requests_max: limits.requests_inflight_max,
             frame_bytes_max: limits.frame_bytes_max,
         }
@@ -142,13 +157,13 @@ impl Calls {
             calls.close(&calls.read_answers(reader).await);
             drop(closing);
         });
-        let mut check_at = context.runtime.now() + context.limits.idle_max;
+        let mut check_at = context.runtime.now().saturating_add(context.limits.idle_max);
         let mut is_wanted = || {
             let now = context.runtime.now();
             if now < check_at {
                 return true;
             }
-            check_at = now + context.limits.idle_max;
+            check_at = now.saturating_add(context.limits.idle_max);
             !self.close_if_unused()
         };
         let mut writer = FrameWriter::new(connection, &self.queue, KeepAlive::WhenIdle, context);
@@ -162,6 +177,7 @@ impl Calls {
                 writer.take_more().await;
                 writer.encode(|request, batch| self.encode(request, batch));
             }
+            self.report_dropped(writer.batch());
             if !writer.flush(&mut is_wanted).await {
                 return;
             }
@@ -169,6 +185,7 @@ impl Calls {
     }
 
     fn encode(&self, (id, request): (u64, Bytes), batch: &mut WriteBatch) {
+        self.report_dropped(batch);
         if !self.send(id) {
             return;
         }
@@ -179,6 +196,33 @@ impl Calls {
         if let Err(error) = encoded {
             self.complete(id, Outcome::NotSent(error.to_string()));
         }
+    }
+
+    fn report_dropped(&self, batch: &mut WriteBatch) {
+        if !self.has_dropped.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut state = self.state();
+        self.has_dropped.store(false, Ordering::Relaxed);
+        let dropped = std::mem::take(&mut state.dropped);
+        drop(state);
+        for ids in dropped.chunks(DROPPED_IDS_MAX) {
+            batch.short_frame(FrameKind::KeepAlive, |out| {
+                out.put_u8(DROPPED_TAG);
+                ids.iter().for_each(|id| out.put_u64_le(*id));
+            });
+        }
+    }
+
+    /// Removes a call whose caller has stopped waiting. The writer is not woken for this: the node learns of it
+    /// with the next request, or in place of the next keep-alive frame.
+    fn give_up(&self, state: &mut State, id: u64) -> Option<Entry> {
+        let entry = state.remove(id)?;
+        if entry.sent && entry.outcome.is_none() {
+            state.dropped.push(id);
+            self.has_dropped.store(true, Ordering::Relaxed);
+        }
+        Some(entry)
     }
 
     /// Reads answers until the connection ends. Returns the reason for the end.
@@ -292,7 +336,7 @@ impl Calls {
         let Some(entry) = state.open_entry(id) else { return false };
         entry.sent = true;
         if entry.is_abandoned {
-            state.remove(id);
+            self.give_up(&mut state, id);
             drop(state);
             self.offer_room(0);
         }
@@ -423,7 +467,7 @@ impl Call {
     fn expire(&mut self) -> Outcome {
         self.has_ended = true;
         let mut state = self.calls.state();
-        let entry = state.remove(self.id);
+        let entry = self.calls.give_up(&mut state, self.id);
         let has_got_no_answers = state.answers == self.answers_before;
         drop(state);
         if has_got_no_answers && entry.as_ref().is_some_and(|entry| entry.is_late) {
@@ -453,7 +497,7 @@ impl Drop for Call {
                     entry.is_abandoned = true;
                     entry.caller = None;
                 }
-                None => drop(state.remove(self.id)),
+                None => drop(self.calls.give_up(&mut state, self.id)),
             }
         }
         self.calls.offer_room(0);

@@ -1,8 +1,9 @@
 //! A node's transport: its start and shutdown, and one [`Link`] for each peer in its peer list.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
 use raft_core::{Member, NodeId};
@@ -15,7 +16,7 @@ use super::link::Link;
 use super::moved::left_addresses;
 use super::own_name::follow_own_name;
 use super::runs::Runs;
-use super::socket::Port;
+use super::socket::{Port, TcpPort};
 use crate::identity::GroupId;
 use crate::maps::map_of;
 use crate::runtime::{within, yield_now};
@@ -45,9 +46,9 @@ pub(crate) struct Endpoint {
     /// cluster, but was trying to reach a node with this node's id.
     pub(crate) foreign_peer: Mutex<Option<(ClusterId, NodeId)>>,
     /// `None` after the shutdown has begun.
-    pub(super) listener: Mutex<Option<Arc<PacedListener>>>,
-    /// The options for reopening the port: see `own_name.rs`. `None` unless the node listens on a host name.
-    named_port: Option<TcpOptions>,
+    listener: Mutex<Option<Arc<PacedListener>>>,
+    /// The listen address and its sockets: see `own_name.rs`. `None` unless the node listens on a host name.
+    named_port: Option<(String, Weak<TcpPort>)>,
     links: RwLock<Links>,
     /// `None` before the start and after `stop`. The inbox may own this transport, so the two can form a
     /// reference cycle. `stop` breaks the cycle by dropping the inbox.
@@ -79,13 +80,15 @@ impl Endpoint {
         context: Arc<Context>,
     ) -> Result<Arc<Endpoint>, BindError> {
         let failed = |source| BindError { address: options.listen.clone(), source };
-        let Port { listener, local_address, advertised } =
+        let invalid = |problem| failed(io::Error::new(io::ErrorKind::InvalidInput, problem));
+        context.limits.check().map_err(invalid)?;
+        let Port { listener, sockets, local_address, advertised } =
             context.network.listen(&options).map_err(failed)?;
         let has_name = local_address.is_some_and(|bound| !bound.ip().is_unspecified())
             && options.listen.parse::<SocketAddr>().is_err();
         let endpoint = Arc::new(Endpoint {
             foreign_peer: Mutex::default(),
-            named_port: has_name.then(|| options.clone()),
+            named_port: has_name.then_some((options.listen, sockets)),
             identity: options.identity,
             accepted: Mutex::new(Accepted::new()),
             runs: Runs::new(&context.limits),
@@ -112,8 +115,9 @@ impl Endpoint {
         links.are_started = true;
         *lock(&self.delivery) = Some(delivery);
         self.context.spawn("net-accept", accept_connections(Arc::clone(self), listener));
-        if let (Some(options), Some(bound)) = (self.named_port.clone(), self.local_address) {
-            self.context.spawn("net-own-name", follow_own_name(Arc::clone(self), options, bound));
+        if let Some((name, port)) = self.named_port.clone() {
+            let context = Arc::clone(&self.context);
+            self.context.spawn("net-own-name", follow_own_name(context, name, port));
         }
         links.by_peer.values().for_each(|link| self.start_link(link));
     }

@@ -25,6 +25,11 @@ const GROUP_AT: usize = 12;
 const READ_BYTES_MIN: usize = 8 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
 
+/// Within a long frame, a read asks for at most this many times the bytes that the previous read has got. Most
+/// streams need a buffer that is filled with zeroes. If each read asked for the whole rest of the frame, a frame
+/// that arrives in small pieces would cost quadratic time.
+const READ_GROWTH_MAX: usize = 8;
+
 /// A frame below this length is copied out of the read buffer, so that a small payload does not keep a large
 /// buffer in memory. The payloads of longer frames are slices of the buffer, except in a `GroupPacket`, which
 /// is always copied.
@@ -33,6 +38,10 @@ const COPY_BYTES_MAX: usize = 1 << 10;
 /// The body of a keep-alive frame that asks the dialling side to move to a new connection. The accepting side
 /// sends this frame. Release 0.1.0 ignores the body.
 pub(crate) const GOODBYE: &[u8] = &[1];
+
+/// The first byte of a keep-alive frame in which a client lists the ids of requests whose answers it no longer
+/// needs. Releases up to 0.1.3 ignore the body.
+pub(crate) const DROPPED_TAG: u8 = 3;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -47,7 +56,8 @@ pub(crate) enum FrameKind {
     Request = 4,
     /// The answer to a request.
     Response = 5,
-    /// Shows that the sender is alive. The body is empty, [`GOODBYE`], or a run id.
+    /// Shows that the sender is alive. The body is empty, [`GOODBYE`], a run id, or a list of dropped
+    /// requests ([`DROPPED_TAG`]).
     KeepAlive = 6,
     /// A packet between hosts. The decoded body begins with the header's group id (8 bytes).
     GroupPacket = 7,
@@ -152,11 +162,14 @@ pub(crate) struct FrameDecoder {
     pub(crate) body_bytes_max: usize,
     /// The number of bytes to read at once. It adapts to the traffic: see [`FrameDecoder::filled`].
     read_bytes: usize,
+    /// The number of bytes that the previous read has got.
+    got_bytes: usize,
 }
 
 impl FrameDecoder {
     pub(crate) fn new(body_bytes_max: usize) -> FrameDecoder {
-        FrameDecoder { buffer: BytesMut::new(), body_bytes_max, read_bytes: READ_BYTES_MIN }
+        let buffer = BytesMut::new();
+        FrameDecoder { buffer, body_bytes_max, read_bytes: READ_BYTES_MIN, got_bytes: 0 }
     }
 
     /// Returns the buffer to append to, and the number of bytes to read at once. The buffer has
@@ -165,9 +178,9 @@ impl FrameDecoder {
         // A header may state a false length, so the memory for a long body is not reserved at once.
         // Each read at most doubles the buffer, or adds `READ_BYTES_MAX` if that is more.
         let missing = self.missing_bytes().min(self.buffer.len().max(READ_BYTES_MAX));
-        let wanted = self.read_bytes.max(missing);
-        self.buffer.reserve(wanted);
-        (&mut self.buffer, wanted)
+        self.buffer.reserve(self.read_bytes.max(missing));
+        let expected = missing.min(self.got_bytes.saturating_mul(READ_GROWTH_MAX));
+        (&mut self.buffer, self.read_bytes.max(expected))
     }
 
     /// Returns the bytes that have arrived and are not decoded yet.
@@ -177,6 +190,7 @@ impl FrameDecoder {
 
     /// Adapts the size of the next read, after a read that asked for `wanted` bytes has returned `got`.
     pub(crate) fn filled(&mut self, wanted: usize, got: usize) {
+        self.got_bytes = got;
         if got >= wanted {
             self.read_bytes = (self.read_bytes * 2).min(READ_BYTES_MAX);
         } else if got < self.read_bytes / 4 {
@@ -289,6 +303,28 @@ mod tests {
             for (frame, body) in frames.iter().zip(&bodies) {
                 assert_eq!(frame.body, body);
             }
+        }
+    }
+
+    #[test]
+    fn reads_of_a_long_frame_ask_for_a_linear_number_of_bytes() {
+        let bytes = frame(FrameKind::Request, &vec![1; 2 << 20]);
+        for (piece_bytes, reads_max) in [(1400, usize::MAX), (20_000, usize::MAX), (usize::MAX, 8)]
+        {
+            let mut decoder = FrameDecoder::new(usize::MAX);
+            let mut rest = &bytes[..];
+            let mut asked = Vec::new();
+            while !rest.is_empty() {
+                let (buffer, wanted) = decoder.buffer();
+                let piece;
+                (piece, rest) = rest.split_at(rest.len().min(wanted).min(piece_bytes));
+                buffer.extend_from_slice(piece);
+                decoder.filled(wanted, piece.len());
+                asked.push(wanted);
+            }
+            assert!(decoder.next_frame().unwrap().is_some());
+            assert!(asked.iter().sum::<usize>() < 10 * bytes.len(), "pieces of {piece_bytes}");
+            assert!(asked.len() <= reads_max);
         }
     }
 

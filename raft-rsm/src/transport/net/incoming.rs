@@ -30,9 +30,7 @@ const UNDISCLOSED: Identity =
 /// Accepts connections until the listener is stopped.
 pub(crate) async fn accept_connections(endpoint: Arc<Endpoint>, listener: Arc<PacedListener>) {
     let context = &endpoint.context;
-    let is_replaced =
-        || !lock(&endpoint.listener).as_ref().is_some_and(|it| Arc::ptr_eq(it, &listener));
-    let has_ended = || context.is_stopped() || lock(&endpoint.accepted).is_leaving || is_replaced();
+    let has_ended = || context.is_stopped() || lock(&endpoint.accepted).is_leaving;
     while !has_ended() {
         match listener.accept(context).await {
             Ok(socket) => {

@@ -76,7 +76,7 @@ impl FrameReader {
 
     /// Returns the next frame. Fails if the frame is not complete within `timeout`.
     pub(crate) async fn next_within(&mut self, timeout: Duration) -> Result<Frame, ReadError> {
-        let deadline = self.context.runtime.now() + timeout;
+        let deadline = self.context.runtime.now().saturating_add(timeout);
         loop {
             if let Some(frame) = self.buffered()? {
                 return Ok(frame);

@@ -3,6 +3,7 @@
 //! The body of a request frame is the id of the request (8 bytes) and the request. The body of a
 //! response frame is that id, a flag that says whether there is an answer (1 byte), and the answer.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -15,7 +16,7 @@ use super::batch::{TooLong, WriteBatch};
 use super::connection::Connection;
 use super::context::Context;
 use super::endpoint::Delivery;
-use super::frame::{Frame, FrameKind, GOODBYE};
+use super::frame::{DROPPED_TAG, Frame, FrameKind, GOODBYE};
 use super::groups::shares::{Load, Shares};
 use super::queue::{BatchQueue, PushError};
 use super::reader::{FrameReader, ReadError};
@@ -28,6 +29,9 @@ use crate::transport::{Recipient, Reply, Service};
 
 /// The fixed overhead that each answer adds towards the queue's size limit, on top of its own length.
 const ANSWER_OVERHEAD_BYTES: usize = 64;
+
+/// The most dropped requests that a connection remembers, however many requests may be in flight.
+const DROPPED_MAX: usize = 1 << 16;
 
 /// The requests and answers on the connection of one client.
 pub(crate) struct Requests {
@@ -60,7 +64,8 @@ impl Recipient for Caller {
     }
 
     fn is_gone(&self) -> bool {
-        lock(&self.requests.inflight).closed
+        let inflight = lock(&self.requests.inflight);
+        inflight.closed || inflight.dropped.contains(&self.id)
     }
 
     fn take_share(&mut self, group: GroupId) -> bool {
@@ -84,6 +89,9 @@ struct Inflight {
     count: usize,
     bytes: usize,
     shares: Shares,
+    /// The ids of the latest requests that the client has dropped. Some of them may have been answered: an
+    /// answer does not remove its id, so that requests which are not dropped pay nothing for this set.
+    dropped: BTreeSet<u64>,
     /// The time of the latest request, on the runtime's clock. Before the first one, the time at
     /// which the connection was opened.
     active_at: Duration,
@@ -174,7 +182,12 @@ impl Requests {
             };
             let mut body = match frame {
                 Frame { kind: FrameKind::Request, body } => body,
-                Frame { kind: FrameKind::KeepAlive, .. } => continue,
+                Frame { kind: FrameKind::KeepAlive, body } => {
+                    if let Some(ids) = body.strip_prefix(&[DROPPED_TAG]) {
+                        self.note_dropped(ids);
+                    }
+                    continue;
+                }
                 Frame { kind, .. } => return Err(ReadError::unexpected(kind)),
             };
             let Ok(id) = body.try_get_u64_le() else {
@@ -199,6 +212,20 @@ impl Requests {
             if let Err(reason) = delivery.service.call_as(client, body, reply) {
                 self.context
                     .report(&Denial::new(Cause::Role, reason), reader.connection.peer_address);
+            }
+        }
+    }
+
+    /// Records that the client no longer waits for the answers to these requests.
+    fn note_dropped(&self, mut ids: &[u8]) {
+        let dropped_max = self.context.limits.requests_inflight_max.min(DROPPED_MAX);
+        let mut inflight = lock(&self.inflight);
+        while inflight.count > 0
+            && let Ok(id) = ids.try_get_u64_le()
+        {
+            inflight.dropped.insert(id);
+            if inflight.dropped.len() > dropped_max {
+                inflight.dropped.pop_first();
             }
         }
     }
@@ -299,6 +326,9 @@ impl Requests {
             self.change_inflight(|inflight| {
                 inflight.count -= count;
                 inflight.bytes -= bytes;
+                if inflight.count == 0 && !inflight.dropped.is_empty() {
+                    inflight.dropped.clear();
+                }
             });
         }
     }

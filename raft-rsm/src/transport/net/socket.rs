@@ -7,10 +7,12 @@
 //! | `mio.rs` | TCP, on the library's event loop |
 //! | `tokio.rs` | TCP, on tokio |
 //! | `streams.rs` | the application, through [`Streams`] |
+//! | `tcp_port.rs` | accepts TCP connections on all addresses of a host name |
 
 mod mio;
 mod network;
 mod streams;
+mod tcp_port;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "tokio")]
@@ -31,6 +33,7 @@ use futures::task::AtomicWaker;
 
 pub(crate) use self::network::{Network, Port};
 pub use self::streams::Streams;
+pub(crate) use self::tcp_port::TcpPort;
 use super::batch::{SLICES_MAX, WriteBatch};
 use super::frame::FrameDecoder;
 use crate::runtime::event_loop::Side;
@@ -225,6 +228,15 @@ impl Closed {
 /// Returns whether a read or write has timed out.
 pub(crate) fn is_timeout(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::TimedOut
+}
+
+/// Writes to a TCP socket. `write_vectored` would raise SIGPIPE if the other side has closed the connection,
+/// and that signal kills a program that does not ignore it. Windows has no such signal, and on Apple's systems
+/// each socket has the option `SO_NOSIGPIPE`.
+#[cfg(all(unix, not(target_vendor = "apple")))]
+fn send_vectored(socket: impl std::os::fd::AsFd, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
+    Ok(sendmsg(socket, slices, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)?)
 }
 
 /// Refuses a connection from a port to itself. Such a connection can arise if no process listens on

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures::FutureExt;
 use futures::executor::block_on;
 use raft_core::{Envelope, Message, NodeId, Term};
 
@@ -71,6 +72,7 @@ on_all_backends! {
     new_handshake_replaces_oldest_one_at_limit
     listed_peer_is_accepted_beyond_limit
     node_stops_reading_requests_at_inflight_limit
+    node_learns_which_calls_were_dropped
     client_that_reads_no_answers_is_disconnected
     client_learns_of_answers_dropped_at_limit
     hung_peer_does_not_delay_other_peers
@@ -275,7 +277,7 @@ fn node_refuses_clients_beyond_limit(backend: &Backend) {
 
 fn refused_client_pauses_its_dials(backend: &Backend) {
     let node = Node::start(backend, ONE, TcpLimits { connections_max: 0, ..limits() });
-    let patient = TcpLimits { reconnect_min: 100 * LONG, ..limits() };
+    let patient = TcpLimits { reconnect_min: 100 * LONG, reconnect_max: 100 * LONG, ..limits() };
     let connector = backend.connector(cluster_of(&[(ONE, node.address())]), None, patient);
     for _ in 0..10 {
         let error = block_on(connector.call(ONE, Bytes::from("x"), LONG)).unwrap_err();
@@ -309,6 +311,24 @@ fn listed_peer_is_accepted_beyond_limit(backend: &Backend) {
     let _unlisted = Raw::accepted(&node, peer(NodeId(3)));
     assert_eq!(refused(&node, peer(NodeId(4))), Refusal::Busy);
     let _listed = Raw::accepted(&node, peer(TWO));
+}
+
+fn node_learns_which_calls_were_dropped(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    node.answer(Answering::Hold);
+    let limits = TcpLimits { keep_alive: Duration::from_millis(5), ..limits() };
+    let connector = backend.connector(cluster_of(&[(ONE, node.address())]), None, limits);
+    let begin = || {
+        let mut call = connector.call(ONE, Bytes::new(), LONG);
+        assert!((&mut call).now_or_never().is_none());
+        call
+    };
+    drop(begin());
+    let _awaited = begin();
+    let dropped_later = begin();
+    wait_until(|| node.held_are_gone() == [true, false, false]);
+    drop(dropped_later);
+    wait_until(|| node.held_are_gone() == [true, false, true]);
 }
 
 fn node_stops_reading_requests_at_inflight_limit(backend: &Backend) {

@@ -63,7 +63,7 @@ impl<'a, T> FrameWriter<'a, T> {
             batch: WriteBatch::default(),
             frames: 0,
             keep_alive,
-            keep_alive_at: context.runtime.now() + context.limits.keep_alive,
+            keep_alive_at: context.runtime.now().saturating_add(context.limits.keep_alive),
             timer: None,
         }
     }
@@ -103,6 +103,11 @@ impl<'a, T> FrameWriter<'a, T> {
         count
     }
 
+    /// Returns the batch, so that the caller can add a frame that belongs to no item.
+    pub(crate) fn batch(&mut self) -> &mut WriteBatch {
+        &mut self.batch
+    }
+
     /// Writes the batch, and adds a keep-alive frame if one is due. Before adding that frame, calls
     /// `is_wanted` to check that the connection is still needed. Returns false if the connection is no longer
     /// needed, or if the write fails.
@@ -110,9 +115,9 @@ impl<'a, T> FrameWriter<'a, T> {
         let Context { runtime, limits, counters, .. } = self.context;
         let now = runtime.now();
         if self.keep_alive == KeepAlive::WhenIdle && self.batch.has_remaining() {
-            self.keep_alive_at = now + limits.keep_alive;
+            self.keep_alive_at = now.saturating_add(limits.keep_alive);
         } else if now >= self.keep_alive_at {
-            self.keep_alive_at = now + limits.keep_alive;
+            self.keep_alive_at = now.saturating_add(limits.keep_alive);
             if !is_wanted() {
                 return false;
             }

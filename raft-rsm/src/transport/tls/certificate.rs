@@ -140,12 +140,24 @@ pub(super) fn describe(chain: &[CertificateDer<'_>]) -> String {
 
 /// Returns the certificate's expiry time (`notAfter`), in seconds since 1970.
 pub(super) fn expires_at_seconds(der: &CertificateDer<'_>) -> Option<u64> {
-    // webpki has no getter for the expiry time. But when verification fails because a certificate has expired,
-    // the error includes that time. So verify the certificate at a date in the far future.
-    let never = UnixTime::since_unix_epoch(Duration::MAX);
-    let parsed = EndEntityCert::try_from(der).ok()?;
-    let verified =
-        parsed.verify_for_usage(&[], &[], &[], never, KeyUsage::client_auth(), None, None);
-    let Err(webpki::Error::CertExpired { not_after, .. }) = verified else { return None };
+    let webpki::Error::CertExpired { not_after, .. } = error_at(der, Duration::MAX)? else {
+        return None;
+    };
     Some(not_after.as_secs())
+}
+
+/// Returns the certificate's `notBefore`, in seconds since 1970.
+pub(super) fn valid_from_seconds(der: &CertificateDer<'_>) -> Option<u64> {
+    let webpki::Error::CertNotValidYet { not_before, .. } = error_at(der, Duration::ZERO)? else {
+        return None;
+    };
+    Some(not_before.as_secs())
+}
+
+/// webpki has no getters for the period of validity. But if a verification fails because of the date, the
+/// error names the start or the end of that period.
+fn error_at(der: &CertificateDer<'_>, date: Duration) -> Option<webpki::Error> {
+    let date = UnixTime::since_unix_epoch(date);
+    let parsed = EndEntityCert::try_from(der).ok()?;
+    parsed.verify_for_usage(&[], &[], &[], date, KeyUsage::client_auth(), None, None).err()
 }

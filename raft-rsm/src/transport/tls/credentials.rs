@@ -32,6 +32,7 @@ pub(super) struct Credentials {
     pub(super) list_issuers: Issuers,
     /// The cluster names in the certificate's `raft://` URIs.
     pub(super) clusters: Vec<String>,
+    pub(super) valid_from_seconds: u64,
     pub(super) expires_at_seconds: u64,
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
@@ -95,6 +96,10 @@ impl Credentials {
             .with_client_cert_resolver(own.clone());
         let ends = chain.iter().filter_map(certificate::expires_at_seconds);
         Ok(Credentials {
+            valid_from_seconds: chain
+                .first()
+                .and_then(certificate::valid_from_seconds)
+                .unwrap_or(0),
             expires_at_seconds: ends.min().unwrap_or(0),
             chain,
             authorities,

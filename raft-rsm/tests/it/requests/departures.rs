@@ -160,7 +160,10 @@ fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
     let removed = block_on(changes.by_ref().filter(|it| ready(it.is_removed())).next()).unwrap();
     assert!(removed.leader.is_some());
     block_on(site.leader().propose(())).unwrap();
-    assert_eq!(block_on(follower.query(())), Err(QueryError::NotLeader { leader: None }));
+    let error = block_on(follower.query(())).unwrap_err();
+    // A host deletes a removed replica, and may have done so already.
+    let is_deleted = kind == Kind::Hosts && error == QueryError::Stopped;
+    assert!(is_deleted || error == QueryError::NotLeader { leader: None }, "{error}");
 }
 
 on_both! {

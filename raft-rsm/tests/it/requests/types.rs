@@ -169,7 +169,8 @@ fn refused_snapshot_keeps_the_log_for_a_corrected_program(kind: Kind) {
     let refusal = || block_on(site.client.status(id)).unwrap().snapshot_refusal;
 
     let error = refused(snapshot_after(store(), 1));
-    assert!(matches!(error, ClientError::Snapshot(SnapshotError::Refused { .. })));
+    assert!(matches!(error, ClientError::NotAdmitted { .. }));
+    assert_eq!(block_on(site.replicas[&id].snapshot()), Err(SnapshotError::Refused));
     let reported = eventually("the refusal in the status", refusal);
     assert!(reported.state_type.contains("Value") && reported.room_bytes.is_some(), "{reported}");
     if let Some(host) = site.hosts.get(&id) {
@@ -194,7 +195,7 @@ fn refused_snapshot_keeps_the_log_for_a_corrected_program(kind: Kind) {
 fn test_cluster_fails_after_a_refused_snapshot() {
     let cluster = TestCluster::start(1, Documents::default);
     block_on(cluster.client().propose(&store())).unwrap();
-    refused(cluster.node(NodeId(1)).snapshot());
+    assert_eq!(block_on(cluster.node(NodeId(1)).snapshot()), Err(SnapshotError::Refused));
 }
 
 #[test]

@@ -127,6 +127,31 @@ impl Queries {
         caller.is_some_and(|caller| !caller.respond.is_gone())
     }
 
+    /// Forgets the queries whose callers are gone. If there were any, returns the ids of all other queries, in
+    /// ascending order.
+    pub(super) fn forget_dropped(&mut self) -> Option<Vec<QueryId>> {
+        let mut left = Load::default();
+        let mut stays = |caller: &Caller| {
+            let is_awaited = !caller.respond.is_gone();
+            if is_awaited {
+                left = left + Load { count: 1, bytes: caller.len_bytes };
+            }
+            is_awaited
+        };
+        self.overtaken.retain(|_, caller| stays(caller));
+        self.callers.retain(stays);
+        if left.count == self.load.count {
+            return None;
+        }
+        self.load = left;
+        let awaited = Vec::from_iter(self.all().map(|caller| caller.id));
+        self.groups.retain(|_, group| {
+            group.retain(|query| awaited.binary_search(&query.id).is_ok());
+            !group.is_empty()
+        });
+        Some(awaited)
+    }
+
     fn take(&mut self, id: QueryId) -> Option<QueryCaller> {
         let caller = loop {
             if self.callers.front().is_none_or(|first| first.id > id) {

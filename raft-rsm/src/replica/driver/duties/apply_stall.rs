@@ -1,8 +1,9 @@
-//! Notices that the state machine takes too long for an entry. A leader then transfers its leadership.
-//! Otherwise that leader's heartbeats would keep the other nodes from electing a leader whose state machine
-//! works.
+//! Notices that the state machine takes too long for an entry. A leader then transfers its leadership to a
+//! voter that can serve. Otherwise that leader's heartbeats would keep the other nodes from electing a leader
+//! whose state machine works.
 //!
-//! If the entry takes long on every node, leadership must not move around for ever:
+//! If the entry takes long on every node, leadership must not move around for ever. Followers usually report
+//! that they lag too, but those of earlier releases do not. So two more rules apply:
 //!
 //! - If a node becomes the leader again while it applies the same entry, it waits four times as long before the
 //!   next transfer. The node does not stop transferring, because perhaps only its own state machine hangs.
@@ -11,7 +12,7 @@
 
 use std::time::Duration;
 
-use raft_core::{LogIndex, Term};
+use raft_core::{LogIndex, NodeId, Term};
 
 use super::NEVER;
 use super::snapshots::Snapshots;
@@ -112,12 +113,14 @@ impl ApplyStall {
     }
 
     /// Checks whether the state machine has stalled. `completed` is the last entry that the applier has
-    /// applied. Returns whether the status or the core may have changed.
+    /// applied. `successor` returns a voter that can serve. The result says whether the status or the core
+    /// may have changed.
     pub(super) fn run(
         &mut self,
         state: &mut State,
         completed: LogIndex,
         snapshots: &Snapshots,
+        successor: impl FnOnce(&State) -> Option<NodeId>,
     ) -> bool {
         let was_late = self.is_late();
         let completed = state.applied.max(completed);
@@ -127,7 +130,10 @@ impl ApplyStall {
             self.observe(is_applying.then_some(completed), leads, state.now);
         let node = state.node.id();
         let index = completed.next();
-        if transfers_leadership && let Ok(to) = state.node.transfer_leadership(None) {
+        if transfers_leadership
+            && let Some(to) = successor(state)
+            && state.node.transfer_leadership(Some(to)).is_ok()
+        {
             tracing::warn!(
                 %node, %index, %to,
                 "the state machine takes too long for this entry; transferring leadership"

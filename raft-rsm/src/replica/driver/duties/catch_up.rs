@@ -191,6 +191,11 @@ impl CatchUps {
         })
     }
 
+    /// Returns whether the node lags far behind in the log, or receives a snapshot.
+    pub(super) fn lists(&self, id: NodeId) -> bool {
+        self.shown.iter().any(|it| it.id == id)
+    }
+
     pub(super) fn publish(&self, status: &mut Status) {
         if status.catching_up != self.shown {
             status.catching_up = self.shown.clone();

@@ -1,7 +1,7 @@
 //! Watches the free space on the disks, so that a leader refuses commands before a write fails.
 //!
-//! A node with a full disk tells the other members. A leader with a full disk transfers its
-//! leadership, if enough other voters have space.
+//! A node with a full disk tells the other members. `health.rs` decides whether a leader with a full disk
+//! hands over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use std::time::Duration;
 use raft_core::{Entry, Member, NodeId};
 
 use super::NEVER;
+use super::followers::Followers;
 use crate::error::ProposeError;
 use crate::options::Options;
-use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
 use crate::storage::room::Claim;
@@ -24,8 +24,6 @@ const MEASURE_EACH_PART: u64 = 8;
 /// How long a member's report that its disk is full stays valid. A node repeats its report after each
 /// measurement.
 const REPORT_LASTS: Duration = Duration::from_secs(2);
-/// The number of election timeouts between two attempts to transfer the leadership.
-const TRANSFER_EACH_TIMEOUTS: u32 = 4;
 /// The upper limit for `margin_bytes`, the space kept free for a database in the data directory.
 const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
@@ -54,10 +52,6 @@ pub(crate) struct DiskSpace {
     is_full: bool,
     /// The members with full disks, each with the time at which its report expires.
     full_peers: BTreeMap<NodeId, Duration>,
-    /// When each member has last responded to this leader. A silent member counts as full.
-    heard_at: NodeMap<Duration>,
-    leads_since: Duration,
-    transfer_at: Duration,
 }
 
 impl DiskSpace {
@@ -130,18 +124,6 @@ impl DiskSpace {
         self.run(state);
     }
 
-    /// Records that a member has responded to a heartbeat.
-    pub(crate) fn heard(&mut self, member: NodeId, now: Duration) {
-        self.heard_at.insert(member, now);
-    }
-
-    /// Records that a sleeping member was alive at the time `at`.
-    pub(super) fn heard_beat(&mut self, member: NodeId, at: Duration) {
-        if let Some(heard_at) = self.heard_at.get_mut(member) {
-            *heard_at = at.max(*heard_at);
-        }
-    }
-
     pub(crate) fn heard_of_disk(&mut self, peer: NodeId, is_full: bool, state: &State) {
         match is_full {
             true => self.full_peers.insert(peer, state.after(REPORT_LASTS)),
@@ -164,15 +146,13 @@ impl DiskSpace {
         self.measuring.is_none() && self.measured_bytes.is_some_and(is_due)
     }
 
-    /// Measures the free space if that is due, and acts on a full disk. No timer is set for the next
+    /// Measures the free space if that is due, and reports a full disk. No timer is set for the next
     /// measurement, because an idle node writes nothing and so needs no measurement.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         let now = state.now;
         let node = state.node.id();
         if !state.leads() {
             self.unwritten_bytes = 0;
-            self.leads_since = now;
-            self.heard_at = NodeMap::default();
         }
         self.full_peers.retain(|_, until| *until > now);
         self.follow_shared_room();
@@ -200,9 +180,6 @@ impl DiskSpace {
         if has_changed || (is_full && is_due) {
             state.broadcast(PeerMessage::DiskFull(is_full));
         }
-        if is_full && state.leads() && now >= self.transfer_at && self.quorum_has_space(state) {
-            self.transfer_leadership(state);
-        }
         NEVER
     }
 
@@ -212,6 +189,7 @@ impl DiskSpace {
         &mut self,
         command_bytes: usize,
         state: &mut State,
+        followers: &Followers,
     ) -> Result<(), ProposeError> {
         if command_bytes > state.options.core.limits.command_bytes_max {
             // The core refuses this command as too large, which is a more useful error than `DiskFull`.
@@ -227,41 +205,23 @@ impl DiskSpace {
             self.wanted_bytes = wanted_bytes;
             self.run(state);
         }
-        let fits = !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state));
-        // During a leadership transfer, the command is not refused here. The core refuses it instead, with an
-        // error that sends the client to the next leader.
-        if fits || state.node.transferring().is_some() {
-            Ok(())
-        } else {
-            Err(ProposeError::DiskFull)
-        }
+        let fits = !self.is_full
+            && (self.full_peers.is_empty() || self.quorum_has_space(state, followers));
+        if fits { Ok(()) } else { Err(ProposeError::DiskFull) }
     }
 
-    fn transfer_leadership(&mut self, state: &mut State) {
-        self.transfer_at =
-            state.after(state.election_timeout().saturating_mul(TRANSFER_EACH_TIMEOUTS));
-        let mut peers = state.node.status().peers;
-        peers.sort_by_key(|peer| std::cmp::Reverse(peer.matched));
-        for to in peers.into_iter().map(|peer| peer.id) {
-            if self.has_space(to, state) && state.node.transfer_leadership(Some(to)).is_ok() {
-                tracing::warn!(node = %state.node.id(), %to, "the disk is full; transferring leadership");
-                return;
-            }
-        }
+    pub(super) fn full_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.full_peers.keys().copied()
     }
 
-    pub(super) fn has_space(&self, id: NodeId, state: &State) -> bool {
-        if id == state.node.id() {
-            return !self.is_full;
-        }
-        let heard_at = self.heard_at.get(id).unwrap_or(&self.leads_since);
-        !self.full_peers.contains_key(&id)
-            && state.now.saturating_sub(*heard_at) < state.election_timeout()
-    }
-
-    fn quorum_has_space(&self, state: &State) -> bool {
+    /// A member that has not answered lately counts as full.
+    pub(super) fn quorum_has_space(&self, state: &State, followers: &Followers) -> bool {
+        let has_space = |id| match id == state.node.id() {
+            true => !self.is_full,
+            false => !self.full_peers.contains_key(&id) && !followers.is_overdue(id, state),
+        };
         let has_majority = |voters: &[Member]| {
-            let with_space = voters.iter().filter(|voter| self.has_space(voter.id, state));
+            let with_space = voters.iter().filter(|voter| has_space(voter.id));
             voters.is_empty() || with_space.count() * 2 > voters.len()
         };
         let configuration = state.node.configuration();
@@ -278,9 +238,10 @@ mod tests {
     fn disk_is_full_until_the_refused_command_fits() {
         let mut disk = DiskSpace::new(Some(1000));
         let mut state = leader();
-        // The followers have no space either, so this node stays the leader.
-        [2, 3].into_iter().for_each(|id| disk.heard_of_disk(NodeId(id), true, &state));
-        assert_eq!(disk.admit(2000, &mut state), Err(ProposeError::DiskFull));
+        assert_eq!(
+            disk.admit(2000, &mut state, &Followers::default()),
+            Err(ProposeError::DiskFull)
+        );
         assert_eq!(sent(&mut state), [2, 3].map(|to| (to, PeerMessage::DiskFull(true))));
         disk.measured(Some(2000), &mut state);
         assert!(disk.is_full());
@@ -289,28 +250,15 @@ mod tests {
     }
 
     #[test]
-    fn full_leader_transfers_to_a_voter_with_space() {
-        let mut disk = DiskSpace::new(Some(0));
-        let mut state = leader();
-        disk.heard(NodeId(2), state.now);
-        disk.run(&mut state);
-        assert_eq!(state.node.transferring(), None, "node 3 is silent");
-        disk.heard(NodeId(3), state.now);
-        disk.run(&mut state);
-        assert!(state.node.transferring().is_some());
-    }
-
-    #[test]
     fn leader_refuses_commands_while_a_majority_is_full() {
         let mut disk = DiskSpace::new(None);
         let mut state = leader();
-        [2, 3].into_iter().for_each(|id| disk.heard(NodeId(id), state.now));
         disk.heard_of_disk(NodeId(2), true, &state);
-        assert_eq!(disk.admit(1, &mut state), Ok(()));
+        assert_eq!(disk.admit(1, &mut state, &Followers::default()), Ok(()));
         disk.heard_of_disk(NodeId(3), true, &state);
-        assert_eq!(disk.admit(1, &mut state), Err(ProposeError::DiskFull));
+        assert_eq!(disk.admit(1, &mut state, &Followers::default()), Err(ProposeError::DiskFull));
         state.now += REPORT_LASTS;
         disk.run(&mut state);
-        assert_eq!(disk.admit(1, &mut state), Ok(()));
+        assert_eq!(disk.admit(1, &mut state, &Followers::default()), Ok(()));
     }
 }

@@ -30,9 +30,10 @@ struct Watched {
     /// When the follower last answered. If it has not answered yet, the earliest time at which it could have.
     heard_at: Duration,
     has_answered: bool,
-    /// Whether the follower has answered since its connection last closed. If not, the leader sets a timer for
-    /// the moment at which the follower will count as silent. Without that timer, a sleeping leader would run
-    /// no round at that moment, and would not notice the silence.
+    /// Whether the follower has answered since its connection last closed.
+    is_connected: bool,
+    /// Whether the leader would notice a failure of the follower without a timer. If not, it sets one for the
+    /// moment at which the follower will count as silent, because a sleeping leader would run no round then.
     is_in_contact: bool,
 }
 
@@ -58,14 +59,44 @@ impl Followers {
         if !watched.is_in_contact || self.silent.contains(&from) {
             self.has_news = true;
         }
-        *watched = Watched { id: from, heard_at: at, has_answered: true, is_in_contact: true };
+        *watched = Watched {
+            id: from,
+            heard_at: at,
+            has_answered: true,
+            is_connected: true,
+            is_in_contact: true,
+        };
     }
 
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
         if let Some(watched) = self.watched.iter_mut().find(|it| it.id == peer) {
+            watched.is_connected = false;
+        }
+        self.watch_with_timer(peer);
+    }
+
+    pub(crate) fn watch_with_timer(&mut self, peer: NodeId) {
+        if let Some(watched) = self.watched.iter_mut().find(|it| it.id == peer) {
             watched.is_in_contact = false;
         }
         self.has_news = true;
+    }
+
+    /// Returns whether the leader has waited an election timeout for an answer of the follower.
+    pub(super) fn is_overdue(&self, id: NodeId, state: &State) -> bool {
+        let overdue_at = |it: &Watched| it.heard_at.saturating_add(state.election_timeout());
+        self.watched.iter().any(|it| it.id == id && overdue_at(it) <= state.now)
+    }
+
+    /// Returns whether the follower is connected, and has answered within the last election timeout.
+    pub(super) fn answers(&self, id: NodeId, state: &State) -> bool {
+        self.watched.iter().any(|it| it.id == id && it.is_connected) && !self.is_overdue(id, state)
+    }
+
+    /// Returns whether the follower is silent, or has not answered since its connection closed.
+    pub(super) fn is_down(&self, id: NodeId) -> bool {
+        self.silent.contains(&id)
+            || self.watched.iter().any(|it| it.id == id && it.has_answered && !it.is_connected)
     }
 
     /// Returns whether a follower has returned, or has become silent.
@@ -110,8 +141,13 @@ impl Followers {
         let all = members.voters().iter().chain(members.outgoing()).chain(members.learners());
         for id in all.map(|member| member.id).filter(|id| *id != state.node.id()) {
             if let Err(at) = self.watched.binary_search_by_key(&id, |watched| watched.id) {
-                let new =
-                    Watched { id, heard_at: state.now, has_answered: false, is_in_contact: false };
+                let new = Watched {
+                    id,
+                    heard_at: state.now,
+                    has_answered: false,
+                    is_connected: false,
+                    is_in_contact: false,
+                };
                 self.watched.reserve_exact(1);
                 self.watched.insert(at, new);
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use raft_core::NodeId;
 
 use super::NEVER;
+use super::peers::votes_alone;
 use crate::error::{StopReason, TransferError};
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::peer_message::PeerMessage;
@@ -35,16 +36,21 @@ impl Transfer {
 }
 
 impl LeadershipTransfer {
-    /// Begins a transfer for a caller. `preferred` is used as the target if the caller has not chosen one.
+    /// Begins a transfer for a caller. `able` holds the voters that can serve, the best one first.
     pub(crate) fn transfer(
         &mut self,
         chosen: Option<NodeId>,
-        preferred: Option<NodeId>,
+        able: &[NodeId],
         caller: TransferCaller,
         state: &mut State,
         callers: &mut Callers,
     ) {
-        let to = match begin(chosen, preferred, state) {
+        let targets = able.iter().copied().filter(|id| chosen.is_none_or(|chosen| chosen == *id));
+        let begun = match chosen {
+            Some(own) if own == state.node.id() => state.node.transfer_leadership(chosen),
+            Some(_) | None => begin(targets, state),
+        };
+        let to = match begun {
             Ok(to) => to,
             Err(error) => return caller.answer(Err(error.into())),
         };
@@ -60,22 +66,29 @@ impl LeadershipTransfer {
         state.send(to, PeerMessage::Chosen);
     }
 
-    /// Begins the shutdown. A leader first transfers its leadership, for at most one election timeout, and
-    /// keeps answering callers during this time. A node that has applied entries early also uses this time to
-    /// write them to its disk. A node with no leadership to transfer and no such entries stops at once.
+    /// Begins the shutdown. A leader first transfers its leadership to one of `successors`, for at most one
+    /// election timeout, and keeps answering callers during this time. A node that has applied entries early
+    /// also uses this time to write them to its disk. The only voter answers the commands in its log itself.
+    /// A node with none of these tasks stops at once.
     pub(crate) fn shut_down(
         &mut self,
-        preferred: Option<NodeId>,
+        successors: &[NodeId],
         state: &mut State,
+        callers: &Callers,
     ) -> Result<(), StopReason> {
-        if self.leaving_until.is_none() {
-            let transfers =
-                state.node.transferring().is_some() || begin(None, preferred, state).is_ok();
-            if !transfers && !state.is_ahead_of_disk() {
-                return Err(StopReason::Shutdown);
-            }
-            self.leaving_until = Some(state.after(state.election_timeout()));
+        if self.leaving_until.is_some() {
+            return Ok(());
         }
+        let transfers =
+            state.node.transferring().is_some() || begin(successors.iter().copied(), state).is_ok();
+        let wait = if answers_alone(state, callers) {
+            state.options.shutdown_timeout
+        } else if transfers || state.is_ahead_of_disk() {
+            state.election_timeout()
+        } else {
+            return Err(StopReason::Shutdown);
+        };
+        self.leaving_until = Some(state.after(wait));
         Ok(())
     }
 
@@ -108,7 +121,8 @@ impl LeadershipTransfer {
         }
         let Some(until) = self.leaving_until else { return Ok(()) };
         let has_handed_over = !state.leads() && !callers.wait_for_entries();
-        let is_done = (has_handed_over || has_failed(state)) && !state.is_ahead_of_disk();
+        let has_no_successor = has_failed(state) && !answers_alone(state, callers);
+        let is_done = (has_handed_over || has_no_successor) && !state.is_ahead_of_disk();
         if until <= state.now && state.is_ahead_of_disk() {
             tracing::warn!(node = %node.id(), "the disk is too slow: only other nodes have the latest commands");
         }
@@ -119,13 +133,26 @@ impl LeadershipTransfer {
     }
 }
 
+/// Begins a transfer to the first of `targets` that has answered lately.
 fn begin(
-    chosen: Option<NodeId>,
-    preferred: Option<NodeId>,
+    mut targets: impl Iterator<Item = NodeId>,
     state: &mut State,
 ) -> Result<NodeId, raft_core::TransferError> {
-    let node = &mut state.node;
-    node.transfer_leadership(chosen.or(preferred)).or_else(|_| node.transfer_leadership(chosen))
+    if !state.leads() {
+        return Err(raft_core::TransferError::NotLeader { leader: state.node.leader() });
+    }
+    if let Some(to) = state.node.transferring() {
+        return Err(raft_core::TransferError::InProgress { to });
+    }
+    let begun = targets.find_map(|to| state.node.transfer_leadership(Some(to)).ok());
+    begun.ok_or(raft_core::TransferError::NoCandidate)
+}
+
+/// Whether this node leads as the only voter, and callers wait for entries in its log.
+fn answers_alone(state: &State, callers: &Callers) -> bool {
+    state.leads()
+        && votes_alone(state.node.configuration(), state.node.id())
+        && callers.wait_for_entries()
 }
 
 /// Whether the node still leads, and the core has given up the transfer.
@@ -154,22 +181,22 @@ mod tests {
         let (caller, _receipt) = caller();
         let mut leadership = LeadershipTransfer::default();
         let mut callers = Callers::default();
-        leadership.transfer(Some(NodeId(3)), None, caller, &mut state, &mut callers);
+        leadership.transfer(Some(NodeId(3)), &[NodeId(3)], caller, &mut state, &mut callers);
         assert_eq!(sent(&mut state), [(3, PeerMessage::Chosen)]);
     }
 
     #[test]
     fn leader_stops_after_the_handover_and_a_follower_at_once() {
         assert_eq!(
-            LeadershipTransfer::default().shut_down(None, &mut follower()),
+            LeadershipTransfer::default().shut_down(&[], &mut follower(), &Callers::default()),
             Err(StopReason::Shutdown)
         );
         let (mut state, mut others) = leader_with_followers();
         let mut leadership = LeadershipTransfer::default();
         let mut callers = Callers::default();
         let (caller, mut receipt) = caller();
-        leadership.transfer(Some(NodeId(3)), Some(NodeId(2)), caller, &mut state, &mut callers);
-        assert_eq!(leadership.shut_down(None, &mut state), Ok(()));
+        leadership.transfer(Some(NodeId(3)), &[2, 3].map(NodeId), caller, &mut state, &mut callers);
+        assert_eq!(leadership.shut_down(&[], &mut state, &callers), Ok(()));
         assert_eq!(leadership.next_deadline(), state.after(state.election_timeout()));
         assert_eq!(leadership.settle(&state, &mut callers), Ok(()));
         exchange(&mut state, &mut others);

@@ -1,11 +1,13 @@
 //! Checks and begins membership changes. The core carries them out.
 //!
 //! A change first waits until the leader knows the incarnations of its nodes
-//! (`membership/incarnation_lookup.rs`). The core then adds new voters as learners, and promotes them only
+//! (`membership/incarnation_lookup.rs`), and until one of its voters can lead (`health.rs`). The core then adds new voters as learners, and promotes them only
 //! after the leader has checked which versions their programs support (`membership/new_voters.rs`).
+//! `membership/refusals.rs` slows down a node that asks for its place in vain.
 
 mod incarnation_lookup;
 mod new_voters;
+mod refusals;
 
 use std::time::Duration;
 
@@ -13,7 +15,9 @@ use raft_core::{Configuration, Incarnation, Member, NodeId};
 
 use self::incarnation_lookup::IncarnationLookup;
 use self::new_voters::NewVoters;
+use self::refusals::Refusals;
 use super::NEVER;
+use super::health::Objection;
 use super::versions::Versions;
 use crate::error::MembershipError;
 use crate::membership::MembershipChange;
@@ -25,18 +29,47 @@ use crate::replica::responder::ChangeCaller;
 #[derive(Default)]
 pub(crate) struct Membership {
     /// The change that has not been passed to the core yet, with its caller and the caller's deadline.
-    lookup: Option<(Box<IncarnationLookup>, ChangeCaller, Duration)>,
-    /// Checks the versions of the voters that the current change adds. `None` once the change ends.
-    new_voters: Option<NewVoters>,
+    lookup: Option<Box<(IncarnationLookup, ChangeCaller, Duration)>>,
+    current: Option<Box<Current>>,
+    refusals: Refusals,
 }
 
+/// The change that the core carries out.
+struct Current {
+    target: Configuration,
+    new_voters: NewVoters,
+    /// The node that has asked for this change itself, to get its place back.
+    rejoining: Option<Member>,
+}
+
+/// Returns why the voters must not change to those of a configuration: see `Health::check_change`.
+pub(super) type Judge<'a> = &'a dyn Fn(&Configuration, &State) -> Result<(), Objection>;
+
 impl Membership {
-    pub(crate) fn change(
+    pub(super) fn change(
         &mut self,
         change: MembershipChange,
         caller: ChangeCaller,
         state: &mut State,
         callers: &mut Callers,
+        judge: Judge<'_>,
+    ) {
+        let rejoining = self.current.as_ref().and_then(|it| it.rejoining.as_ref());
+        if rejoining.is_some_and(|it| self.refusals.contains(it)) && state.node.cancel_change() {
+            // The attempt has not ended by itself, so the node's refusal stays as it is.
+            self.current = None;
+            self.ended(Err(MembershipError::Busy), state, callers);
+        }
+        self.look_up(change, caller, state, callers, judge);
+    }
+
+    fn look_up(
+        &mut self,
+        change: MembershipChange,
+        caller: ChangeCaller,
+        state: &mut State,
+        callers: &mut Callers,
+        judge: Judge<'_>,
     ) {
         if self.lookup.is_some() {
             let configuration = state.node.configuration().clone();
@@ -45,11 +78,8 @@ impl Membership {
         // Voters that join get extra time to catch up.
         let deadline = state
             .after(state.options.request_timeout.saturating_add(state.options.core.catch_up_max));
-        let lookup = IncarnationLookup::new(change, state);
-        match lookup.asked.is_empty() {
-            true => self.begin(Ok(lookup.change), caller, deadline, state, callers),
-            false => self.lookup = Some((Box::new(lookup), caller, deadline)),
-        }
+        self.lookup = Some(Box::new((IncarnationLookup::new(change, state), caller, deadline)));
+        self.begin_if_ready(state, callers, judge);
     }
 
     /// Gives a member a new incarnation.
@@ -60,6 +90,9 @@ impl Membership {
         state: &mut State,
         callers: &mut Callers,
     ) {
+        if let Some(error) = self.refusals.repeated(&member, state).filter(|_| state.leads()) {
+            return caller.answer(Err(error));
+        }
         // On hosts, a node id names the same host for all groups, even after the host has got a new address.
         // So the addresses need not match.
         let may_move = state.is_on_host;
@@ -88,31 +121,63 @@ impl Membership {
             // After `Busy`, the node sends `Rejoin` again, which then begins a new change.
             return caller.answer(Err(MembershipError::Busy));
         }
-        let change = MembershipChange::rejoin(member, state.node.configuration(), may_move);
-        self.change(change, caller, state, callers);
+        let change = MembershipChange::rejoin(member.clone(), state.node.configuration(), may_move);
+        let was_idle = self.current.is_none();
+        // The same nodes remain the voters, so there is nothing to judge.
+        self.look_up(change, caller, state, callers, &|_, _| Ok(()));
+        if let Some(current) = self.current.as_mut().filter(|_| was_idle) {
+            current.rejoining = Some(member);
+        }
     }
 
-    fn begin(
+    /// Passes the waiting change to the core, or refuses it. If it has to wait longer, returns until when.
+    fn begin_if_ready(
         &mut self,
-        change: Result<MembershipChange, MembershipError>,
-        caller: ChangeCaller,
-        deadline: Duration,
         state: &mut State,
         callers: &mut Callers,
-    ) {
-        let node = &mut state.node;
-        let target = change.map(|change| change.target(node.configuration()));
-        if let Err(error) = target.and_then(|target| Ok(node.change_membership_checked(&target)?)) {
-            return caller.answer(Err(error));
+        judge: Judge<'_>,
+    ) -> Duration {
+        let Some((lookup, _, deadline)) = self.lookup.as_deref() else { return NEVER };
+        if !lookup.is_over(state) {
+            return lookup.until;
         }
-        node.hold_change(true);
-        self.new_voters = Some(NewVoters::default());
-        callers.add_change(caller, deadline);
+        let configuration = state.node.configuration();
+        let is_judged = state.leads() && self.current.is_none();
+        let objection =
+            judge(&lookup.change.clone().target(configuration), state).err().filter(|_| is_judged);
+        let waits_until = deadline.saturating_sub(state.options.request_timeout);
+        let verdict = match objection {
+            None => Ok(()),
+            Some(Objection::WaitFor(_)) if state.now < waits_until => return waits_until,
+            Some(Objection::WaitFor(id)) => {
+                Err(MembershipError::NotCaughtUp { id, configuration: configuration.clone() })
+            }
+            Some(Objection::Refuse(problem)) => Err(MembershipError::Invalid { problem }),
+        };
+        let Some((lookup, caller, deadline)) = self.lookup.take().map(|it| *it) else {
+            return NEVER;
+        };
+        let change = if lookup.asked.is_empty() { Ok(lookup.change) } else { lookup.result(state) };
+        let begun = verdict.and(change).and_then(|change| {
+            let target = change.target(state.node.configuration());
+            state.node.change_membership_checked(&target)?;
+            Ok(target)
+        });
+        match begun {
+            Ok(target) => {
+                state.node.hold_change(true);
+                let current = Current { target, new_voters: NewVoters::default(), rejoining: None };
+                self.current = Some(Box::new(current));
+                callers.add_change(caller, deadline);
+            }
+            Err(error) => caller.answer(Err(error)),
+        }
+        NEVER
     }
 
     /// Records that a message has arrived from the node `from`.
     pub(crate) fn heard(&mut self, from: NodeId, incarnation: Incarnation) {
-        if let Some((lookup, ..)) = &mut self.lookup {
+        if let Some((lookup, ..)) = self.lookup.as_deref_mut() {
             lookup.heard(from, incarnation);
         }
     }
@@ -139,7 +204,7 @@ impl Membership {
     }
 
     pub(crate) fn heard_version(&mut self, from: NodeId, program: Program, now: Duration) {
-        if let Some(new_voters) = &mut self.new_voters {
+        if let Some(Current { new_voters, .. }) = self.current.as_deref_mut() {
             new_voters.heard(from, program, now);
         }
     }
@@ -147,14 +212,14 @@ impl Membership {
     /// Whether this leader has begun or inherited a change that is not complete.
     pub(super) fn is_changing(&self, state: &State) -> bool {
         self.lookup.is_some()
-            || self.new_voters.is_some()
+            || self.current.is_some()
             || !state.node.configuration_is_committed()
             || state.node.configuration().is_joint()
     }
 
     /// Returns the members for which the transport must accept any incarnation.
     pub(super) fn looked_up(&self) -> &[Member] {
-        self.lookup.as_ref().map_or(&[], |(lookup, ..)| &lookup.asked)
+        self.lookup.as_deref().map_or(&[], |(lookup, ..)| &lookup.asked)
     }
 
     pub(super) fn run(
@@ -162,13 +227,15 @@ impl Membership {
         state: &mut State,
         callers: &mut Callers,
         versions: &Versions,
+        judge: Judge<'_>,
     ) -> Duration {
-        if let Some((lookup, caller, deadline)) = self.lookup.take_if(|(it, ..)| it.is_over(state))
-        {
-            self.begin(lookup.result(state), caller, deadline, state, callers);
-        }
-        let lookup_until = self.lookup.as_ref().map_or(NEVER, |(lookup, ..)| lookup.until);
-        match self.new_voters.as_mut().map_or(Ok(NEVER), |voters| voters.run(state, versions)) {
+        let lookup_until = self.begin_if_ready(state, callers, judge);
+        let Some(Current { target, new_voters, .. }) = self.current.as_deref_mut() else {
+            return lookup_until;
+        };
+        // The leader learns of a new voter's impairment only while that node catches up.
+        let is_healthy = judge(target, state).is_ok();
+        match new_voters.run(state, versions, is_healthy) {
             Ok(ask_at) => lookup_until.min(ask_at),
             Err(problem) => {
                 self.ended(Err(MembershipError::Invalid { problem }), state, callers);
@@ -189,12 +256,14 @@ impl Membership {
             Ok(members) => tracing::info!(%node, ?members, "the membership has changed"),
             Err(error) => tracing::warn!(%node, %error, "the membership has not changed"),
         }
-        self.new_voters = None;
+        if let Some(member) = self.current.take().and_then(|it| it.rejoining) {
+            self.refusals.ended(member, result.as_ref().err(), state);
+        }
         callers.change_ended(result);
     }
 
     pub(super) fn stop(&mut self) {
-        if let Some((_, caller, _)) = self.lookup.take() {
+        if let Some((_, caller, _)) = self.lookup.take().map(|it| *it) {
             caller.answer(Err(MembershipError::Stopped));
         }
     }
@@ -204,6 +273,8 @@ impl Membership {
 mod tests {
     use super::*;
     use crate::replica::driver::fixtures::*;
+
+    const ANY: Judge<'static> = &|_, _| Ok(());
 
     #[test]
     fn change_for_a_silent_member_fails_after_the_lookup() {
@@ -224,15 +295,49 @@ mod tests {
         let change = || MembershipChange::AddLearner(Member::new(NodeId(4), ""));
         let (first, mut first_receipt) = caller();
         let (second, mut second_receipt) = caller();
-        membership.change(change(), first, &mut state, &mut callers);
+        membership.change(change(), first, &mut state, &mut callers, ANY);
         assert_eq!(membership.looked_up(), [Member::new(NodeId(4), "")]);
-        membership.change(change(), second, &mut state, &mut callers);
+        membership.change(change(), second, &mut state, &mut callers, ANY);
         assert!(matches!(second_receipt.error(), Some(MembershipError::InProgress { .. })));
-        state.now = membership.run(&mut state, &mut callers, &versions);
-        assert_eq!(membership.run(&mut state, &mut callers, &versions), NEVER);
+        state.now = membership.run(&mut state, &mut callers, &versions, ANY);
+        assert_eq!(membership.run(&mut state, &mut callers, &versions, ANY), NEVER);
         assert!(matches!(
             first_receipt.error(),
             Some(MembershipError::NotHeard { id: NodeId(4), .. })
         ));
+    }
+
+    #[test]
+    fn refused_node_waits_and_gives_way_to_other_changes() {
+        let mut membership = Membership::default();
+        let mut callers = Callers::default();
+        let (mut state, mut others) = leader_with_followers();
+        let wiped = Member::of_incarnation(NodeId(3), Incarnation(33), "");
+        let too_old = MembershipError::Invalid { problem: "too old".to_owned() };
+        for pause in [1, 2, 4, 8, 8] {
+            let (first, _receipt) = caller();
+            membership.rejoin(wiped.clone(), first, &mut state, &mut callers);
+            assert!(state.node.cancel_change(), "the change has begun");
+            membership.ended(Err(too_old.clone()), &state, &mut callers);
+            state.now += pause * SECOND - MS;
+            let (early, mut receipt) = caller();
+            membership.rejoin(wiped.clone(), early, &mut state, &mut callers);
+            assert_eq!(receipt.error(), Some(too_old.clone()));
+            state.now += MS;
+        }
+
+        let (again, mut of_node) = caller();
+        membership.rejoin(wiped, again, &mut state, &mut callers);
+        let (operator, mut of_operator) = caller();
+        membership.change(
+            MembershipChange::Remove(NodeId(3)),
+            operator,
+            &mut state,
+            &mut callers,
+            ANY,
+        );
+        assert_eq!((of_node.error(), of_operator.result()), (Some(MembershipError::Busy), None));
+        exchange(&mut state, &mut others);
+        assert!(!state.is_member(NodeId(3)));
     }
 }

@@ -21,7 +21,8 @@ use raft_core::{Envelope, Message, NodeId, Restored};
 
 use self::call_schedule::CallSchedule;
 use self::history::{Admission, History, Relation};
-use self::sole_voter::{DIALED_WITHIN, SoleVoter, votes_alone};
+pub(super) use self::sole_voter::votes_alone;
+use self::sole_voter::{DIALED_WITHIN, SoleVoter};
 use self::start_check::StartCheck;
 use crate::maps::map_of;
 use crate::replica::driver::state::{Action, State};

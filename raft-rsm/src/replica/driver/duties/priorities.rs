@@ -33,7 +33,7 @@ pub(crate) struct Priorities {
     attempts: Attempts,
     /// The voters whose offers this leader gets.
     candidates: Vec<Candidate>,
-    trial: Option<Trial>,
+    trial: Option<Box<Trial>>,
     /// Until this time, this node ignores the priorities, because an operator has chosen it as the leader.
     chosen_until: Duration,
 }
@@ -110,7 +110,7 @@ impl Priorities {
     pub(super) fn run(
         &mut self,
         state: &mut State,
-        is_disk_full: bool,
+        is_impaired: bool,
         membership: &Membership,
     ) -> Duration {
         self.attempts.observe(state);
@@ -118,7 +118,9 @@ impl Priorities {
             self.candidates = Vec::new();
         }
         self.continue_trial(state, membership);
-        self.offers.run(state, is_disk_full).min(self.trial.map_or(NEVER, |trial| trial.until))
+        self.offers
+            .run(state, is_impaired)
+            .min(self.trial.as_ref().map_or(NEVER, |trial| trial.until))
     }
 
     /// Takes an offer. Begins a trial if the sender has waited long enough, and no better candidate is nearly
@@ -151,7 +153,7 @@ impl Priorities {
             && let Ok(entry) = state.propose(Draft::tick())
         {
             let until = state.after(lag_max(state));
-            self.trial = Some(Trial { to: id, index: entry.index, until });
+            self.trial = Some(Box::new(Trial { to: id, index: entry.index, until }));
             self.attempts.begin(id, state);
             candidate.steady_since = now;
         }
@@ -177,7 +179,8 @@ impl Priorities {
     }
 
     fn continue_trial(&mut self, state: &mut State, membership: &Membership) {
-        let Some(trial @ Trial { to, index, until }) = self.trial.take() else { return };
+        let Some(trial) = self.trial.take() else { return };
+        let Trial { to, index, until } = *trial;
         let node = state.node.id();
         if !may_hand_over(state, membership) || !self.candidates.iter().any(|it| it.id == to) {
             return;
@@ -191,22 +194,17 @@ impl Priorities {
         }
     }
 
-    /// Forgets the peer's offers, because the peer may have crashed. The peer's wait for the leadership
-    /// starts over with its next offer.
-    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+    /// Forgets the peer's offers, because the peer may have crashed, or cannot serve. The peer's wait for the
+    /// leadership starts over with its next offer.
+    pub(crate) fn forget(&mut self, peer: NodeId) {
         self.candidates.retain(|candidate| candidate.id != peer);
     }
 
-    /// Returns the healthy voter with the highest priority, among those for which `stays` is true.
-    pub(crate) fn successor(
-        &self,
-        state: &State,
-        stays: impl Fn(NodeId) -> bool,
-    ) -> Option<NodeId> {
-        let is_ready = |it: &&Candidate| {
-            stays(it.id) && it.is_offering(state) && self.ready_at(it, state) <= state.now
-        };
-        self.candidates.iter().filter(is_ready).max_by_key(|it| it.priority).map(|it| it.id)
+    /// Returns the priority of a voter that has offered to take over for long enough.
+    pub(super) fn of_ready(&self, id: NodeId, state: &State) -> Option<u32> {
+        let is_ready =
+            |it: &&Candidate| it.is_offering(state) && self.ready_at(it, state) <= state.now;
+        self.candidates.iter().filter(is_ready).find(|it| it.id == id).map(|it| it.priority)
     }
 
     pub(crate) fn take_choice(&mut self, state: &State) {

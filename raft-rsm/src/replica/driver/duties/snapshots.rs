@@ -309,18 +309,13 @@ impl Snapshots {
         callers: &mut Callers,
     ) {
         self.compaction.skipped();
-        callers.snapshot_ended(&Err(self.image_refused(unfit, disk, state)));
+        callers.snapshot_refused(&self.image_refused(unfit, disk, state).text());
     }
 
     /// Records that the view has refused an image, for the storage or for a follower.
-    fn image_refused(
-        &mut self,
-        unfit: &UnfitState,
-        disk: &DiskSpace,
-        state: &State,
-    ) -> SnapshotError {
+    fn image_refused(&mut self, unfit: &UnfitState, disk: &DiskSpace, state: &State) -> &Refusal {
         let refusal = Refusal::new(self.refusal.as_deref(), unfit, disk.known_free_bytes(), state);
-        self.refusal.insert(Box::new(refusal)).error()
+        self.refusal.insert(Box::new(refusal))
     }
 
     /// If the transfer was to stream its image from the database, records whether the view has written it.

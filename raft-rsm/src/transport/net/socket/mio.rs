@@ -119,6 +119,9 @@ impl ByteStream for MioStream {
     fn poll_write(&self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let write = |mut socket: &TcpStream| match slices {
             [only] => socket.write(only),
+            #[cfg(all(unix, not(target_vendor = "apple")))]
+            _ => socket.try_io(|| super::send_vectored(socket, slices)),
+            #[cfg(any(not(unix), target_vendor = "apple"))]
             _ => socket.write_vectored(slices),
         };
         self.poll_in_turn(Side::Write, cx, write, |_| false)

@@ -2,9 +2,9 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
-use super::{ByteStream, Listener, Streams, mio};
+use super::{ByteStream, Listener, Streams, TcpPort, mio};
 use crate::Runtime;
 use crate::identity::{check_address, check_any_address};
 #[cfg(feature = "tokio")]
@@ -12,7 +12,7 @@ use crate::runtime::TokioRuntime;
 use crate::runtime::event_loop::EventLoop;
 use crate::sync::lock;
 use crate::transport::TcpOptions;
-use crate::transport::listen::listen;
+use crate::transport::listen::bind_name;
 
 /// The source of streams: TCP on the library's event loop, TCP on tokio, or the application. Clones share
 /// their event loop.
@@ -36,7 +36,9 @@ pub(crate) struct LazyLoop {
 /// streams that the application passes to `Streams::accept`.
 pub(crate) struct Port {
     pub(crate) listener: Box<dyn Listener>,
-    /// `None` if the application accepts the connections.
+    /// The sockets of `listener`, if it is a TCP port.
+    pub(crate) sockets: Weak<TcpPort>,
+    /// The first address of the port. `None` if the application accepts the connections.
     pub(crate) local_address: Option<SocketAddr>,
     /// The address that the node reports to the peers that it dials.
     pub(crate) advertised: Option<String>,
@@ -88,15 +90,35 @@ impl Network {
     }
 
     pub(crate) fn listen(&self, options: &TcpOptions) -> io::Result<Port> {
+        let Some(streams) = self.streams() else { return self.open_port(options) };
+        Ok(Port {
+            listener: streams.listen()?,
+            sockets: Weak::new(),
+            local_address: None,
+            advertised: options.advertise.clone(),
+        })
+    }
+
+    fn open_port(&self, options: &TcpOptions) -> io::Result<Port> {
+        let (bound, name) = bind_name(&options.listen, options.identity.node, &options.peers)?;
+        let first = bound.first().ok_or(io::ErrorKind::AddrNotAvailable)?.0;
+        let advertise = options.advertise.clone().or(name);
+        let advertised = TcpOptions { advertise, ..options.clone() }.advertised(first)?;
+        let mut sockets = Vec::new();
+        for (address, socket) in bound {
+            sockets.push((address, self.accept_on(socket)?));
+        }
+        let port = TcpPort::new(sockets);
+        let sockets = Arc::downgrade(&port);
+        Ok(Port { listener: Box::new(port), sockets, local_address: Some(first), advertised })
+    }
+
+    pub(super) fn accept_on(&self, socket: TcpListener) -> io::Result<Box<dyn Listener>> {
         match self {
-            Network::Mio(lazy) => bind(options, |port| mio::listen(lazy.event_loop()?, port)),
+            Network::Mio(lazy) => mio::listen(lazy.event_loop()?, socket),
             #[cfg(feature = "tokio")]
-            Network::Tokio(runtime) => bind(options, |port| super::tokio::listen(runtime, port)),
-            Network::Streams(streams, _) => Ok(Port {
-                listener: streams.listen()?,
-                local_address: None,
-                advertised: options.advertise.clone(),
-            }),
+            Network::Tokio(runtime) => super::tokio::listen(runtime, socket),
+            Network::Streams(..) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
@@ -109,19 +131,4 @@ impl Network {
             Network::Streams(streams, _) => streams.dial(&address.to_string()).await,
         }
     }
-}
-
-/// Opens a TCP port, and passes it to `wrap`.
-fn bind(
-    options: &TcpOptions,
-    wrap: impl FnOnce(TcpListener) -> io::Result<Box<dyn Listener>>,
-) -> io::Result<Port> {
-    let (listener, name) = listen(&options.listen, options.identity.node, &options.peers)?;
-    let bound = listener.local_addr()?;
-    let options = TcpOptions { advertise: options.advertise.clone().or(name), ..options.clone() };
-    Ok(Port {
-        advertised: options.advertised(bound)?,
-        listener: wrap(listener)?,
-        local_address: Some(bound),
-    })
 }

@@ -2,8 +2,10 @@
 //!
 //! The application's code runs in the transport's tasks. A panic in that code would end a link's task, and the
 //! node would never dial that peer again. So each panic is caught, and turned into an error on that one stream.
+//! A `Drop` is the application's code too, so only a [`Foreign`] may own a stream or an unfinished dial.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -52,7 +54,8 @@ const DIAL_PANICKED: &str = "the function that dials has panicked; if it uses to
 ///   the accepting side has dropped it, the other side first reads the bytes that were flushed.
 ///
 /// The limits in [`TcpLimits`](crate::transport::TcpLimits) apply. So if a stream stalls, or carries bytes that
-/// do not belong to the library's protocol, the library closes it and dials again.
+/// do not belong to the library's protocol, the library closes it and dials again. A panic in a stream, even in
+/// its `Drop`, costs only that stream.
 #[derive(Clone)]
 pub struct Streams(Arc<Shared>);
 
@@ -134,8 +137,9 @@ impl Streams {
 
     /// Opens a stream. The caller must apply a timeout.
     pub(crate) async fn dial(&self, address: &str) -> io::Result<Box<dyn ByteStream>> {
-        let dialled = AssertUnwindSafe(async { (self.0.dial)(address.to_owned()).await });
-        dialled.catch_unwind().await.unwrap_or_else(|_| Err(io::Error::other(DIAL_PANICKED)))
+        let attempt = async { (self.0.dial)(address.to_owned()).await };
+        let mut attempt = Foreign(Some(Box::pin(attempt)));
+        poll_fn(|cx| attempt.poll(DIAL_PANICKED, |attempt| attempt.poll(cx))).await
     }
 }
 
@@ -158,25 +162,46 @@ trait Duplex: AsyncRead + AsyncWrite + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Send> Duplex for S {}
 
-/// Wraps one of the application's streams, and turns its panics into errors. The reading task and the writing
-/// task share the stream through the mutex.
+/// Owns a value of the application, and catches its panics. The option is `None` only during the drop.
+struct Foreign<T: ?Sized>(Option<Pin<Box<T>>>);
+
+impl<T: ?Sized> Foreign<T> {
+    /// Returns the result of `call`, or the error `problem` after a panic.
+    fn poll<R>(
+        &mut self,
+        problem: &'static str,
+        call: impl FnOnce(Pin<&mut T>) -> Poll<io::Result<R>>,
+    ) -> Poll<io::Result<R>> {
+        let value = self.0.as_mut().map(Pin::as_mut);
+        let polled = catch_unwind(AssertUnwindSafe(|| value.map(call)));
+        polled.ok().flatten().unwrap_or_else(|| Poll::Ready(Err(io::Error::other(problem))))
+    }
+}
+
+impl<T: ?Sized> Drop for Foreign<T> {
+    fn drop(&mut self) {
+        // The panic hook reports the panic.
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(self.0.take())));
+    }
+}
+
+/// One of the application's streams. The reading task and the writing task share it through the mutex.
 struct Guarded {
-    stream: Mutex<Pin<Box<dyn Duplex>>>,
+    stream: Mutex<Foreign<dyn Duplex>>,
     principal: Option<Principal>,
 }
 
 fn guarded(stream: impl Duplex + 'static, principal: Option<Principal>) -> Box<dyn ByteStream> {
-    Box::new(Guarded { stream: Mutex::new(Box::pin(stream)), principal })
+    let stream: Pin<Box<dyn Duplex>> = Box::pin(stream);
+    Box::new(Guarded { stream: Mutex::new(Foreign(Some(stream))), principal })
 }
 
 impl Guarded {
     fn poll<T>(
         &self,
-        call: impl FnOnce(Pin<&mut dyn Duplex>) -> Poll<io::Result<T>>,
+        call: impl FnOnce(Pin<&mut (dyn Duplex + 'static)>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let mut stream = lock(&self.stream);
-        let polled = catch_unwind(AssertUnwindSafe(|| call(stream.as_mut())));
-        polled.unwrap_or_else(|_| Poll::Ready(Err(io::Error::other("the stream has panicked"))))
+        lock(&self.stream).poll("the stream has panicked", call)
     }
 }
 
@@ -219,5 +244,50 @@ impl ByteStream for Guarded {
 
     fn principal(&self) -> Option<&Principal> {
         self.principal.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::io::AllowStdIo;
+
+    use super::*;
+
+    struct PanicsInDrop;
+
+    impl Drop for PanicsInDrop {
+        fn drop(&mut self) {
+            std::panic::resume_unwind(Box::new("a planned panic"));
+        }
+    }
+
+    impl io::Read for PanicsInDrop {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            Ok(0)
+        }
+    }
+
+    impl io::Write for PanicsInDrop {
+        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+            Ok(0)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn panic_in_the_drop_of_a_stream_or_a_dial_is_caught() {
+        let streams = Streams::new(|address: String| async move {
+            let stream = AllowStdIo::new(PanicsInDrop);
+            if address == "hangs" {
+                std::future::pending::<()>().await;
+            }
+            Ok(stream)
+        });
+        assert!(streams.dial("answers").now_or_never().is_some_and(|dialled| dialled.is_ok()));
+        assert!(streams.dial("hangs").now_or_never().is_none());
+        streams.accept(AllowStdIo::new(PanicsInDrop));
     }
 }

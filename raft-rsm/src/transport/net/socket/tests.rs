@@ -58,3 +58,29 @@ fn close_ends_a_read_without_an_event() {
     let (read, ()) = block_on(futures::future::join(read, async { socket.close() }));
     assert_eq!(read.unwrap_err().kind(), io::ErrorKind::NotConnected);
 }
+
+#[cfg(all(target_os = "linux", feature = "tokio"))]
+#[test]
+fn write_to_a_closed_connection_raises_no_sigpipe() {
+    use ::tokio::runtime::Builder;
+    use ::tokio::signal::unix::{SignalKind, signal};
+    use rustix::process::{Signal, getpid, kill_process};
+
+    Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let mut broken_pipes = signal(SignalKind::pipe()).unwrap();
+        let mut later_signals = signal(SignalKind::window_change()).unwrap();
+        let port = TcpListener::bind("127.0.0.1:0").unwrap();
+        let on_tokio = tokio::connect(port.local_addr().unwrap()).await.unwrap();
+        drop(port.accept().unwrap());
+        let on_mio = pair().0.stream;
+        let slices = [IoSlice::new(b"a"), IoSlice::new(b"b")];
+        let is_broken = |error: io::Error| error.kind() == io::ErrorKind::BrokenPipe;
+        for stream in [on_mio, on_tokio] {
+            while !poll_fn(|cx| stream.poll_write(cx, &slices)).await.is_err_and(is_broken) {}
+        }
+        // Once tokio has reported this signal, it has also reported all earlier ones.
+        kill_process(getpid(), Signal::WINCH).unwrap();
+        later_signals.recv().await;
+        assert!(broken_pipes.recv().now_or_never().is_none());
+    });
+}

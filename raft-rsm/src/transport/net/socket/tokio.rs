@@ -59,6 +59,9 @@ impl ByteStream for TcpStream {
         loop {
             let written = match slices {
                 [only] => self.try_write(only),
+                #[cfg(all(unix, not(target_vendor = "apple")))]
+                _ => self.try_io(Interest::WRITABLE, || super::send_vectored(self, slices)),
+                #[cfg(any(not(unix), target_vendor = "apple"))]
                 _ => self.try_write_vectored(slices),
             };
             match written {

@@ -234,6 +234,11 @@ impl Node {
         self.state().held.len()
     }
 
+    /// Returns for each held request whether its client has stopped waiting.
+    pub(super) fn held_are_gone(&self) -> Vec<bool> {
+        self.state().held.iter().map(|(_, reply)| reply.is_gone()).collect()
+    }
+
     pub(super) fn answer_one(&self) {
         let (request, reply) = self.state().held.pop_front().unwrap();
         reply.send(request);

@@ -45,12 +45,13 @@ enum Knowledge {
 }
 
 impl NewVoters {
-    /// Asks the new voters for their versions, and pauses the membership change until all have answered.
-    /// Returns when to ask next, or why the change was cancelled.
+    /// Asks the new voters for their versions, and pauses the membership change until all have answered,
+    /// and until `is_healthy` is set. Returns when to ask next, or why the change was cancelled.
     pub(super) fn run(
         &mut self,
         state: &mut State,
         versions: &Versions,
+        is_healthy: bool,
     ) -> Result<Duration, String> {
         let joining: Vec<NodeId> = state.node.joining_voters().collect();
         if joining.is_empty() {
@@ -68,8 +69,10 @@ impl NewVoters {
         match self.judge(state.active_version, state.library_version, state.now) {
             Err(problem) if state.node.cancel_change() => return Err(problem),
             verdict => {
-                let may_go_on =
-                    !joining.is_empty() && versions.is_settled(state) && verdict == Ok(true);
+                let may_go_on = !joining.is_empty()
+                    && is_healthy
+                    && versions.is_settled(state)
+                    && verdict == Ok(true);
                 state.node.hold_change(!may_go_on);
             }
         }

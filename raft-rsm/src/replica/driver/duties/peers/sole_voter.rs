@@ -26,7 +26,7 @@ pub(super) struct SoleVoter {
     has_led: bool,
 }
 
-pub(super) fn votes_alone(configuration: &Configuration, id: NodeId) -> bool {
+pub(crate) fn votes_alone(configuration: &Configuration, id: NodeId) -> bool {
     !configuration.is_joint() && matches!(configuration.voters(), [sole] if sole.id == id)
 }
 

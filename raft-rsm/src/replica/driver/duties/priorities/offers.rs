@@ -30,14 +30,14 @@ impl Offers {
         self.applied.is_too_long(state.applied, state.node.commit(), state)
     }
 
-    pub(super) fn run(&mut self, state: &mut State, is_disk_full: bool) -> Duration {
+    pub(super) fn run(&mut self, state: &mut State, is_impaired: bool) -> Duration {
         let node = &state.node;
         let priority = state.priority;
         if priority == 0 {
             return NEVER;
         }
         let is_healthy = !self.machine_lags(state)
-            && !is_disk_full
+            && !is_impaired
             && node.configuration().is_voter_as(node.id(), node.incarnation())
             && node.lost().is_none()
             && node.forgetful().next().is_none();

@@ -15,7 +15,7 @@ struct Stand {
     others: Vec<Node>,
     /// Whether node 3 gets entries.
     is_storing: bool,
-    is_disk_full: bool,
+    is_impaired: bool,
 }
 
 impl Stand {
@@ -23,7 +23,7 @@ impl Stand {
         let (mut state, others) = leader_with_followers();
         state.priority = priority;
         let duty = Priorities::new(&state);
-        Stand { duty, state, others, is_storing: true, is_disk_full: false }
+        Stand { duty, state, others, is_storing: true, is_impaired: false }
     }
 
     /// Node 1 follows node 2.
@@ -44,7 +44,7 @@ impl Stand {
             self.duty.take_offer(NodeId(*id), *priority, None, state, &membership);
         }
         exchange(state, &mut self.others[..1 + usize::from(self.is_storing)]);
-        self.duty.run(state, self.is_disk_full, &membership);
+        self.duty.run(state, self.is_impaired, &membership);
     }
 
     /// Returns the target of the next transfer, and the steps between the first offer and its start.
@@ -83,7 +83,7 @@ fn contact_between_hosts_replaces_only_the_first_wait() {
     let mut stand = Stand::leader(1);
     stand.is_storing = false;
     let begins_trial = |stand: &mut Stand, since| {
-        stand.duty.disconnected(NodeId(3));
+        stand.duty.forget(NodeId(3));
         stand.duty.take_offer(NodeId(3), 5, Some(since), &mut stand.state, &Membership::default());
         stand.duty.trial.is_some()
     };
@@ -104,7 +104,7 @@ fn leader_hands_over_only_to_a_higher_priority() {
 #[test]
 fn gap_or_closed_connection_restarts_the_wait() {
     let interruptions: [fn(&mut Stand); 2] =
-        [|stand| stand.steps(4, &[]), |stand| stand.duty.disconnected(NodeId(3))];
+        [|stand| stand.steps(4, &[]), |stand| stand.duty.forget(NodeId(3))];
     for interrupt in interruptions {
         let mut stand = Stand::leader(0);
         stand.steps(WAIT, &[(3, 5)]);
@@ -186,16 +186,17 @@ fn chosen_leader_keeps_the_leadership_for_a_while() {
 }
 
 #[test]
-fn successor_is_the_best_voter_that_has_waited() {
+fn priority_counts_only_while_a_voter_offers_steadily() {
     let mut stand = Stand::leader(9);
+    let ready = |stand: &Stand| [2, 3].map(|id| stand.duty.of_ready(NodeId(id), &stand.state));
     stand.steps(WAIT, &[(2, 4)]);
-    assert_eq!(stand.duty.successor(&stand.state, |_| true), None);
+    assert_eq!(ready(&stand), [None, None]);
     stand.steps(WAIT, &[(2, 4), (3, 5)]);
-    assert_eq!(stand.duty.successor(&stand.state, |_| true), Some(NodeId(2)));
+    assert_eq!(ready(&stand), [Some(4), None]);
     stand.step(&[(2, 4), (3, 5)]);
-    assert_eq!(stand.duty.successor(&stand.state, |_| true), Some(NodeId(3)));
+    assert_eq!(ready(&stand), [Some(4), Some(5)]);
     stand.steps(5, &[]);
-    assert_eq!(stand.duty.successor(&stand.state, |_| true), None);
+    assert_eq!(ready(&stand), [None, None]);
 }
 
 #[test]
@@ -207,12 +208,12 @@ fn default_priorities_cause_no_message_and_no_timer() {
 }
 
 #[test]
-fn follower_leaves_a_gap_after_its_start_and_a_full_disk() {
+fn follower_leaves_a_gap_after_its_start_and_an_impairment() {
     let mut stand = Stand::follower(5);
     assert_eq!([7, 8].map(|steps| stand.offers(steps)), [0, 8]);
-    stand.is_disk_full = true;
+    stand.is_impaired = true;
     assert_eq!(stand.offers(1), 0);
-    stand.is_disk_full = false;
+    stand.is_impaired = false;
     assert_eq!([7, 8].map(|steps| stand.offers(steps)), [0, 8]);
 }
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use crate::codec::state::UnfitState;
-use crate::error::SnapshotError;
 use crate::replica::driver::state::State;
 use crate::status::SnapshotRefusal;
 
@@ -34,11 +33,11 @@ impl Refusal {
             room_bytes,
         };
         let refusal = Refusal { report, pause, retry_at: state.after(pause) };
-        tracing::error!(node = %state.node.id(), ?pause, "{}", refusal.error());
+        tracing::error!(node = %state.node.id(), ?pause, "{}", refusal.text());
         refusal
     }
 
-    pub(super) fn error(&self) -> SnapshotError {
-        SnapshotError::Refused { problem: self.report.to_string() }
+    pub(super) fn text(&self) -> String {
+        format!("the node has refused the snapshot, and keeps its log: {}", self.report)
     }
 }

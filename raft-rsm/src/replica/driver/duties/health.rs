@@ -1,0 +1,319 @@
+//! Knows which members can serve, and decides from this who may lead and which voters may leave.
+//!
+//! A complete log does not make a node a good leader. Suppose that a follower restarts with a large state. It
+//! acknowledges entries at once, but restores its snapshot for a minute. As the leader, it would commit
+//! commands in this minute, and answer none. So a follower reports its [`Impairment`] to the leader
+//! (`health/reports.rs`). A node of an earlier release reports nothing, and so counts as able to serve.
+//!
+//! Invariants:
+//!
+//! - A leader that cannot serve gives up its role only for a voter that can. So the cluster keeps a leader if
+//!   no voter can serve.
+//! - Leading does not cause the impairments that end a leadership. Otherwise the role would go round in a
+//!   circle. In particular, a leader that lags under its own load keeps its role.
+//! - The removal of a voter that is dead or full is never refused.
+
+mod reports;
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use raft_core::{Configuration, LogIndex, NodeId, Replication, Term};
+
+use self::reports::Reports;
+use super::catch_up::CatchUps;
+use super::disk_space::DiskSpace;
+use super::followers::Followers;
+use super::priorities::Priorities;
+use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::state::State;
+use crate::status::{Impairment, TlsStatus};
+
+/// The number of election timeouts between two attempts of a leader to hand over because of its impairment.
+const TRANSFER_EACH_TIMEOUTS: u32 = 4;
+
+pub(crate) struct Health {
+    own: Option<Impairment>,
+    /// The last entry that was committed before the node started.
+    replays_until: LogIndex,
+    lag: ApplyLag,
+    is_certificate_invalid: bool,
+    /// The next second of the runtime's clock in which the node looks at its certificate.
+    certificate_second: u64,
+    /// The term of the latest leader that was told the present value of `own`.
+    told_in: Option<Term>,
+    reports: Reports,
+    /// Whether `lag` or `reports` has changed since the last run.
+    has_news: bool,
+    /// The earliest time at which this leader hands over because of `own`.
+    transfer_at: Duration,
+    /// The value of [`crate::Status::impaired`].
+    pub(super) shown: Box<[(NodeId, Impairment)]>,
+}
+
+/// What the other duties know about this node.
+#[derive(Copy, Clone, Default)]
+pub(super) struct Signs {
+    pub(super) restores_snapshot: bool,
+    pub(super) machine_hangs: bool,
+}
+
+/// What the other duties know about the followers.
+#[derive(Copy, Clone)]
+pub(super) struct View<'a> {
+    pub(super) followers: &'a Followers,
+    pub(super) catch_ups: &'a CatchUps,
+    pub(super) priorities: &'a Priorities,
+}
+
+/// Why a change of the voters must not happen now.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Objection {
+    /// The change may begin once this voter has applied the log.
+    WaitFor(NodeId),
+    Refuse(String),
+}
+
+/// Notices that the machine takes too long to reach the commit index. Only heartbeats update it, so a write
+/// pays nothing.
+#[derive(Default)]
+struct ApplyLag {
+    /// The commit index at the time `since`.
+    goal: LogIndex,
+    since: Duration,
+    is_long: bool,
+}
+
+impl ApplyLag {
+    fn sample(&mut self, state: &State) {
+        let lag_max = state.election_timeout().saturating_mul(2).max(Duration::from_secs(1));
+        let is_late = state.now.saturating_sub(self.since) > lag_max;
+        if state.applied < self.goal {
+            self.is_long |= is_late;
+            return;
+        }
+        // A machine that stays far behind reaches each goal, but late.
+        self.is_long &= is_late && state.applied < state.node.commit();
+        self.goal = state.node.commit();
+        self.since = state.now;
+    }
+
+    /// A sleeping group has no heartbeats, so the end of a lag must not wait for the next one.
+    fn has_ended(&self, state: &State) -> bool {
+        self.is_long && state.applied >= state.node.commit()
+    }
+}
+
+impl Health {
+    pub(super) fn new(state: &State) -> Health {
+        Health {
+            own: None,
+            replays_until: state.node.commit(),
+            lag: ApplyLag::default(),
+            is_certificate_invalid: false,
+            certificate_second: 0,
+            told_in: None,
+            reports: Reports::default(),
+            has_news: false,
+            transfer_at: Duration::ZERO,
+            shown: Box::default(),
+        }
+    }
+
+    pub(crate) fn own(&self) -> Option<Impairment> {
+        self.own
+    }
+
+    /// Repeats the report. The driver sends it before the answer to the heartbeat.
+    pub(crate) fn heartbeat_arrived(&mut self, leader: NodeId, state: &mut State) {
+        self.sample_lag(state);
+        if self.own.is_some() {
+            state.send(leader, PeerMessage::Impaired(self.own));
+        }
+    }
+
+    pub(crate) fn heartbeat_answered(&mut self, follower: NodeId, state: &State) {
+        self.sample_lag(state);
+        self.has_news |= self.reports.answered(follower);
+    }
+
+    fn sample_lag(&mut self, state: &State) {
+        let was_long = self.lag.is_long;
+        self.lag.sample(state);
+        self.has_news |= was_long != self.lag.is_long;
+    }
+
+    pub(crate) fn take_report(&mut self, follower: NodeId, impairment: Option<Impairment>) {
+        self.reports.set(follower, impairment);
+    }
+
+    /// A node whose own certificate is not valid by its clock also refuses the certificates of the same age.
+    /// Its open connections last, so it would remain the leader although no new client can reach it.
+    pub(crate) fn check_certificate(
+        &mut self,
+        tls: impl FnOnce() -> Option<TlsStatus>,
+        state: &State,
+    ) {
+        if state.now.as_secs() < self.certificate_second {
+            return;
+        }
+        self.certificate_second = state.now.as_secs().saturating_add(1);
+        let is_invalid = |(tls, date): (TlsStatus, Duration)| {
+            // A transport of the user may leave both times at 0.
+            let has_expired = (1..date.as_secs()).contains(&tls.expires_at_seconds);
+            has_expired || date.as_secs() < tls.valid_from_seconds
+        };
+        self.is_certificate_invalid = tls().zip(state.date.latest()).is_some_and(is_invalid);
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        self.has_news || self.own.is_some()
+    }
+
+    /// Updates this node's impairment, and tells the leader of a change.
+    pub(super) fn run(&mut self, state: &mut State, signs: Signs, disk: &DiskSpace) {
+        self.has_news = false;
+        if self.lag.has_ended(state) {
+            self.lag = ApplyLag::default();
+        }
+        let restores = signs.restores_snapshot || state.applied < self.replays_until;
+        state.is_machine_behind = restores || signs.machine_hangs || self.lag.is_long;
+        let all = [
+            disk.is_full().then_some(Impairment::DiskFull),
+            signs.machine_hangs.then_some(Impairment::MachineHangs),
+            restores.then_some(Impairment::Restoring),
+            self.is_certificate_invalid.then_some(Impairment::RefusesClients),
+            self.lag.is_long.then_some(Impairment::Lagging),
+        ];
+        let own = all.into_iter().flatten().next();
+        let has_changed = std::mem::replace(&mut self.own, own) != own;
+        let term = state.node.term();
+        if let Some(leader) = state.node.leader().filter(|_| !state.leads()) {
+            let is_new_leader = self.told_in.replace(term) != Some(term);
+            if has_changed || (is_new_leader && own.is_some()) {
+                state.send(leader, PeerMessage::Impaired(own));
+            }
+        } else {
+            self.told_in = None;
+        }
+        self.reports.retain(|id| state.leads() && state.is_member(id));
+        let full = disk.full_peers().filter(|_| state.leads()).map(|id| (id, Impairment::DiskFull));
+        let own = own.map(|own| (state.node.id(), own));
+        let mut all = Vec::from_iter(full.chain(self.reports.iter()).chain(own));
+        all.sort_by_key(|(id, _)| *id);
+        all.dedup_by_key(|(id, _)| *id);
+        self.shown = all.into();
+    }
+
+    /// Returns why the member cannot serve, as far as this leader knows.
+    pub(crate) fn of(&self, id: NodeId) -> Option<Impairment> {
+        self.shown.iter().find(|(member, _)| *member == id).map(|(_, impairment)| *impairment)
+    }
+
+    /// Returns the other voters, the best successor first. A voter that is far behind in the log ranks below an
+    /// impaired one, because a transfer to it would time out.
+    pub(super) fn successors(&self, state: &State, view: View<'_>) -> Vec<NodeId> {
+        let node = &state.node;
+        let mut peers = node.status().peers;
+        let stays = |id| node.configuration().voters().iter().any(|voter| voter.id == id);
+        peers.retain(|peer| stays(peer.id) && node.forgetful().all(|id| id != peer.id));
+        peers.sort_by_key(|peer| {
+            let id = peer.id;
+            let answers = view.followers.answers(id, state);
+            let has_log = peer.replication != Replication::Snapshot && !view.catch_ups.lists(id);
+            let priority = view.priorities.of_ready(id, state);
+            Reverse((answers, has_log, fitness(self.of(id)), priority, peer.matched, id))
+        });
+        peers.into_iter().map(|peer| peer.id).collect()
+    }
+
+    /// Returns the best successor, if that voter is known to be able to serve.
+    pub(super) fn able_successor(&self, state: &State, view: View<'_>) -> Option<NodeId> {
+        let best = self.successors(state, view).first().copied()?;
+        let keeps_up = view.followers.answers(best, state) && !view.catch_ups.lists(best);
+        (keeps_up && self.of(best).is_none()).then_some(best)
+    }
+
+    /// Begins a transfer if this leader cannot serve, and another voter can.
+    pub(super) fn hand_over(&mut self, state: &mut State, disk: &DiskSpace, view: View<'_>) {
+        let Some(own) = self.own.filter(|_| state.leads() && state.now >= self.transfer_at) else {
+            return;
+        };
+        let helps = match own {
+            // If too few voters have room, the next leader would refuse commands too.
+            Impairment::DiskFull => disk.quorum_has_space(state, view.followers),
+            Impairment::Restoring | Impairment::RefusesClients => true,
+            // Only trouble from before this leadership counts here. `apply_stall.rs` handles a later hang.
+            Impairment::Lagging | Impairment::MachineHangs => !state.leads_up_to_date(),
+        };
+        if helps
+            && let Some(to) = self.able_successor(state, view)
+            && state.node.transfer_leadership(Some(to)).is_ok()
+        {
+            let pause = state.election_timeout().saturating_mul(TRANSFER_EACH_TIMEOUTS);
+            self.transfer_at = state.after(pause);
+            tracing::warn!(node = %state.node.id(), %to, "this node {own}; transferring leadership");
+        }
+    }
+
+    /// Decides whether this leader may change the voters to those of `target`.
+    ///
+    /// Commands need a majority with room for their entries, and one voter that can lead. A voter that restores,
+    /// lags or hangs still stores entries, so it counts for the majority. Only a change that makes things worse
+    /// meets an objection. The core itself refuses a change that fails because of silent voters alone.
+    pub(super) fn check_change(
+        &self,
+        target: &Configuration,
+        state: &State,
+        followers: &Followers,
+    ) -> Result<(), Objection> {
+        let ids = |set: &Configuration| Vec::from_iter(set.voters().iter().map(|voter| voter.id));
+        let present = ids(state.node.configuration());
+        let target = ids(target);
+        let is_down = |id: &NodeId| match (present.contains(id), target.contains(id)) {
+            // A new voter need not run yet, because the change waits until it has caught up.
+            (false, _) => false,
+            (true, true) => followers.is_down(*id),
+            // A new leader does not know yet that the old one is dead, but must allow its removal.
+            (true, false) => *id != state.node.id() && !followers.answers(*id, state),
+        };
+        let is_full = |id: &NodeId| self.of(*id) == Some(Impairment::DiskFull);
+        let margin = |voters: &[NodeId]| {
+            let lacking = voters.iter().filter(|id| is_down(id) || is_full(id)).count();
+            voters.len().cast_signed() - 2 * lacking.cast_signed()
+        };
+        let can_lead = |id: &NodeId| !is_down(id) && self.of(*id).is_none();
+        let impaired = Vec::from_iter(target.iter().filter_map(|id| Some((*id, self.of(*id)?))));
+        let refusal = |lack| {
+            let texts = Vec::from_iter(impaired.iter().map(|(id, it)| format!("node {id} {it}")));
+            Objection::Refuse(format!(
+                "the change would leave {lack}: {}; check the id in the request, and try again when this is over",
+                texts.join(", ")
+            ))
+        };
+        if target.iter().any(is_full) && margin(&target) < margin(&present).min(1) {
+            return Err(refusal("no majority of voters that have room"));
+        }
+        if impaired.is_empty() || target.iter().any(can_lead) || !present.iter().any(can_lead) {
+            return Ok(());
+        }
+        let recovers = |it: &&(_, _)| matches!(it.1, Impairment::Restoring | Impairment::Lagging);
+        Err(match impaired.iter().find(recovers) {
+            Some((id, _)) => Objection::WaitFor(*id),
+            None => refusal("no voter that can lead"),
+        })
+    }
+}
+
+/// Ranks a successor by how soon it will probably answer commands.
+fn fitness(impairment: Option<Impairment>) -> u8 {
+    match impairment {
+        None => 3,
+        Some(Impairment::Lagging | Impairment::RefusesClients) => 2,
+        Some(Impairment::Restoring) => 1,
+        Some(Impairment::DiskFull | Impairment::MachineHangs) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests;
