@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `data/location.rs` | places in a store, by path or URL: read, list, delete |
 //! | `data/object.rs` | atomic writes of large objects |
-//! | `data/object_stores.rs` | time limits for buckets; `raft-service` has the same file for its backups |
+//! | `data/object_stores.rs` | settings, time limits and retries for buckets; `raft-service` has the same file for its backups |
 //! | `data/patterns.rs` | the search for the files that a pattern or a folder names |
 //! | `data/inputs.rs` | the splits of the inputs, and samples of them |
 //! | `data/stamp.rs` | the state of an input at the submission, as a part of its URL |

@@ -4,26 +4,24 @@
 //! |---|---|
 //! | `peers` | asks the other members for their status |
 //! | `charts` | turns counters into rates and percentiles |
-//! | `availability` | decides whether the cluster can commit commands |
-//! | `warnings` | describes problems in words |
 
-mod availability;
 mod charts;
 mod peers;
-mod warnings;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
+use std::time::SystemTime;
 
 use raft_rsm::{Client, Configuration, NodeId, Raft, StateMachine, Status};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::charts::Reading;
-use self::peers::{Peers, Report};
+use self::peers::Peers;
 use crate::Page;
+use crate::findings::{Evidence, Finding, Kind, Severity};
 use crate::labels::{catch_up_of, refused, role};
 
-/// The number of readings that are kept, which covers five seconds. The warnings compare the
+/// The number of readings that are kept, which covers five seconds. The findings compare the
 /// current reading with the oldest one.
 const READINGS_MAX: usize = 10;
 
@@ -61,9 +59,11 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page) {
             leader_since = now.at;
         }
         let state = if page.is_watched() {
-            let earlier = (readings.len() == READINGS_MAX).then(|| &readings[0].status);
             peers.stay_in(raft.cluster_id());
-            state_json(own, earlier, &peers.ask(own).await, leader_since)
+            let answers = peers.ask(own).await;
+            let mut evidence = Evidence::new(&answers, SystemTime::now());
+            evidence.earlier = (readings.len() == READINGS_MAX).then(|| &readings[0].status);
+            state_json(own, evidence, leader_since.elapsed().as_secs())
         } else {
             peers.forget();
             Value::Null
@@ -81,44 +81,68 @@ fn leader(status: &Status) -> Option<NodeId> {
     status.leader.filter(|_| status.running)
 }
 
-/// Node ids are written as strings, because JavaScript's numbers cannot hold 64 bits.
-fn state_json(
-    own: &Status,
-    earlier: Option<&Status>,
-    reports: &BTreeMap<NodeId, Report>,
-    leader_since: Instant,
-) -> Value {
-    let commits = reports.values().filter_map(|report| Some(report.current()?.commit.0));
-    let commit = commits.max().unwrap_or(0);
-    let members = reports.iter().map(|(id, report)| {
-        let catch_up = catch_up_of(*id, reports.values().filter_map(Report::current));
+/// Returns the data of the page of the node `own`. Node ids are written as strings, because JavaScript's
+/// numbers cannot hold 64 bits.
+#[must_use]
+pub fn state_json(own: &Status, mut evidence: Evidence<'_>, leader_seconds: u64) -> Value {
+    evidence.viewer = Some(own.id);
+    let answers = evidence.answers;
+    let configuration = &own.configuration;
+    let commit = answers.values().flatten().map(|status| status.commit.0).max().unwrap_or(0);
+    let ids: BTreeSet<_> = configuration.members().iter().map(|it| it.id).chain([own.id]).collect();
+    let members = ids.into_iter().map(|id| {
+        let answer = answers.get(&id);
+        let status = answer.and_then(|answer| answer.as_ref().ok());
+        let catch_up = catch_up_of(id, answers.values().flatten());
+        let is_other_disk = status.is_some_and(|it| !configuration.is_voter_as(id, it.incarnation));
         json!({
             "id": id.to_string(),
-            "address": own.configuration.member(*id).map(|member| &*member.address),
-            "membership": membership(&own.configuration, *id),
-            "unreachable": report.problem.is_some(),
-            "has_lost_vote": report.current().is_some_and(|it| availability::has_lost_vote(own, it)),
+            "address": configuration.member(id).map(|member| &*member.address),
+            "membership": membership(configuration, id),
+            "unreachable": answer.is_some_and(Result::is_err),
+            "has_lost_vote": configuration.is_voter(id) && is_other_disk,
             "catch_up": catch_up.map(|it| json!({
                 "entries_behind": it.entries_behind,
                 "received_bytes": it.snapshot_received_bytes,
                 "bytes": it.snapshot_bytes,
                 "stalled": it.stalled.is_some(),
             })),
-            "status": report.current().map(|status| status_json(status, commit)),
+            "status": status.map(|status| status_json(status, commit)),
         })
     });
+    let findings = evidence.findings();
+    let lacks_majority = findings.iter().any(|it| it.kind == Kind::NoMajority);
+    let (outage, warnings) = match findings.split_first() {
+        Some((worst, rest)) if worst.severity == Severity::Outage => (Some(worst), rest),
+        Some(_) | None => (None, &findings[..]),
+    };
     json!({
         "id": own.id.to_string(),
         "term": own.term.0,
         "leader": leader(own).map(|leader| leader.to_string()),
-        "leader_seconds": leader_since.elapsed().as_secs(),
+        "leader_seconds": leader_seconds,
         "commit": commit,
         "members": Value::from_iter(members),
-        "is_joint": own.configuration.is_joint(),
-        "has_majority": availability::has_majority(own, reports),
-        "outage": availability::outage(own, reports),
-        "warnings": warnings::of_cluster(own, earlier, reports),
+        "is_joint": configuration.is_joint(),
+        "has_majority": !lacks_majority && !configuration.voters().is_empty(),
+        "outage": outage.map(sentence),
+        "warnings": Value::from_iter(warnings.iter().map(sentence)),
+        "findings": Value::from_iter(findings.iter().map(finding_json)),
     })
+}
+
+fn sentence(finding: &Finding) -> String {
+    let mut text = format!("{finding}.");
+    if let Some(first) = text.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    text
+}
+
+fn finding_json(finding: &Finding) -> Value {
+    let mut object = finding.json();
+    object["nodes"] = finding.nodes.iter().map(NodeId::to_string).collect();
+    object
 }
 
 fn membership(configuration: &Configuration, id: NodeId) -> &'static str {

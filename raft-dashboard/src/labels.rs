@@ -1,12 +1,11 @@
 //! Texts that the page, the metrics and `kv-example` share: the names of roles and refusals, and
 //! warnings.
 
-use std::time::UNIX_EPOCH;
+use std::time::SystemTime;
 
 use raft_rsm::{CatchUp, NodeId, Role, Status, TlsStatus};
 
-/// A certificate gets a warning if it expires within this many hours.
-const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
+use crate::findings::of_tls;
 
 /// Returns how many messages and requests the node has refused, by reason. In a healthy cluster,
 /// these numbers do not grow.
@@ -79,23 +78,6 @@ pub fn tls_warnings(status: &Status) -> Vec<String> {
 }
 
 pub(crate) fn warnings_of_tls(tls: Option<&TlsStatus>) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let Some(tls) = tls else { return warnings };
-    if tls.accepts_plain {
-        warnings.push(format!(
-            "accepts connections without TLS, and has {} now",
-            tls.plain_connections
-        ));
-    }
-    if let Some(error) = &tls.reload_error {
-        warnings.push(format!("cannot use its changed TLS files: {error}"));
-    }
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let hours = tls.expires_at_seconds.saturating_sub(now) / 3600;
-    if tls.expires_at_seconds < now {
-        warnings.push("has an expired certificate; renew it".to_owned());
-    } else if hours < EXPIRY_WARNING_HOURS {
-        warnings.push(format!("has a certificate that expires in {hours} h; renew it"));
-    }
-    warnings
+    let all = of_tls(tls, SystemTime::now()).into_iter();
+    all.map(|(_, problem, remedy)| format!("{problem}; {remedy}")).collect()
 }

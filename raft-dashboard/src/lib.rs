@@ -14,6 +14,8 @@
 mod cluster;
 mod exporter;
 #[doc(hidden)]
+pub mod findings;
+#[doc(hidden)]
 pub mod hosts;
 #[doc(hidden)]
 pub mod labels;
@@ -34,6 +36,8 @@ use raft_rsm::host::Host;
 use raft_rsm::{Client, Raft, StateMachine};
 use serde_json::json;
 
+#[doc(hidden)]
+pub use self::cluster::state_json;
 pub use self::exporter::Exporter;
 pub use self::page::Page;
 

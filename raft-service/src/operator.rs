@@ -1,10 +1,13 @@
 //! The operator's commands. They work on any service, because they treat commands and snapshots as bytes.
 //! Only a trial restore and the tools for a database need the service's state machine.
 //!
+//! The help of each command says what is true after exit code 0, and the command checks that. It fails only if
+//! its own effect is missing. Other trouble of the cluster is a warning.
+//!
 //! | file | commands |
 //! |---|---|
 //! | `status`, `members`, `add`, `leave` | show and change the members, the leader and the snapshots |
-//! | `view` | the state of a cluster as its nodes report it |
+//! | `view` | the state of a cluster as its nodes report it, and the look at it after a command |
 //! | `inspect`, `backup`, `recover` | read, copy and revive data directories |
 //! | `trial` | `inspect --try-restore` |
 //! | `stopped_host` | `inspect` and `backup` for the directory of a host |

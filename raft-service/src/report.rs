@@ -1,37 +1,34 @@
 //! The status of a node as JSON. The command line and HTTP use the same format.
 
+use std::time::SystemTime;
+
+use raft_dashboard::findings::{Answers, Evidence, Finding};
+use raft_dashboard::labels::stall_warnings;
 #[doc(inline)]
 pub use raft_dashboard::labels::{ROLES, refused, role};
-use raft_dashboard::labels::{stall_warnings, tls_warnings};
 use raft_rsm::raft_core::EntryId;
-use raft_rsm::{CatchUp, Status, TableStatus, Trouble};
+use raft_rsm::{CatchUp, Status, TableStatus};
 use serde_json::{Value, json};
 
 use crate::stdio::one_line;
 
 /// Returns the warnings that concern one node alone.
 pub fn warnings(status: &Status) -> Vec<String> {
-    let id = status.id;
-    let forgetful = status.forgetful.iter().map(|member| {
-        format!("node {id} has noticed that node {member} forgot acknowledged entries; do not start nodes from old copies of their disks")
-    });
-    let text = |trouble| match trouble {
-        Trouble::CannotStore | Trouble::DiskFull => Some(format!("the disk of node {id} is full")),
-        Trouble::MachineHangs | Trouble::Repairing | Trouble::Diverged => {
-            Some(format!("node {id} {trouble}"))
-        }
-        Trouble::RefusesSnapshots => {
-            let refusal = status.snapshot_refusal.as_ref()?.to_string();
-            Some(format!("node {id} {trouble}: {}", one_line(&refusal)))
-        }
-        // These troubles need no warning, because the role and the leader in the status already show them.
-        Trouble::Stopped | Trouble::Removed | Trouble::Waits | Trouble::NoLeader => None,
-    };
-    forgetful
-        .chain(Trouble::all(status).filter_map(text))
-        .chain(tls_warnings(status).iter().map(|text| format!("node {id} {}", one_line(text))))
-        .chain(stalled_followers(status))
-        .collect()
+    own_findings(status).iter().map(Finding::to_string).collect()
+}
+
+/// Returns the findings that concern a node, as far as its own status shows them.
+pub(crate) fn own_findings(status: &Status) -> Vec<Finding> {
+    let answers = Answers::from([(status.id, Ok(status.clone()))]);
+    let mut findings = Evidence::new(&answers, SystemTime::now()).findings();
+    findings.retain(|finding| finding.nodes.contains(&status.id));
+    findings
+}
+
+/// Sets the fields `findings` and `warnings` of a JSON object.
+pub(crate) fn add_findings(object: &mut Value, findings: &[Finding]) {
+    object["findings"] = findings.iter().map(Finding::json).collect();
+    object["warnings"] = findings.iter().map(Finding::to_string).collect();
 }
 
 /// Returns a warning for each follower of this node that does not catch up.

@@ -2,7 +2,8 @@
 //!
 //! A node must keep running if the process that reads its output has ended or hangs, or if the output goes to
 //! a full disk. So stdout and stderr each have a writer thread, and all other threads only put lines into
-//! that thread's queue.
+//! that thread's queue. Only if the system refuses to start that thread does each caller write its line
+//! itself, because the error that explains a failed start must not be lost.
 //!
 //! So [`say`] and [`tell`] may drop lines. Print the result of a command with [`print_line`], which
 //! waits and reports an error.
@@ -11,7 +12,7 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use clap::error::ErrorKind;
@@ -38,10 +39,25 @@ static LOGS_JSON: AtomicBool = AtomicBool::new(false);
 pub(crate) static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 
 struct Stream {
-    items: SyncSender<Item>,
+    /// The queue of the writer thread. `None` if the thread could not start.
+    items: Option<SyncSender<Item>>,
+    output: Arc<Output>,
+}
+
+struct Output {
+    stream: Mutex<Box<dyn Write + Send>>,
     /// The number of dropped lines that the output has not yet reported as missing. A line is dropped if the
     /// queue is full or the write fails.
-    missing: Arc<AtomicU64>,
+    missing: AtomicU64,
+}
+
+impl Output {
+    fn write(&self, line: &[u8]) {
+        let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        if stream.write_all(line).and_then(|()| stream.flush()).is_err() {
+            self.missing.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 enum Item {
@@ -51,44 +67,49 @@ enum Item {
 }
 
 impl Stream {
-    fn start(mut stream: impl Write + Send + 'static) -> Stream {
+    fn start(stream: impl Write + Send + 'static) -> Stream {
+        let thread = std::thread::Builder::new().name("output".to_owned());
+        Stream::start_with(Box::new(stream), |work| thread.spawn(work).map(drop))
+    }
+
+    fn start_with(
+        stream: Box<dyn Write + Send>,
+        spawn: impl FnOnce(Box<dyn FnOnce() + Send>) -> io::Result<()>,
+    ) -> Stream {
         let (items, received) = sync_channel(LINES_MAX);
-        let missing = Arc::new(AtomicU64::new(0));
-        let lost = Arc::clone(&missing);
+        let output = Arc::new(Output { stream: Mutex::new(stream), missing: AtomicU64::new(0) });
+        let shared = Arc::clone(&output);
         let write_items = move || {
             for item in received {
                 match item {
-                    Item::Line(line) => {
-                        if stream.write_all(&line).and_then(|()| stream.flush()).is_err() {
-                            lost.fetch_add(1, Ordering::Relaxed);
-                        }
-                    }
+                    Item::Line(line) => shared.write(&line),
                     Item::Finish(sender) => drop(sender),
                 }
             }
         };
-        // If the thread cannot start, the program runs without output.
-        let _ = std::thread::Builder::new().name("output".to_owned()).spawn(write_items);
-        Stream { items, missing }
+        let has_thread = spawn(Box::new(write_items)).is_ok();
+        Stream { items: has_thread.then_some(items), output }
     }
 
     /// Queues a line. If earlier lines were dropped, puts a note in front of it that says how many are
     /// missing.
     fn write(&self, mut line: Vec<u8>) {
-        let missing = self.missing.swap(0, Ordering::Relaxed);
+        let missing = self.output.missing.swap(0, Ordering::Relaxed);
         if missing > 0 {
             let note = format!("({missing} lines are missing here)");
             let note = as_json("WARN", &note).unwrap_or(note) + "\n";
             line.splice(..0, note.into_bytes());
         }
-        if self.items.try_send(Item::Line(line)).is_err() {
-            self.missing.fetch_add(missing + 1, Ordering::Relaxed);
+        let Some(items) = &self.items else { return self.output.write(&line) };
+        if items.try_send(Item::Line(line)).is_err() {
+            self.output.missing.fetch_add(missing + 1, Ordering::Relaxed);
         }
     }
 
     fn finish(&self) {
+        let Some(items) = &self.items else { return };
         let (sender, is_done) = sync_channel(0);
-        if self.items.try_send(Item::Finish(sender)).is_ok() {
+        if items.try_send(Item::Finish(sender)).is_ok() {
             // Nothing is ever sent, so the result is always an error: the sender was dropped, or
             // the time is over.
             let _ = is_done.recv_timeout(FINISH_TIMEOUT);
@@ -206,8 +227,6 @@ impl Write for Log {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use super::*;
 
     /// A stream that reports each line that it gets, and then waits for the lock.
@@ -251,5 +270,16 @@ mod tests {
             std::thread::yield_now();
         }
         assert!(written.lock().unwrap().ends_with(end));
+    }
+
+    #[test]
+    fn lines_are_written_if_no_thread_can_start() {
+        let written = Arc::new(Mutex::new(Vec::new()));
+        let locked = Locked { begun: sync_channel(0).0, written: Arc::clone(&written) };
+        let stream =
+            Stream::start_with(Box::new(locked), |_| Err(io::ErrorKind::WouldBlock.into()));
+        stream.write(b"error\n".to_vec());
+        stream.finish();
+        assert_eq!(*written.lock().unwrap(), b"error\n");
     }
 }

@@ -4,6 +4,7 @@
 mod guide;
 #[cfg(unix)]
 mod processes;
+mod proxies;
 mod recipes;
 mod streams;
 mod survivor;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
-use test_support::nginx::Nginx;
+use test_support::proxy::{Configuration, Kind};
 use test_support::{Process, Ran, TIME_LIMIT, eventually, free_address};
 
 const AXUM: &str = env!("CARGO_BIN_EXE_axum-counter");
@@ -200,12 +200,8 @@ fn survivor_on_redb_is_rescued_with_the_subcommands() {
 
 #[test]
 fn axum_cluster_behind_nginx_loses_and_doubles_no_command() {
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/embedding.md");
-    let guide = fs::read_to_string(guide).unwrap();
-    let (_, rest) = guide.split_once("```nginx\n").unwrap();
-    let (configuration, _) = rest.split_once("```").unwrap();
     let mut site = Site::new(AXUM, "/raft", &[]);
-    let start = |port: &String| Nginx::start(&configuration.replace("127.0.0.1:8101", port));
+    let start = |port: &String| Configuration::for_upgrades(Kind::Nginx, port).start();
     let Some(proxies) = site.ports.iter().map(start).collect::<Option<Vec<_>>>() else { return };
     site.urls = proxies.iter().map(|proxy| format!("http://{}/raft", proxy.address)).collect();
     survives_its_life(site);

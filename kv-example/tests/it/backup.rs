@@ -119,7 +119,6 @@ fn node_refuses_interrupted_restore_until_it_is_repeated() {
     assert_eq!(cluster.run(&["get", "key"]).ok().text().trim_end(), "value");
 }
 
-/// To test a real object store, set `BACKUP_URL` to an empty location in it.
 #[test]
 fn backup_to_url_is_restored_or_names_the_feature() {
     let mut cluster = Cluster::start(1, &[]);
@@ -128,7 +127,7 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     cluster.run(&["put", "other", "in the log"]).ok();
     let data = cluster.data(1).display().to_string();
     let members = cluster.members.clone();
-    let url = std::env::var("BACKUP_URL").unwrap_or(format!("file://{data}-backup"));
+    let url = format!("file://{data}-backup");
     let backup = || run(&["backup", "--data", &data, "--to", &url]);
     let restore = || run(&["restore", "--from", &url, "--data", &data, "--members", &members]);
     if !cfg!(feature = "cloud") {
@@ -161,11 +160,13 @@ fn backup_to_url_aborts_its_upload_at_a_signal() {
         store.set_nonblocking(true).unwrap();
         let mut backup = Command::new(PROGRAM);
         backup.args(["backup", "--to", "s3://bucket/place", "--data"]).arg(cluster.data(1));
-        backup.env_clear().env("AWS_ENDPOINT", format!("http://{}", store.local_addr().unwrap()));
+        let endpoint = format!("http://{}", store.local_addr().unwrap());
+        backup.env_clear().env("AWS_ENDPOINT", &endpoint).env("AWS_METADATA_ENDPOINT", &endpoint);
         backup.envs([("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")]);
         let mut backup = Process::start(backup.env("AWS_ALLOW_HTTP", "true"));
         let mut streams = Vec::new();
         let mut is_aborted = false;
+        let mut listed = String::new();
         eventually("the end of the backup", || {
             let Ok((mut stream, _)) = store.accept() else { return (!backup.runs()).then_some(()) };
             stream.set_nonblocking(false).unwrap();
@@ -175,9 +176,15 @@ fn backup_to_url_aborts_its_upload_at_a_signal() {
             if head.contains("partNumber") {
                 backup.signal(name);
             } else {
-                // The same body serves as an empty list. The signal may have closed the connection.
-                let body = "<Result><UploadId>7</UploadId></Result>";
-                let head = format!("Connection: close\r\nContent-Length: {}", body.len());
+                if let Some(claim) = head.strip_prefix("PUT /bucket/") {
+                    let key = claim.split(' ').next().unwrap();
+                    let rest = "<Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
+                    listed = format!("<Contents><Key>{key}</Key>{rest}</Contents>");
+                }
+                // The same body serves as the list. The signal may have closed the connection.
+                let body = format!("<Result><UploadId>7</UploadId>{listed}</Result>");
+                let head =
+                    format!("ETag: 1\r\nConnection: close\r\nContent-Length: {}", body.len());
                 let _ = write!(stream, "HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}");
             }
             streams.push(stream);

@@ -185,3 +185,16 @@ fn node_listens_on_the_new_address_of_its_name() {
     run(&["put", "--cluster", "1=alpha:7101", "key", "value"]).ok();
     get("10.0.0.9:8101", "/readyz").is(200);
 }
+
+#[test]
+fn node_listens_on_all_addresses_of_its_name() {
+    // The machine lacks the second address.
+    let hosts = "10.0.0.2 alpha\n10.0.0.77 alpha\n2001:db8::2 alpha\n";
+    if is_in_own_network("node_listens_on_all_addresses_of_its_name", hosts, "") {
+        let _node = start("1=alpha:7101", &[1], &["--http", "alpha:8101"]);
+        for host in ["10.0.0.2", "[2001:db8::2]"] {
+            run(&["put", "--cluster", &format!("1={host}:7101"), "key", "value"]).ok();
+            get(&format!("{host}:8101"), "/healthz").is(200);
+        }
+    }
+}

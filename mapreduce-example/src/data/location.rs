@@ -1,18 +1,18 @@
 //! Locations of files and folders in a store, named by a path or a URL.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Component, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
-#[cfg(not(feature = "cloud"))]
-use object_store::parse_url_opts as open;
 use object_store::path::Path;
 use object_store::{
     CopyMode, CopyOptions, GetOptions, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
@@ -21,8 +21,6 @@ use object_store::{
 use url::Url;
 
 use super::object::{ObjectLimits, copy, is_same};
-#[cfg(feature = "cloud")]
-use super::object_stores::open;
 use super::wait::wait_while;
 use crate::task::{Stop, TaskError};
 
@@ -74,6 +72,9 @@ pub struct Stores {
 /// limit.
 const STORES_MAX: usize = 64;
 
+/// How long a request that serves to clean up may go on after its attempt was told to stop.
+const CLEANUP_GRACE: Duration = Duration::from_secs(10);
+
 impl Stores {
     /// Creates a set of stores. Remote stores are opened on first use.
     #[must_use]
@@ -98,7 +99,8 @@ impl Stores {
     /// Supported are local paths, `file:///…`, and `memory:///…`. A `memory` store ends with the
     /// process, and is meant for tests. The feature `cloud` adds the URLs of S3-compatible stores,
     /// Google Cloud Storage and Azure. These stores take their credentials and settings from
-    /// environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`.
+    /// environment variables that start with `AWS_`, `GOOGLE_` or `AZURE_`, and from `SERVICE_ACCOUNT`
+    /// and `IDENTITY_ENDPOINT`.
     ///
     /// # Errors
     /// The URL is invalid, or belongs to no supported store.
@@ -137,11 +139,11 @@ impl Stores {
         if let Some(store) = others.get(&origin) {
             return Ok(store.clone());
         }
-        let environment = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        let settings = environment.filter(|(name, _)| is_setting(name));
-        let (store, _) = open(url, settings)?;
+        #[cfg(feature = "cloud")]
+        let (store, _) =
+            super::object_stores::open(url, std::env::vars_os(), |text| tracing::warn!("{text}"))?;
+        #[cfg(not(feature = "cloud"))]
+        let (store, _) = object_store::parse_url(url)?;
         let store: Arc<dyn ObjectStore> = Arc::from(store);
         if others.len() < STORES_MAX {
             others.insert(origin, store.clone());
@@ -181,21 +183,21 @@ impl Location {
         &self,
         call: impl Future<Output = object_store::Result<T>>,
     ) -> object_store::Result<T> {
-        self.wait_for(call, true)
+        self.wait_for(call, Duration::ZERO)
     }
 
-    /// Like [`Location::wait`], but never cancels the request.
-    pub(super) fn wait_to_end<T>(
+    /// Like [`Location::wait`], but cancels the request only [`CLEANUP_GRACE`] after the stop.
+    pub(super) fn wait_with_grace<T>(
         &self,
         call: impl Future<Output = object_store::Result<T>>,
     ) -> object_store::Result<T> {
-        self.wait_for(call, false)
+        self.wait_for(call, CLEANUP_GRACE)
     }
 
     fn wait_for<T>(
         &self,
         call: impl Future<Output = object_store::Result<T>>,
-        may_cancel: bool,
+        grace: Duration,
     ) -> object_store::Result<T> {
         // Each call of `is_stopped` tells the worker that the attempt does not hang. So call `is_stopped`
         // before and after the request, even though these two calls ignore the result.
@@ -205,7 +207,9 @@ impl Location {
         // limits. So keep calling `is_stopped` while such a request runs. A local request has no time limit
         // and can hang. So do not call `is_stopped` during a local request, or the worker would never notice
         // the hang.
-        let output = wait_while(call, || match !self.is_local && is_stopped() && may_cancel {
+        let stopped_at = OnceCell::new();
+        let is_overdue = || is_stopped() && stopped_at.get_or_init(Instant::now).elapsed() >= grace;
+        let output = wait_while(call, || match !self.is_local && is_overdue() {
             true => Err(object_store::Error::Generic { store: "task", source: "stopped".into() }),
             false => Ok(()),
         });
@@ -343,7 +347,8 @@ impl Location {
             .map_err(|error| self.failed(&error))
     }
 
-    /// Writes an object, unless it exists. Returns whether it was written.
+    /// Writes an object, unless it exists. Returns whether it was written. In a bucket, `false` can also
+    /// mean that this call has written the object, and has repeated its request after a lost response.
     ///
     /// The local store needs hard links to make the check and the write atomic. On a file system without hard
     /// links, two concurrent calls may both succeed, and the later one overwrites the earlier one.
@@ -367,9 +372,9 @@ impl Location {
     }
 
     pub(crate) fn put_in_parts(&self) -> Result<Box<dyn MultipartUpload>, DataError> {
-        // Never cancel this request. Its response contains the id of the upload, without which the upload
-        // cannot be aborted.
-        self.wait_to_end(self.store.put_multipart(&self.path)).map_err(|error| self.failed(&error))
+        // The response contains the id of the upload, without which the upload cannot be aborted.
+        self.wait_with_grace(self.store.put_multipart(&self.path))
+            .map_err(|error| self.failed(&error))
     }
 
     /// Reads the metadata of an object.
@@ -401,7 +406,7 @@ impl Location {
 
     /// Deletes an object, if it exists.
     pub(crate) fn delete(&self) -> Result<(), DataError> {
-        match self.wait_to_end(self.store.delete(&self.path)) {
+        match self.wait_with_grace(self.store.delete(&self.path)) {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.failed(&error)),
         }
@@ -488,14 +493,6 @@ fn without_parents(path: PathBuf) -> PathBuf {
     place
 }
 
-/// Whether an environment variable is a setting of a store. Without this filter, `object_store` would also
-/// accept general names such as `TIMEOUT`, `TOKEN` and `REGION`, which other programs use for other purposes.
-fn is_setting(name: &str) -> bool {
-    let name = name.to_ascii_uppercase();
-    ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|prefix| name.starts_with(prefix))
-        || ["SERVICE_ACCOUNT", "IDENTITY_ENDPOINT"].contains(&name.as_str())
-}
-
 /// The text of the innermost error. The outer errors only repeat the path or URL, which the caller
 /// adds itself.
 pub(crate) fn innermost(error: &dyn Error) -> String {
@@ -530,18 +527,12 @@ mod tests {
     }
 
     #[test]
-    fn only_variables_of_stores_are_settings() {
-        for name in [
-            "AWS_REGION",
-            "aws_region",
-            "GOOGLE_SERVICE_ACCOUNT",
-            "AZURE_TIMEOUT",
-            "IDENTITY_ENDPOINT",
-        ] {
-            assert!(is_setting(name), "{name}");
-        }
-        for name in ["TIMEOUT", "TOKEN", "REGION", "ENDPOINT", "HTTP_PROXY"] {
-            assert!(!is_setting(name), "{name}");
-        }
+    fn stop_ends_a_cleanup_request_after_its_grace() {
+        let stores = Stores::new().with_watchdog(Arc::new(Third(AtomicU32::new(2))));
+        let location = stores.locate("memory:///slow").unwrap();
+        let grace = Duration::from_millis(300);
+        let begun_at = Instant::now();
+        location.wait_for::<()>(std::future::pending(), grace).unwrap_err();
+        assert!(begun_at.elapsed() >= grace);
     }
 }

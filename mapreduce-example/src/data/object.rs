@@ -115,7 +115,13 @@ impl ObjectWriter {
             self.part()?;
         }
         if let Some(upload) = &mut self.upload {
-            self.location.wait(upload.complete()).map_err(|error| self.location.failed(&error))?;
+            let is_stored = || self.location.head().is_ok_and(|found| found.size == self.written);
+            match self.location.wait(upload.complete()) {
+                Ok(_) => {}
+                // If a response was lost and the request repeated, the store may no longer know the upload.
+                Err(object_store::Error::NotFound { .. }) if is_stored() => {}
+                Err(error) => return Err(self.location.failed(&error)),
+            }
         }
         self.upload = None;
         Ok(self.written)
@@ -188,7 +194,7 @@ impl Write for ObjectWriter {
 impl Drop for ObjectWriter {
     fn drop(&mut self) {
         if let Some(upload) = &mut self.upload
-            && let Err(error) = self.location.wait_to_end(upload.abort())
+            && let Err(error) = self.location.wait_with_grace(upload.abort())
         {
             let error = self.location.failed(&error);
             tracing::warn!(%error, "cannot abort an upload, so the store may keep its parts");

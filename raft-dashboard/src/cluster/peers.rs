@@ -8,6 +8,8 @@ use raft_rsm::{Client, ClientError, NodeId, Status};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
+use crate::findings::Answers;
+
 /// How long a sample waits for answers. A later answer counts for the next sample.
 const WAIT_MAX: Duration = Duration::from_millis(150);
 
@@ -15,26 +17,12 @@ const WAIT_MAX: Duration = Duration::from_millis(150);
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The latest information about a member.
-#[derive(Clone, Default)]
-pub(super) struct Report {
-    /// The last status that the member has sent.
-    pub(super) status: Option<Status>,
-    /// Why the member counts as unreachable.
-    pub(super) problem: Option<String>,
-    /// Whether `problem` is a TLS refusal. Such a refusal shows that the member is running.
-    pub(super) is_tls_refusal: bool,
-    /// Whether `problem` says that the member has reached its connection or request limit, which shows that
-    /// the member is up.
-    pub(super) is_busy: bool,
+#[derive(Default)]
+struct Report {
+    /// The member's latest status, or why the member counts as unreachable.
+    answer: Option<Result<Status, ClientError>>,
     /// When the call in flight was started.
     asked_at: Option<Instant>,
-}
-
-impl Report {
-    /// Returns the status of a reachable member.
-    pub(super) fn current(&self) -> Option<&Status> {
-        self.status.as_ref().filter(|_| self.problem.is_none())
-    }
 }
 
 pub(super) struct Peers {
@@ -54,31 +42,25 @@ impl Peers {
         self.calls = JoinSet::new();
     }
 
-    /// Returns a report about this node and about each member of its configuration.
-    pub(super) async fn ask(&mut self, own: &Status) -> BTreeMap<NodeId, Report> {
+    /// Returns this node's status, and the answers of the members of its configuration. A member is missing
+    /// while the first call to it is young.
+    pub(super) async fn ask(&mut self, own: &Status) -> Answers {
         self.start_calls(own);
         let deadline = Instant::now() + WAIT_MAX;
         while let Ok(Some(Ok((id, answer)))) = timeout_at(deadline, self.calls.join_next()).await {
             let Some(report) = self.reports.get_mut(&id) else { continue };
-            report.asked_at = None;
-            report.is_tls_refusal = answer.as_ref().is_err_and(ClientError::is_tls_refusal);
-            report.is_busy = answer.as_ref().is_err_and(ClientError::is_busy);
-            match answer {
-                Ok(status) => (report.status, report.problem) = (Some(status), None),
-                Err(ClientError::Unavailable { reason }) => report.problem = Some(reason),
-                Err(error) => report.problem = Some(error.to_string()),
-            }
+            *report = Report { answer: Some(answer), asked_at: None };
         }
-        for report in self.reports.values_mut() {
-            if report.asked_at.is_some_and(|at| at.elapsed() > UNREACHABLE_AFTER) {
-                report
-                    .problem
-                    .get_or_insert_with(|| format!("no answer within {UNREACHABLE_AFTER:?}"));
+        let mut answers = Answers::from([(own.id, Ok(own.clone()))]);
+        for (id, report) in &mut self.reports {
+            let is_late = report.asked_at.is_some_and(|at| at.elapsed() > UNREACHABLE_AFTER);
+            if is_late && report.answer.as_ref().is_none_or(Result::is_ok) {
+                let reason = format!("no answer within {UNREACHABLE_AFTER:?}");
+                report.answer = Some(Err(ClientError::Unavailable { reason }));
             }
+            answers.extend(report.answer.clone().map(|answer| (*id, answer)));
         }
-        let mut reports = self.reports.clone();
-        reports.insert(own.id, Report { status: Some(own.clone()), ..Report::default() });
-        reports
+        answers
     }
 
     /// Restricts the calls to the node's own cluster, if it is known.

@@ -73,6 +73,11 @@ fn of_status(text: &mut Exporter, status: &Status) {
             status.machine_hangs.into(),
         ),
         (
+            "raft_impaired_members",
+            "Members that run but cannot serve, as far as this node knows.",
+            status.impaired.len() as u64,
+        ),
+        (
             "raft_entries_lost",
             "Whether the node has lost entries that are not replaced yet.",
             status.lost.is_some().into(),

@@ -22,7 +22,7 @@ use super::dispatch::Dispatcher;
 use super::error::HttpError;
 use super::guard::{Guard, Peer, Stream};
 use super::held::Held;
-use super::limits::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX, STOP_TIMEOUT};
+use super::limits::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX, IDLE_TIMEOUT, STOP_TIMEOUT};
 use super::lingering::{Arrival, linger};
 use super::listener::Listener;
 
@@ -58,6 +58,17 @@ pub(super) enum Policy {
     /// At the connection limit, the server closes new connections at once. It closes a served connection
     /// when that connection has been open for [`AGE_MAX`].
     FirstCome,
+}
+
+impl Policy {
+    /// Returns the longest time from a response until the head of the next request has arrived.
+    fn idle_timeout(self) -> Duration {
+        match self {
+            Policy::ReplaceIdle => IDLE_TIMEOUT,
+            // Here an idle connection keeps other clients out.
+            Policy::FirstCome => HEAD_TIMEOUT,
+        }
+    }
 }
 
 type Open = BTreeMap<u64, (Arc<Connection>, Counted)>;
@@ -223,6 +234,14 @@ impl Connection {
         self.active_at.load(Ordering::Relaxed) == self.id
     }
 
+    /// Completes if the first request has not arrived after [`HEAD_TIMEOUT`].
+    async fn stays_unused(&self) {
+        tokio::time::sleep(HEAD_TIMEOUT).await;
+        if !self.is_unused() {
+            std::future::pending::<()>().await;
+        }
+    }
+
     fn is_quiet(&self) -> bool {
         self.under_way.load(Ordering::Relaxed) == 0
     }
@@ -290,7 +309,7 @@ impl CountedConnection {
         let mut served = std::pin::pin!(
             http1::Builder::new()
                 .timer(TokioTimer::new())
-                .header_read_timeout(HEAD_TIMEOUT)
+                .header_read_timeout(self.connections.policy.idle_timeout())
                 .max_buf_size(PARSER_BYTES_MAX)
                 .max_headers(PARSER_HEADERS_MAX)
                 .serve_connection(TokioIo::new(stream), service)
@@ -314,6 +333,7 @@ impl CountedConnection {
                 None
             }
             () = told_to_stop => None,
+            () = self.connection.stays_unused() => return true,
         };
         let ended = match ended {
             Some(ended) => ended,
@@ -358,5 +378,52 @@ impl UnderWay {
 impl Drop for UnderWay {
     fn drop(&mut self) {
         self.0.under_way.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use tokio::io::AsyncWriteExt;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    const REQUEST: &str = "GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+    const BEGUN_REQUEST: &str = "GET / HTTP/1.1\r\nho";
+
+    /// Returns for how many seconds the server keeps a connection whose client sends only `sent`.
+    async fn seconds_open(policy: Policy, sent: &str) -> u64 {
+        let connections =
+            Arc::new(Connections::new(1, policy, ConnectionBudget::new(), Guard::default()));
+        let connection = connections.enter().unwrap();
+        let counted = CountedConnection { connections, connection };
+        let (stream, mut client) = tokio::io::duplex(1024);
+        let mut stream: Box<dyn Stream> = Box::new(stream);
+        client.write_all(sent.as_bytes()).await.unwrap();
+        let peer = Arc::new(Peer::default());
+        let dispatcher = Dispatcher::new(Router::new());
+        let (_stop, mut stopping) = watch::channel(false);
+        let begun = Instant::now();
+        counted.answer(&mut stream, &peer, &dispatcher, &mut stopping).await;
+        begun.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn used_connection_outlasts_the_idle_time_of_proxies() {
+        assert_eq!(seconds_open(Policy::ReplaceIdle, REQUEST).await, 180);
+        let second_is_begun = format!("{REQUEST}{BEGUN_REQUEST}");
+        assert_eq!(seconds_open(Policy::ReplaceIdle, &second_is_begun).await, 180);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_without_a_whole_head_is_closed_early() {
+        assert_eq!(seconds_open(Policy::ReplaceIdle, "").await, 10);
+        assert_eq!(seconds_open(Policy::ReplaceIdle, BEGUN_REQUEST).await, 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connection_that_keeps_others_out_is_closed_early() {
+        assert_eq!(seconds_open(Policy::FirstCome, REQUEST).await, 10);
     }
 }

@@ -11,9 +11,15 @@ pub const HEAD_BYTES_MAX: usize = 32 * 1024;
 /// The maximum number of headers in a request.
 pub(super) const HEADERS_MAX: usize = 100;
 
-/// How long a client may take to send the head of a request. A connection without a request is
-/// closed after the same time.
+/// How long a client may take to send the head of its first request on a connection. A server that
+/// [keeps its first connections](super::Options::keeps_first_connections) allows the same time from each
+/// response until the next head has arrived.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The longest time from a response until the head of the next request has arrived. It exceeds the time for
+/// which usual proxies and clients reuse an idle connection, such as 90 s in Traefik, because a request that
+/// crosses the server's close fails. A waiting connection keeps no client out, since a new one replaces it.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The longest pause between two parts of a request body.
 pub const BODY_PAUSE_MAX: Duration = Duration::from_secs(10);

@@ -1,90 +1,103 @@
-//! The listening socket of the server. If the server's host name resolves to a new address, the server
-//! binds that address instead, as the node does for its Raft port.
+//! The listening sockets of the server, one for each address of its host name. If the name resolves to other
+//! addresses, the sockets follow, as those of the node's Raft port do.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, io};
 
+use raft_rsm::transport::follow_name;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::sleep;
 
 const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
 
-/// A future that completes with a new socket when the host name has resolved to another address.
+/// A future that completes with the addresses of the host name, after the next successful look-up.
 /// `AssertUnwindSafe` keeps the server `UnwindSafe`.
-type Moved = AssertUnwindSafe<Pin<Box<dyn Future<Output = TcpListener> + Send + Sync>>>;
+type LookUp = AssertUnwindSafe<Pin<Box<dyn Future<Output = Vec<SocketAddr>> + Send + Sync>>>;
 
 pub(super) struct Listener {
-    pub(super) socket: TcpListener,
+    pub(super) sockets: Vec<(SocketAddr, TcpListener)>,
     /// The configured listen address, `HOST:PORT`, before name resolution.
     name: String,
-    moved: Moved,
+    look_up: LookUp,
 }
 
 impl Listener {
-    pub(super) fn new(socket: TcpListener, name: String) -> Listener {
-        // Set `TCP_USER_TIMEOUT`, so that the kernel closes a connection whose client no longer
-        // acknowledges data. A time limit on writes would not notice such a client for a long time, because
-        // the small writes of an event stream keep fitting into the socket's buffer. Accepted connections
-        // inherit the option.
-        #[cfg(target_os = "linux")]
-        if let Ok(millis) = u32::try_from(super::limits::WRITE_TIMEOUT.as_millis()) {
-            let _ = rustix::net::sockopt::set_tcp_user_timeout(&socket, millis);
+    pub(super) fn new(
+        bound: Vec<(SocketAddr, std::net::TcpListener)>,
+        name: String,
+    ) -> io::Result<Listener> {
+        let mut sockets = Vec::new();
+        for (address, socket) in bound {
+            sockets.push((address, prepare(socket)?));
         }
-        let has_name = name.parse::<SocketAddr>().is_err();
-        let moved: Moved = match socket.local_addr() {
-            Ok(bound) if has_name && !bound.ip().is_unspecified() => {
-                AssertUnwindSafe(Box::pin(bind_next_address(name.clone(), bound)))
-            }
-            Ok(_) | Err(_) => AssertUnwindSafe(Box::pin(pending())),
+        let is_fixed = name.parse::<SocketAddr>().is_ok()
+            || sockets.iter().any(|(address, _)| address.ip().is_unspecified());
+        let look_up: LookUp = match is_fixed {
+            true => AssertUnwindSafe(Box::pin(pending())),
+            false => look_up_later(name.clone()),
         };
-        Listener { socket, name, moved }
+        Ok(Listener { sockets, name, look_up })
     }
 
     pub(super) async fn accept(&mut self) -> io::Result<TcpStream> {
+        let Listener { sockets, name, look_up } = self;
         loop {
-            tokio::select! {
-                accepted = self.socket.accept() => return accepted.map(|(stream, _)| stream),
-                socket = &mut self.moved => *self = Listener::new(socket, self.name.clone()),
-            }
+            let found = tokio::select! {
+                accepted = poll_fn(|cx| poll_accept(sockets, cx)) => return accepted,
+                found = &mut *look_up => found,
+            };
+            follow_name(name, found, sockets, prepare);
+            *look_up = look_up_later(name.clone());
         }
     }
 }
 
 impl fmt::Debug for Listener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.socket.fmt(f)
+        f.debug_list().entries(self.sockets.iter().map(|(_, socket)| socket)).finish()
     }
 }
 
-async fn bind_next_address(name: String, bound: SocketAddr) -> TcpListener {
-    let is_loopback = |address: &SocketAddr| address.ip().to_canonical().is_loopback();
-    loop {
-        sleep(LOOK_UP_AGAIN).await;
-        // Keep the current socket after a failed look-up, which does not show that the address has changed.
-        let Ok(found) = lookup_host(&name).await else { continue };
-        // Never move from a loopback address to an external address, which would expose the port to other
-        // machines. Never move in the other direction either.
-        let found = found.filter(|address| is_loopback(address) == is_loopback(&bound));
-        let found = Vec::from_iter(found.map(|it| SocketAddr::new(it.ip(), bound.port())));
-        if found.is_empty() || found.iter().any(|address| address.ip() == bound.ip()) {
-            continue;
-        }
-        match TcpListener::bind(&*found).await {
-            Ok(socket) => {
-                tracing::warn!(
-                    name,
-                    ?found,
-                    "the name of the HTTP port has a new address; listening there"
-                );
-                return socket;
-            }
-            Err(error) => {
-                tracing::warn!(name, ?found, %error, "cannot listen on the new address of the HTTP port");
-            }
+fn prepare(socket: std::net::TcpListener) -> io::Result<TcpListener> {
+    // Set `TCP_USER_TIMEOUT`, so that the kernel closes a connection whose client no longer
+    // acknowledges data. A time limit on writes would not notice such a client for a long time, because
+    // the small writes of an event stream keep fitting into the socket's buffer. Accepted connections
+    // inherit the option.
+    #[cfg(target_os = "linux")]
+    if let Ok(millis) = u32::try_from(super::limits::WRITE_TIMEOUT.as_millis()) {
+        let _ = rustix::net::sockopt::set_tcp_user_timeout(&socket, millis);
+    }
+    socket.set_nonblocking(true)?;
+    TcpListener::from_std(socket)
+}
+
+fn poll_accept(
+    sockets: &mut [(SocketAddr, TcpListener)],
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<TcpStream>> {
+    for _ in 0..sockets.len() {
+        // The sockets take turns, so that a flood at one address does not lock out the others.
+        sockets.rotate_left(1);
+        if let Poll::Ready(accepted) = sockets[0].1.poll_accept(cx) {
+            return Poll::Ready(accepted.map(|(stream, _)| stream));
         }
     }
+    Poll::Pending
+}
+
+fn look_up_later(name: String) -> LookUp {
+    AssertUnwindSafe(Box::pin(async move {
+        loop {
+            sleep(LOOK_UP_AGAIN).await;
+            // A failed look-up does not show that the addresses have changed.
+            if let Ok(found) = lookup_host(&name).await {
+                return Vec::from_iter(found);
+            }
+        }
+    }))
 }

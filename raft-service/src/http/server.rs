@@ -5,7 +5,7 @@ mod tests;
 
 use std::any::Any;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -21,7 +21,7 @@ use raft_dashboard::Page;
 use raft_rsm::host::Host;
 use raft_rsm::transport::{self, BindError, ConnectionBudget, Tls};
 use raft_rsm::{Client, Cluster, NodeId, Raft, StateMachine, TlsStatus, host_in};
-use tokio::net::TcpListener;
+use tokio::net::lookup_host;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -50,7 +50,8 @@ const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// The address to listen on, `HOST:PORT`.
+    /// The address to listen on, `HOST:PORT`. The server listens on all addresses of a host name that this
+    /// machine has.
     pub listen: String,
     /// The address at which clients reach the node, as `HOST:PORT`, or as `HOST:PORT/PREFIX` behind a
     /// proxy. Default: `None`, which means the address on which the server listens.
@@ -169,8 +170,9 @@ impl Server {
     /// # Errors
     /// The port cannot be bound, or the tokens cannot be used.
     pub async fn bind(options: Options) -> Result<Server, StartError> {
-        let listener = TcpListener::bind(&options.listen).await;
-        Server::on(listener.map_err(|error| options.cannot_bind(error))?, None, options)
+        let found = lookup_host(&options.listen).await.map(Vec::from_iter);
+        let sockets = found.and_then(transport::bind_addresses);
+        Server::on(sockets.map_err(|error| options.cannot_bind(error))?, None, options)
     }
 
     /// Binds the port of a node that belongs to a cluster: see [`transport::listen`]. If `waits_for_name` is
@@ -187,12 +189,8 @@ impl Server {
         let mut has_warned = false;
         let address = &options.listen;
         loop {
-            let bound = transport::listen(address, id, cluster).and_then(|(listener, name)| {
-                listener.set_nonblocking(true)?;
-                Ok((TcpListener::from_std(listener)?, name))
-            });
-            let source = match bound {
-                Ok((listener, name)) => return Server::on(listener, name, options),
+            let source = match transport::bind_name(address, id, cluster) {
+                Ok((sockets, name)) => return Server::on(sockets, name, options),
                 Err(error) => error,
             };
             let is_in_use = source.kind() == io::ErrorKind::AddrInUse;
@@ -214,23 +212,25 @@ impl Server {
         }
     }
 
-    /// Wraps a bound listener. `name` is the address for clients, unless `options.advertise`
+    /// Wraps the bound sockets. `name` is the address for clients, unless `options.advertise`
     /// overrides it.
     fn on(
-        listener: TcpListener,
+        sockets: Vec<(SocketAddr, TcpListener)>,
         name: Option<String>,
         options: Options,
     ) -> Result<Server, StartError> {
-        let address = listener.local_addr().map_err(|error| options.cannot_bind(error))?;
+        let no_socket = || options.cannot_bind(io::ErrorKind::AddrNotAvailable.into());
+        let address = sockets.first().ok_or_else(no_socket)?.0;
         let advertised = options.advertise.clone().or(name).unwrap_or_else(|| address.to_string());
         let guard = Guard::new(options.tls.clone(), options.tokens.clone())
             .map_err(|problem| StartError::Tokens { problem })?;
-        let listener = Listener::new(listener, options.listen.clone());
+        let listener = Listener::new(sockets, options.listen.clone())
+            .map_err(|error| options.cannot_bind(error))?;
         let budget = ConnectionBudget::new();
         Ok(Server { listener, address, advertised, budget, guard, options })
     }
 
-    /// Returns the address to which the port is bound.
+    /// Returns the address to which the port is bound. If a host name has several, this is the first.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address

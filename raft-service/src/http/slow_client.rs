@@ -73,7 +73,42 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
+/// A stream whose vectored write raises no SIGPIPE, which would kill a program that does not ignore it.
+pub(super) trait WriteParts: AsyncWrite + Unpin {
+    fn poll_write_parts(
+        &mut self,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(self).poll_write_vectored(cx, parts)
+    }
+}
+
+impl WriteParts for TcpStream {
+    /// Windows has no such signal, and on Apple's systems each socket has the option `SO_NOSIGPIPE`.
+    #[cfg(all(unix, not(target_vendor = "apple")))]
+    fn poll_write_parts(
+        &mut self,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
+        let socket = &*self;
+        let send = || {
+            sendmsg(socket, parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)
+                .map_err(io::Error::from)
+        };
+        loop {
+            ready!(socket.poll_write_ready(cx))?;
+            match socket.try_io(tokio::io::Interest::WRITABLE, send) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                written => return Poll::Ready(written),
+            }
+        }
+    }
+}
+
+impl<S: WriteParts> AsyncWrite for WriteTimeout<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -88,7 +123,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        let written = self.stream.poll_write_parts(cx, parts);
         self.with_timeout(cx, written)
     }
 
@@ -110,6 +145,30 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    impl WriteParts for tokio::io::DuplexStream {}
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn response_to_a_closed_connection_raises_no_sigpipe() {
+        use futures::FutureExt;
+        use rustix::process::{Signal, getpid, kill_process};
+        use tokio::signal::unix::{SignalKind, signal};
+
+        let mut broken_pipes = signal(SignalKind::pipe()).unwrap();
+        let mut later_signals = signal(SignalKind::window_change()).unwrap();
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
+        drop(port.accept().unwrap());
+        let mut socket = WriteTimeout::new(stream);
+        let parts = [io::IoSlice::new(b"a"), io::IoSlice::new(b"b")];
+        let is_broken = |error: io::Error| error.kind() == io::ErrorKind::BrokenPipe;
+        while !socket.write_vectored(&parts).await.is_err_and(is_broken) {}
+        // Once tokio has reported this signal, it has also reported all earlier ones.
+        kill_process(getpid(), Signal::WINCH).unwrap();
+        later_signals.recv().await;
+        assert!(broken_pipes.recv().now_or_never().is_none());
+    }
 
     /// Simulates a client that reads an endless response at this rate. Returns the time after which
     /// the client is disconnected, or [`test_length`] if it stays connected. Like hyper, the test writes a

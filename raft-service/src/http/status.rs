@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::error::HttpError;
 use super::json::{NoParameters, Parameters, json_response};
 use super::server::Node;
-use crate::report::{status_json, warnings};
+use crate::report::{add_findings, own_findings, status_json};
 
 pub(super) async fn page(State(node): State<Arc<Node>>) -> Response {
     node.page.html()
@@ -41,13 +41,13 @@ pub(crate) fn events(page: &Page) -> Result<Response, HttpError> {
         .ok_or_else(|| HttpError::unavailable("busy", "too many pages are open; close one"))
 }
 
-/// Returns the same JSON as the command `status --json`, for this node.
+/// Returns the same JSON as the command `status --json`, for this node. No other node is asked.
 fn own_status(node: &Node) -> Value {
     let status = node.replica.status();
     let member = status.configuration.member(status.id);
     let address = member.map_or("-", |member| &*member.address);
     let mut object = status_json(address, &status);
-    object["warnings"] = json!(warnings(&status));
+    add_findings(&mut object, &own_findings(&status));
     object["cluster"] = json!(node.replica.cluster_id().map(|cluster| cluster.to_string()));
     object
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::settings::NodeSettings;
-use super::signals::{Signals, reload_at_hangup};
+use super::signals::{Signals, reload_at_hangup, survive_closed_pipes};
 use super::starting::takes_part;
 use super::systemd::notify;
 use crate::client::{for_each_node, on_current_runtime};
@@ -78,10 +78,12 @@ impl NodeProcess {
             allow_open_files();
             // Install the signal handlers before the line `ready: ...` is printed. A process that waits
             // for that line may send a signal as soon as it has read it.
-            let mut signals =
-                reload_at_hangup(settings.tls.clone()).and_then(|()| Signals::new()).map_err(
-                    |error| Failure::environment(format!("cannot listen for signals: {error}")),
-                )?;
+            let mut signals = reload_at_hangup(settings.tls.clone())
+                .and_then(|()| survive_closed_pipes())
+                .and_then(|()| Signals::new())
+                .map_err(|error| {
+                    Failure::environment(format!("cannot listen for signals: {error}"))
+                })?;
             let mut server = None;
             if let Some(mut http) = settings.http.clone() {
                 let NodeSettings {

@@ -6,6 +6,14 @@ use raft_rsm::transport::Tls;
 #[cfg(windows)]
 use tokio::signal::windows;
 
+/// Lets a node outlive the reader of its output, even if the program has restored the default action of SIGPIPE.
+/// Unlike a write to a socket, a write to a pipe has no flag that suppresses the signal.
+pub(super) fn survive_closed_pipes() -> io::Result<()> {
+    #[cfg(unix)]
+    drop(tokio::signal::unix::signal(tokio::signal::unix::SignalKind::pipe())?);
+    Ok(())
+}
+
 /// Reads the certificate again at each SIGHUP. Without TLS, the signal keeps its default action.
 pub(super) fn reload_at_hangup(tls: Option<Tls>) -> io::Result<()> {
     #[cfg(unix)]

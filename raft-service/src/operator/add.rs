@@ -12,8 +12,10 @@ use raft_rsm::{
 };
 
 use super::Client;
-use super::members::{change_failure, change_in_turn, left, pause, print_members, view_within};
-use super::view::{View, catch_up, has_no_data, is_tls_refusal, no_members};
+use super::members::{
+    change_failure, change_in_turn, conclude_change, left, pause, print_members, view_within,
+};
+use super::view::{View, catch_up, has_no_data, is_tls_refusal, no_members, recheck};
 use crate::addresses::of_node;
 use crate::client::{Target, for_command};
 use crate::command_line::{named, program};
@@ -44,10 +46,12 @@ a voter when it has caught up. The progress appears on stderr. If this takes too
 Use the same command to add a node that has lost its disk and was started with --rejoin, under its old id, and to change \
 the address of a member. With --learner, the node gets no vote; a voter loses its vote.
 
-With --all, the command also waits until each member that has lost its disk has returned. It fails if the listed nodes \
-belong to different clusters.
+With --all, the command also records the listed address of each member that no longer answers at its old one, and waits until each member \
+that has lost its disk has returned. It fails if the listed nodes belong to different clusters.
 
-The exit code is 1 if the cluster refused the change or has not completed it yet."))]
+Exit code 0 means that the node is a member, with the given address and role. With --all, it means this of each listed \
+node. Other problems of the cluster are warnings. The exit code is 1 if the cluster refused the change or has not completed \
+it yet."))]
 pub(super) struct AddArgs {
     #[command(flatten)]
     target: Target,
@@ -78,10 +82,12 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     let adding =
         Adding { client, list: &target.cluster, all, learner, ends_at: Instant::now() + timeout };
     let Some(id) = id.map(NodeId) else {
-        let configuration = adding.all().await?;
+        let view = adding.all().await?;
         // Flush the progress messages on stderr, so that they appear before the result.
         finish();
-        return print_members("all listed nodes are members", &configuration, json);
+        print_members("all listed nodes are members", &view.configuration, json)?;
+        recheck::warn(&view.statuses);
+        return Ok(());
     };
     let address = address.as_deref().or_else(|| target.cluster.cluster()?.address(id));
     let address = address.ok_or_else(|| {
@@ -91,8 +97,9 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     if target.cluster.cluster().is_none() {
         adding.client.discover().await.map_err(|error| no_members([error]))?;
     }
-    let configuration = adding.one(id, address).await?;
-    print_members(&adding.done(id, address), &configuration, json)
+    let (change, configuration) = adding.one(id, address, learner).await?;
+    conclude_change(&adding.client, &change, &configuration, &done(id, address, learner), json)
+        .await
 }
 
 struct Adding<'a> {
@@ -104,28 +111,49 @@ struct Adding<'a> {
 }
 
 impl Adding<'_> {
-    /// Adds, one at a time, each listed node that is not yet a voter (with `--learner`: not yet a member).
-    async fn all(&self) -> Result<Configuration, Failure> {
+    /// Adds, one at a time, each listed node that lacks its role or its address.
+    async fn all(&self) -> Result<View, Failure> {
         let listed = self.list.cluster().ok_or_else(|| {
             Failure::environment("--all needs the ids in --cluster; expected ID=HOST:PORT,...")
         })?;
         let mut configuration = self.wait_for_member(listed).await?.configuration;
         for (id, address) in listed.addresses() {
-            if configuration.is_voter(id) || (self.learner && configuration.contains(id)) {
+            if self.has_place(&configuration, id, address) {
                 continue;
+            }
+            if let Some(member) = configuration.member(id).filter(|it| it.address != address) {
+                let old = &member.address;
+                // The listed address may be an alias that works only on this machine, such as `localhost`.
+                let there = self
+                    .client
+                    .connector()
+                    .identify(old, left(self.ends_at).min(IDENTIFY_TIMEOUT))
+                    .await;
+                if there.is_ok_and(|found| member.is(found.node, found.incarnation)) {
+                    return Err(Failure::refused(format!(
+                        "member {id} is listed with {address}, but has the address {old}, and answers there; correct --cluster, or change the address with `{} add --cluster {} --id {id}`",
+                        program(),
+                        self.list
+                    )));
+                }
+                tell(&format!(
+                    "note: member {id} has the address {old}, but is listed with {address}"
+                ));
             }
             of_node(address)
                 .map_err(|problem| Failure::environment(format!("{address}: {problem}")))?;
             self.wait_for_start(id, address).await?;
-            let added = self.one(id, address).await;
+            // A voter that only changes its address keeps its vote.
+            let learner = self.learner && !configuration.is_voter(id);
+            let added = self.one(id, address, learner).await;
             if added.is_err() {
                 // Check whether the addition failed because a node of another cluster has meanwhile started
                 // at a listed address. In that case `ask` fails, and its error gives better advice than the
                 // error in `added`.
                 let _ = self.ask(listed).await?;
             }
-            configuration = added?;
-            tell(&self.done(id, address));
+            configuration = added?.1;
+            tell(&done(id, address, learner));
         }
         self.confirm(listed).await
     }
@@ -183,9 +211,9 @@ impl Adding<'_> {
         Ok(())
     }
 
-    /// Waits until the configuration contains the current incarnation of each listed node that answers.
-    /// Returns that configuration.
-    async fn confirm(&self, listed: &Cluster) -> Result<Configuration, Failure> {
+    /// Waits until a leader reports each listed node as a member, with its listed address. For each node that
+    /// answers, the member must also have the node's current incarnation.
+    async fn confirm(&self, listed: &Cluster) -> Result<View, Failure> {
         let silence_ends_at = self.ends_at.min(Instant::now() + SILENT_MEMBER_WAIT);
         let mut told = None;
         loop {
@@ -193,38 +221,57 @@ impl Adding<'_> {
             if view.is_err() && pause(self.ends_at).await {
                 continue;
             }
-            let configuration = view?.configuration;
-            let is_missing =
-                |(id, answer): &&(NodeId, Result<Identity, IdentifyError>)| match answer {
-                    Ok(found) => found.node == *id && !self.has_role(&configuration, found),
-                    Err(error) => has_no_data(&error.reason),
-                };
-            if let Some((id, _)) = answers.iter().find(is_missing) {
-                let problem = format!(
-                    "node {id} has lost its data, and does not count yet; with --auto it returns by itself, and otherwise with `{} add --cluster {} --id {id}`",
-                    program(),
-                    self.list
-                );
-                if told.replace(*id) != Some(*id) {
-                    tell(&format!("note: waiting: {problem}"));
+            let view = view?;
+            if let Some(failure) = self.reason_to_wait(&answers, &view) {
+                if told.as_ref() != Some(&failure) {
+                    tell(&format!("note: waiting: {failure}"));
                 }
                 if !pause(self.ends_at).await {
-                    return Err(Failure::refused(problem));
+                    return Err(failure);
                 }
-            } else if answers.iter().all(|(_, answer)| answer.is_ok())
-                || !pause(silence_ends_at).await
-            {
-                for (id, answer) in &answers {
-                    if let Err(error) = answer {
-                        tell(&format!(
-                            "warning: member {id} does not answer: {}",
-                            with_address(error)
-                        ));
-                    }
+                told = Some(failure);
+                continue;
+            }
+            for (id, address) in listed.addresses() {
+                if !self.has_place(&view.configuration, id, address) {
+                    return Err(Failure::refused(format!(
+                        "node {id} at {address} lacks its place, because the members have changed meanwhile; run this command again"
+                    )));
                 }
-                return Ok(configuration);
+            }
+            let have_all_answered = answers.iter().all(|(_, answer)| answer.is_ok());
+            if have_all_answered || !pause(silence_ends_at).await {
+                return Ok(view);
             }
         }
+    }
+
+    /// Returns why the members in `view` are not final yet, as the error for the case that this lasts.
+    fn reason_to_wait(&self, answers: &Answers, view: &View) -> Option<Failure> {
+        let is_missing = |(id, answer): &&(NodeId, Result<Identity, IdentifyError>)| match answer {
+            Ok(found) => found.node == *id && !self.has_role(&view.configuration, found),
+            Err(error) => has_no_data(&error.reason),
+        };
+        if let Some((id, _)) = answers.iter().find(is_missing) {
+            return Some(Failure::refused(format!(
+                "node {id} has lost its data, and does not count yet; with --auto it returns by itself, and otherwise with `{} add --cluster {} --id {id}`",
+                program(),
+                self.list
+            )));
+        }
+        if view.leader.is_none() {
+            return Some(Failure::environment(
+                "no leader has confirmed the members; start a majority of the voters",
+            ));
+        }
+        let is_changing = view.configuration.is_joint();
+        is_changing.then(|| Failure::refused("a change of the voters is not complete"))
+    }
+
+    /// Returns whether node `id` has this address, and is a voter. With `--learner`, any member will do.
+    fn has_place(&self, configuration: &Configuration, id: NodeId, address: &str) -> bool {
+        let has_address = configuration.member(id).is_some_and(|it| it.address == address);
+        has_address && (self.learner || configuration.is_voter(id))
     }
 
     fn has_role(&self, configuration: &Configuration, found: &Identity) -> bool {
@@ -233,8 +280,14 @@ impl Adding<'_> {
             || (self.learner && configuration.learners().iter().any(is_found))
     }
 
-    async fn one(&self, id: NodeId, address: &str) -> Result<Configuration, Failure> {
-        let Adding { client, list, all, learner, ends_at } = self;
+    /// Returns the change that the leader has carried out, and the resulting members.
+    async fn one(
+        &self,
+        id: NodeId,
+        address: &str,
+        learner: bool,
+    ) -> Result<(MembershipChange, Configuration), Failure> {
+        let Adding { client, list, all, ends_at, .. } = self;
         let member = match identify_node(client, list, id, address, *ends_at).await? {
             Some(identity) => Member::of_incarnation(id, identity.incarnation, address),
             // The node runs with `--auto` and has no data yet. It creates its data directory once
@@ -253,12 +306,13 @@ impl Adding<'_> {
             }
         };
         let changed = catch_up::show_during(changing, client, id).await;
-        changed.map_err(|error| change_failure(list, &error))
+        let configuration = changed.map_err(|error| change_failure(list, &error))?;
+        Ok((change, configuration))
     }
+}
 
-    fn done(&self, id: NodeId, address: &str) -> String {
-        format!("node {id} at {address} is a {}", if self.learner { "learner" } else { "voter" })
-    }
+fn done(id: NodeId, address: &str, learner: bool) -> String {
+    format!("node {id} at {address} is a {}", if learner { "learner" } else { "voter" })
 }
 
 /// Fails if the nodes that answer belong to different clusters. Without this check, the client would

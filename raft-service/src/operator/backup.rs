@@ -43,8 +43,13 @@ began. A running node with a database is asked for a snapshot, which needs the r
 not a member, or if no leader answers. The exit code is 0 after a warning too. `{program} restore` starts a new cluster \
 from the backup. The directory of a host can be read only while the host is stopped; its groups get one folder each in --to.
 
+Exit code 0 means that --to holds a complete backup: the command has read its copy back, and verified the checksums. For an \
+object store, it has verified the copy before the upload, and the store lists every file with the right size. With --plain, \
+the file was converted from such a verified copy. Of two backups to one directory or URL, at most one succeeds.
+
 An object store needs a program that was built with --features cloud, and credentials in the usual variables (AWS_*, \
-GOOGLE_*, AZURE_*). The backup passes through the directory TMPDIR, which must have room for it.
+GOOGLE_*, AZURE_*). The backup passes through the directory TMPDIR, which must have room for it. If the store fails or \
+cannot be reached, the command warns, and repeats each request for up to 10 minutes.
 
 Examples:
   {program} backup --cluster $CLUSTER --to /backups/monday

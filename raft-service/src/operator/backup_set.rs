@@ -2,6 +2,9 @@
 //!
 //! The file `groups` lists the ids, one in each line. That file is written last. Otherwise an interrupted
 //! backup would look complete, and a restore could silently miss groups.
+//!
+//! A backup locks the directory. Otherwise two commands could each take the other's folders for those of an
+//! interrupted run, and both would succeed with a mixture of their copies.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -9,13 +12,19 @@ use std::path::{Path, PathBuf};
 use raft_rsm::ClusterId;
 use raft_rsm::host::GroupId;
 use raft_rsm::storage::Inspection;
-use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
+use raft_rsm::storage::fs::{FileSystem, Lock, StdFileSystem};
 
 use crate::failure::Failure;
 
 const INDEX: &str = "groups";
+/// The backup of a single node locks a file of the same name, so it cannot run in the directory either.
+const LOCK: &str = "lock";
 
-pub(crate) struct BackupSet(PathBuf);
+pub(crate) struct BackupSet {
+    dir: PathBuf,
+    /// Held while this process writes the set.
+    _lock: Option<Box<dyn Lock>>,
+}
 
 impl BackupSet {
     pub(crate) fn at(dir: &Path) -> Result<BackupSet, Failure> {
@@ -26,39 +35,54 @@ impl BackupSet {
                 dir.display()
             )));
         }
-        Ok(BackupSet(dir.to_owned()))
+        Ok(BackupSet { dir: dir.to_owned(), _lock: None })
     }
 
     /// Returns `None` unless `dir` holds a complete set.
     pub(super) fn find(dir: &Path) -> Option<BackupSet> {
         // A node's directory may have a file of the user with the same name as the index.
         let is_set = dir.join(INDEX).is_file() && !dir.join("identity").exists();
-        is_set.then(|| BackupSet(dir.to_owned()))
+        is_set.then(|| BackupSet { dir: dir.to_owned(), _lock: None })
     }
 
     /// Like [`BackupSet::at`], but for writing a backup. Fails unless the directory is absent, is empty, or
-    /// holds an interrupted backup.
+    /// holds an interrupted backup. Creates the directory, and locks it until the set is dropped.
     pub(crate) fn begin(dir: &Path) -> Result<BackupSet, Failure> {
         let set = BackupSet::at(dir)?;
-        let names = match std::fs::read_dir(dir) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(set),
-            listed => listed.map_err(|error| set.failed(&error))?,
+        set.refuse_other_files()?;
+        let lock = create_private(dir).and_then(|()| StdFileSystem.lock(&dir.join(LOCK)));
+        let Some(lock) = lock.map_err(|error| set.failed(&error))? else {
+            return Err(Failure::environment(format!(
+                "another program is writing to {}; choose a new directory",
+                dir.display()
+            )));
+        };
+        // Another backup may have ended between the first check and the lock.
+        set.refuse_other_files()?;
+        Ok(BackupSet { _lock: Some(lock), ..set })
+    }
+
+    fn refuse_other_files(&self) -> Result<(), Failure> {
+        let names = match std::fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            listed => listed.map_err(|error| self.failed(&error))?,
         };
         for entry in names {
-            let name = entry.map_err(|error| set.failed(&error))?.file_name();
+            let name = entry.map_err(|error| self.failed(&error))?.file_name();
             let name = name.to_string_lossy();
-            if name.parse::<u64>().is_err() && !name.starts_with('.') && name != "lost+found" {
-                let dir = dir.display();
+            let is_clutter = name.starts_with('.') || name == "lost+found" || name == LOCK;
+            if name.parse::<u64>().is_err() && !is_clutter {
+                let dir = self.dir.display();
                 return Err(Failure::environment(format!(
                     "{dir} holds {name:?} already; choose a new directory"
                 )));
             }
         }
-        Ok(set)
+        Ok(())
     }
 
     pub(crate) fn folder(&self, id: GroupId) -> PathBuf {
-        self.0.join(id.to_string())
+        self.dir.join(id.to_string())
     }
 
     /// Returns whether the directory already has an intact backup of this group, from an earlier run that
@@ -71,19 +95,18 @@ impl BackupSet {
     pub(crate) fn complete(&self, groups: &[GroupId]) -> Result<(), Failure> {
         let text = String::from_iter(groups.iter().map(|id| format!("{id}\n")));
         let write = || {
-            std::fs::create_dir_all(&self.0)?;
-            let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
+            let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
-            file.persist(self.0.join(INDEX))?;
-            StdFileSystem.sync_dir(&self.0)
+            file.persist(self.dir.join(INDEX))?;
+            StdFileSystem.sync_dir(&self.dir)
         };
         write().map_err(|error| self.failed(&error))
     }
 
     /// Returns the groups of a complete set.
     pub(crate) fn groups(&self) -> Result<Vec<GroupId>, Failure> {
-        let path = self.0.join(INDEX);
+        let path = self.dir.join(INDEX);
         let text = std::fs::read_to_string(&path).map_err(|error| {
             Failure::environment(format!(
                 "cannot read {}: {error}; check --from, and that its backup has succeeded; to restore a part, \
@@ -100,18 +123,44 @@ impl BackupSet {
     }
 
     fn failed(&self, error: &io::Error) -> Failure {
-        Failure::environment(format!("cannot write to {}: {error}", self.0.display()))
+        Failure::environment(format!("cannot write to {}: {error}", self.dir.display()))
     }
+}
+
+/// Creates `dir` and its missing parents, which only their owner can read.
+fn create_private(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|it| !it.exists()).count();
+    let mut builder = std::fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(&dir)?;
+    for parent in dir.ancestors().skip(1).take(missing) {
+        // This fails if the user may write to the parent but not read it, which must not prevent a backup.
+        let _ = StdFileSystem.sync_dir(parent);
+    }
+    Ok(())
+}
+
+#[test]
+fn second_backup_of_a_set_is_refused_while_the_first_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let to = dir.path().join("new/set");
+    let _first = BackupSet::begin(&to).unwrap();
+    let refusal = BackupSet::begin(&to).err().unwrap().to_string();
+    assert!(refusal.contains("another program is writing"), "{refusal}");
 }
 
 #[test]
 fn set_is_complete_only_with_its_index() {
     let dir = tempfile::tempdir().unwrap();
+    // An interrupted backup has left these.
+    std::fs::create_dir(dir.path().join("7")).unwrap();
+    std::fs::write(dir.path().join(LOCK), "").unwrap();
     let set = BackupSet::begin(dir.path()).unwrap();
-    std::fs::create_dir(set.folder(GroupId(7))).unwrap();
-    assert!(set.groups().is_err() && BackupSet::begin(dir.path()).is_ok());
+    assert!(set.groups().is_err());
     set.complete(&[7, 9].map(GroupId)).unwrap();
-    assert!(BackupSet::begin(dir.path()).is_err());
+    assert!(set.refuse_other_files().is_err());
     assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
     std::fs::write(dir.path().join(INDEX), "\u{feff}7\r\n\r\n9").unwrap();
     assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));

@@ -13,7 +13,7 @@ use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::fs;
 use tokio::io::AsyncWriteExt;
 
-use super::upload::{Item, Outcome, Upload};
+use super::upload::{Item, Outcome, Upload, refuse_used};
 use crate::failure::Failure;
 use crate::node::signals::Signals;
 use crate::object_stores;
@@ -29,7 +29,7 @@ const STATE: &str = "state";
 /// the lock file, are not part of the backup.
 const FOLDERS: [&str; 3] = ["log", "snapshots", ""];
 /// How many bytes one request downloads. A file is downloaded in ranges, because `object_store` resumes a
-/// broken download only in the first three minutes of a request.
+/// broken download only for a limited time after the start of a request.
 const RANGE_BYTES: usize = 8 << 20;
 /// The least time between two lines of progress, if stderr is not a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -47,12 +47,8 @@ impl Bucket {
     /// Opens the object store at `url`. The address of the server and the credentials come from
     /// environment variables.
     pub(crate) fn open(url: &str) -> Result<Bucket, Failure> {
-        let settings = std::env::vars_os()
-            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-            .filter(|(name, _)| {
-                ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|start| name.starts_with(start))
-            });
-        let open = || Ok(object_stores::open(&url::Url::parse(url)?, settings)?);
+        let warn: fn(&str) = |text| tell(&format!("warning: {text}"));
+        let open = || Ok(object_stores::open(&url::Url::parse(url)?, std::env::vars_os(), warn)?);
         let (store, prefix) = open().map_err(failed(url))?;
         let parsed = url::Url::parse(url).ok().filter(|url| url.scheme() == "file");
         let local = parsed.and_then(|url| url.to_file_path().ok());
@@ -72,14 +68,12 @@ impl Bucket {
     }
 
     async fn upload_files(&self, dir: &Path) -> Outcome<()> {
-        let mut objects = self.store.list(Some(&self.prefix));
-        while let Some(object) = objects.try_next().await? {
-            // Skip empty objects: some stores represent each folder by one.
-            if object.size > 0 {
-                return Err(
-                    format!("it holds {} already; choose a new place", object.location).into()
-                );
-            }
+        // The first request may wait for minutes. A signal must then end it in order, so that the caller deletes `dir`.
+        let mut signals = Signals::new()?;
+        let signal = async move { signals.next().await }.boxed().shared();
+        tokio::select! {
+            unused = refuse_used(&*self.store, &self.prefix) => unused?,
+            name = signal.clone() => return Err(format!("{name} stopped the upload").into()),
         }
         if let Some(local) = &self.local {
             // In a local folder, `object_store` creates files that all users can read. To protect them,
@@ -99,11 +93,9 @@ impl Bucket {
             }
         }
         items.sort_by_key(|item| item.key == self.key("", IDENTITY));
-        let mut signals = Signals::new()?;
-        let signal = async move { signals.next().await }.boxed().shared();
         let progress = Progress::start("uploading", items.iter().map(|item| item.bytes).sum());
         let progress = &|bytes| progress.add(bytes);
-        Upload { store: &*self.store, signal, progress }.run(&items).await
+        Upload { store: &*self.store, prefix: &self.prefix, signal, progress }.run(&items).await
     }
 
     /// Returns the files of the database in the backup `dir`.

@@ -1,6 +1,7 @@
 //! The command `certs`: creates, renews and revokes the certificates of a cluster.
 
 mod authority;
+mod read_back;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,11 +11,12 @@ use clap::Args;
 use raft_rsm::{Access, Cluster, host_in};
 use serde_json::{Value, json};
 
-use self::authority::Authority;
+use self::authority::{Authority, Folder, State};
 use crate::addresses::{host, is_wildcard_address, members, name};
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::output::{print_line, table};
+use crate::stdio::{one_line, tell};
 use crate::units::days;
 
 #[derive(Debug, Args)]
@@ -32,7 +34,11 @@ Examples:
 The first run creates an authority, and one folder for each node and for each of the roles read, write and operator. \
 Later runs keep the authority and add what is missing. Give each node or client only its own folder, and keep \
 authority.json away from all of them. After --renew or --revoke, copy the folders again: running programs read them \
-within a second. docs/tls.md shows the same with an authority of your own."))]
+within a second. docs/tls.md shows the same with an authority of your own.
+
+Exit code 0 means that each written file was read back, and that each new certificate works with the other files of its \
+folder. So does the certificate of each --client, and, in a run without --client, --renew and --revoke, that of each node \
+in --cluster. Any other folder that does not work causes a warning, unless it is revoked or was moved away."))]
 pub(super) struct CertsArgs {
     /// The nodes and their addresses: ID=HOST:PORT,ID=HOST:PORT,... The first run needs this option
     #[arg(long, value_name = "CLUSTER", value_parser = members)]
@@ -66,7 +72,20 @@ pub(super) struct CertsArgs {
 }
 
 pub(super) fn certs(args: &CertsArgs) -> Result<(), Failure> {
-    let rows = update(args).map_err(Failure::environment)?;
+    let folders = update(args).map_err(Failure::environment)?;
+    let mut failures = Vec::new();
+    for folder in &folders {
+        let is_wanted = folder.state == State::New || is_asked_for(args, &folder.name);
+        match read_back::problem(folder, is_wanted) {
+            Some(problem) if is_wanted => failures.push(problem),
+            Some(problem) => tell(&format!("warning: {}", one_line(&problem))),
+            None => {}
+        }
+    }
+    if !failures.is_empty() {
+        return Err(Failure::environment(failures.join("; ")).after("the files are written"));
+    }
+    let rows = Vec::from_iter(folders.iter().map(row));
     if args.json {
         let rows = rows
             .iter()
@@ -76,7 +95,27 @@ pub(super) fn certs(args: &CertsArgs) -> Result<(), Failure> {
     print_line(table(["folder", "uri", "state"], &rows).trim_end())
 }
 
-fn update(args: &CertsArgs) -> Result<Vec<[String; 3]>, String> {
+/// Returns whether a working certificate in this folder is the purpose of the run. `--cluster` often comes from
+/// the environment, so it counts only if no other option gives the run a purpose.
+fn is_asked_for(args: &CertsArgs, folder: &str) -> bool {
+    if args.client.is_empty() && args.revoke.is_empty() && !args.renew {
+        let mut nodes = args.cluster.iter().flat_map(Cluster::addresses);
+        return nodes.any(|(id, _)| folder == format!("node{id}"));
+    }
+    args.client.iter().any(|(name, _)| name == folder)
+        && !args.revoke.iter().any(|name| name == folder)
+}
+
+fn row(folder: &Folder) -> [String; 3] {
+    let state = match folder.state {
+        State::New => "new",
+        State::Kept => "kept",
+        State::Revoked => "revoked",
+    };
+    [folder.dir.display().to_string(), folder.uri.clone(), state.to_owned()]
+}
+
+fn update(args: &CertsArgs) -> Result<Vec<Folder>, String> {
     let CertsArgs { cluster, out, name, .. } = args;
     let mut authority = match (Authority::open(out)?, cluster) {
         (Some(authority), _) => authority,

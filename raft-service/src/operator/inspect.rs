@@ -38,7 +38,8 @@ const CHECK_DATABASE: &str = "to test the database, restore a backup, and start 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
 The command verifies the checksums of the log and of the snapshot, and compares a backup with its list of files. It changes nothing. The node may be running. If a file \
-is damaged, the command prints the intact part, and ends with exit code 2.
+is damaged, the command prints the intact part, and ends with exit code 2. So exit code 0 means that these files are \
+intact, and with --entries that each requested entry that the log holds was printed.
 
 \"intact\" means only that the bytes are as they were written. --try-restore also shows whether the state machine can read \
 them, and ends with exit code 2 if it cannot. It needs the service's own program, and a state that is in memory.
@@ -281,6 +282,11 @@ pub(super) fn print_entries(
         next = LogIndex(next.0 + entries.len() as u64);
         let lines: Vec<_> = entries.iter().map(|entry| entry_line(entry, json)).collect();
         print_line(&lines.join("\n"))?;
+    }
+    if next <= last {
+        return Err(Failure::environment(format!(
+            "cannot read entries {next} to {last}, because the node has compacted its log meanwhile; run this command again"
+        )));
     }
     Ok(())
 }

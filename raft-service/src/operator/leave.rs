@@ -6,7 +6,7 @@ use clap::Args;
 use raft_rsm::{Cluster, MembershipChange, NodeId};
 
 use super::Client;
-use super::members::{change_failure, change_in_turn, print_members, view_within};
+use super::members::{change_failure, change_in_turn, conclude_change, view_within};
 use super::view::addresses;
 use crate::client::ClientArgs;
 use crate::command_line::named;
@@ -26,7 +26,9 @@ leadership first. Stop the node afterwards, and delete its data. With TLS, the c
 certificate of a node lacks.
 
 Unlike `remove`, the command reads the settings of the node, such as RAFT_ID, and succeeds if the node has left already. \
-It waits up to --timeout for the end of another change of membership. \
+It waits up to --timeout for the end of another change of membership.
+
+Exit code 0 means that the committed configuration lacks the node. Other problems of the cluster are warnings. \
 The exit code is 1 if the cluster refused the change, for example because the node is the last voter."))]
 pub(super) struct LeaveArgs {
     #[command(flatten)]
@@ -70,9 +72,11 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
             None => format!("no member has the host name {host:?} of this machine; use --id"),
         })
     })?;
-    let changed = change_in_turn(&client, &MembershipChange::Remove(id), ends_at).await;
+    let change = MembershipChange::Remove(id);
+    let changed = change_in_turn(&client, &change, ends_at).await;
     let configuration = changed.map_err(|error| change_failure(list, &error))?;
     let done = if view.configuration.contains(id) { "has left" } else { "is no member" };
     finish();
-    print_members(&format!("node {id} {done}"), &configuration, json)
+    let done = format!("node {id} {done}");
+    conclude_change(&client, &change, &configuration, &done, json).await
 }

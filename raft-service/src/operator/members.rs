@@ -4,19 +4,21 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::future;
+use raft_dashboard::findings::Severity;
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::{Addresses, ClientError, MembershipChange, MembershipError, TransferError};
 use serde_json::{Value, json};
 
 use super::Client;
 use super::view::{
-    Survey, SurveyArgs, View, catch_up, in_words, log_end_cell, no_members, reason, tls_refusals,
+    Printout, Reachable, Survey, SurveyArgs, View, catch_up, in_words, log_end_cell, no_members,
+    recheck, warning_line,
 };
 use crate::client::ClientArgs;
 use crate::command_line::program;
 use crate::failure::Failure;
 use crate::output::{self, print_line};
-use crate::report::stalled_followers;
+use crate::report::add_findings;
 use crate::stdio;
 
 /// The interval at which a waiting command polls the cluster.
@@ -28,8 +30,11 @@ The members are those of the current configuration, as the leader reports it. `l
 log. Of two logs, the one whose last entry has the higher term is newer, whatever the indexes. `durable` is the index up \
 to which the log is on the member's disk. `lag` is the number of entries that the leader has and the member lacks. \
 `outgoing` marks a voter of the old configuration while a joint configuration is in force. A member that is reachable \
-`as another incarnation` has lost its disk, and does not count until it is added again. The exit code is 2 if no node can \
-be reached.")]
+`as another incarnation` has lost its disk, and does not count until it is added again.
+
+Each problem of the cluster is a warning on stderr, or with --json an item of `findings`. Exit code 0 means only that a \
+node has reported the members, and a warning says so if that node is not the leader. The exit code is 2 if no node can be \
+reached.")]
 pub(super) struct MembersArgs {
     #[command(flatten)]
     nodes: SurveyArgs,
@@ -41,8 +46,10 @@ pub(super) struct MembersArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The node may be dead. If it is the leader, it transfers leadership first. A removed node does not stop by itself. Stop it \
-a moment later: clients that know only this node learn the other members from it. Never start it again with its old data. \
-The exit code is 1 if the node is no member, or if the cluster refused the change.")]
+a moment later: clients that know only this node learn the other members from it. Never start it again with its old data.
+
+Exit code 0 means that the cluster has committed a configuration without the node. Other problems of the cluster are \
+warnings. The exit code is 1 if the node is no member, or if the cluster refused the change.")]
 pub(super) struct RemoveArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -57,7 +64,11 @@ pub(super) struct RemoveArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Writes wait for the few milliseconds that the transfer takes. A leader that is stopped by SIGTERM transfers leadership by \
-itself. The exit code is 1 if the transfer failed: the old leader remains, or another node than --to leads.")]
+itself.
+
+Exit code 0 means that the printed node has won its election. If --to names the present leader, a majority of the voters \
+has confirmed that it still leads. Other problems of the cluster are warnings. The exit code is 1 if the transfer failed: \
+no suitable voter can serve, the old leader remains, or another node than --to leads.")]
 pub(super) struct TransferArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -72,12 +83,15 @@ pub(super) struct TransferArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Nodes also take snapshots by themselves as their logs grow (--snapshot-log-bytes of `node`). The exit code is 1 if a node \
-has no new entries for a snapshot, and 2 if a snapshot failed.")]
+Nodes also take snapshots by themselves as their logs grow (--snapshot-log-bytes of `node`).
+
+Exit code 0 means that the node of --id has a durable snapshot. Without --id, it means this of every reachable member, and \
+of at least one. A warning names each member that was left out. The exit code is 1 if a node has no new entries for a \
+snapshot, and 2 if a snapshot failed or no member can be reached.")]
 pub(super) struct SnapshotArgs {
     #[command(flatten)]
     client: ClientArgs,
-    /// Take a snapshot only on this node [default: on every reachable node]
+    /// Take a snapshot only on this node [default: on every reachable member]
     #[arg(long, value_name = "ID")]
     id: Option<u64>,
     /// Print a JSON array with the id of each node and the last entry in its snapshot
@@ -87,22 +101,20 @@ pub(super) struct SnapshotArgs {
 
 pub(super) async fn members(args: MembersArgs) -> Result<(), Failure> {
     let MembersArgs { nodes, json } = args;
-    let survey = Survey::of(&nodes).await?;
+    printout(&Survey::of(&nodes).await?, json)?.print()
+}
+
+pub(super) fn printout(survey: &Survey, json: bool) -> Result<Printout, Failure> {
     if survey.statuses.is_empty() {
-        return Err(no_members(survey.silent().cloned()));
+        return Err(no_members(survey.unknown.iter().cloned()));
     }
-    let mut warnings = tls_refusals(&survey.statuses);
-    warnings.extend(survey.silent().map(reason));
-    warnings.extend(survey.warnings().into_iter().map(|warning| warning.text));
-    warnings.extend(survey.statuses.values().flatten().flat_map(stalled_followers));
-    let catching_up = catch_up::lines(&survey.statuses);
-    let cluster = survey.cluster;
-    let view = View::from_statuses(survey.statuses)?;
+    let findings = survey.evidence().findings();
+    let view = View::from_statuses(survey.statuses.clone())?;
     if json {
         let mut object = view.json();
-        object["cluster"] = json!(cluster.map(|cluster| cluster.to_string()));
-        object["warnings"] = json!(warnings);
-        return print_line(&object.to_string());
+        object["cluster"] = json!(survey.cluster.map(|cluster| cluster.to_string()));
+        add_findings(&mut object, &findings);
+        return Ok(Printout { result: object.to_string(), warnings: Vec::new() });
     }
     let heading = ["node", "address", "role", "incarnation", "reachable", "last", "durable", "lag"];
     let none = || "-".to_owned();
@@ -121,19 +133,15 @@ pub(super) async fn members(args: MembersArgs) -> Result<(), Failure> {
             number(row.lag),
         ]
     });
-    print_line(output::table(heading, &cells.collect::<Vec<_>>()).trim_end())?;
-    catching_up.iter().try_for_each(|line| print_line(line))?;
+    let mut lines = vec![output::table(heading, &cells.collect::<Vec<_>>()).trim_end().to_owned()];
+    lines.extend(catch_up::lines(&survey.statuses));
     if view.configuration.is_joint() {
-        let members = in_words(&view.configuration);
-        print_line(&format!("a joint configuration is in force: {members}"))?;
+        lines.push(format!("a joint configuration is in force: {}", in_words(&view.configuration)));
     }
-    if view.leader.is_none() {
-        stdio::tell("warning: no leader has reported the members, so this list may be out of date");
-    }
-    for warning in warnings {
-        stdio::tell(&format!("warning: {warning}"));
-    }
-    Ok(())
+    let outdated = "warning: no leader has reported the members, so this list may be out of date";
+    let mut warnings = Vec::from_iter(view.leader.is_none().then(|| outdated.to_owned()));
+    warnings.extend(findings.iter().map(warning_line));
+    Ok(Printout { result: lines.join("\n"), warnings })
 }
 
 pub(super) fn left(ends_at: Instant) -> Duration {
@@ -215,9 +223,52 @@ pub(super) async fn remove(args: RemoveArgs) -> Result<(), Failure> {
             in_words(&view.configuration)
         )));
     }
-    let changed = client.change_membership(&MembershipChange::Remove(id), left(ends_at)).await;
+    let change = MembershipChange::Remove(id);
+    let changed = client.change_membership(&change, left(ends_at)).await;
     let configuration = changed.map_err(|error| change_failure(cluster, &error))?;
-    print_members(&format!("node {id} is no member any more"), &configuration, json)
+    let done = format!("node {id} is no member any more");
+    conclude_change(&client, &change, &configuration, &done, json).await
+}
+
+/// Checks that `change` is in force, and prints the result and the findings. `configuration` is the leader's
+/// answer to the change.
+pub(super) async fn conclude_change(
+    client: &Client,
+    change: &MembershipChange,
+    configuration: &Configuration,
+    done: &str,
+    json: bool,
+) -> Result<(), Failure> {
+    // A leader answers a needless change without asking the other voters, and may have been replaced.
+    let statuses = recheck::look(client).await;
+    let latest = recheck::confirmed_leader(&statuses).map(|leader| &leader.configuration);
+    if let Some(other) =
+        latest.into_iter().chain([configuration]).find(|it| !has_effect(change, it))
+    {
+        return Err(Failure::refused(format!(
+            "the leader has accepted the change, but the members differ from it: in force are {}; run this command again",
+            in_words(other)
+        )));
+    }
+    print_members(done, configuration, json)?;
+    recheck::warn(&statuses);
+    Ok(())
+}
+
+fn has_effect(change: &MembershipChange, configuration: &Configuration) -> bool {
+    let is_in = |set: &[Member], wanted: &Member| {
+        set.iter().any(|it| {
+            let has_disk = wanted.incarnation.is_none_or(|disk| it.is(wanted.id, disk));
+            it.id == wanted.id && it.address == wanted.address && has_disk
+        })
+    };
+    match change {
+        MembershipChange::AddVoter(member) => is_in(configuration.voters(), member),
+        MembershipChange::AddLearner(member) => is_in(configuration.learners(), member),
+        MembershipChange::Remove(id) => !configuration.contains(*id),
+        MembershipChange::To(target) => target == configuration,
+        _ => false,
+    }
 }
 
 pub(super) async fn view_within(
@@ -255,37 +306,62 @@ pub(super) fn print_members(
 pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
     let TransferArgs { client: args, to, json } = args;
     let client: Client = args.connect()?;
-    let leader = match (client.transfer_leadership(to.map(NodeId)).await, to) {
+    let to = to.map(NodeId);
+    let ends_at = Instant::now() + args.timeout;
+    let leader = match (client.transfer_leadership(to).await, to) {
+        // The old leader answers only after it has heard from the new one.
         (Ok(leader), _) => leader,
-        // The requested node is the leader already.
-        (Err(ClientError::Transfer(TransferError::LeadsAlready)), Some(to)) => NodeId(to),
-        (Err(error @ ClientError::Transfer(TransferError::NoCandidate)), Some(to)) => {
+        (Err(ClientError::Transfer(TransferError::LeadsAlready)), Some(to)) => {
+            confirm_leader(&client, to, ends_at).await?
+        }
+        (Err(error @ ClientError::Transfer(TransferError::NoCandidate)), _) => {
             let view = view_within(&client, &args.target.cluster, args.timeout).await;
-            let members =
-                view.map(|view| format!("; in force are {}", in_words(&view.configuration)));
-            let members = members.unwrap_or_default();
-            return Err(Failure::refused(format!("node {to}: {error}{members}")));
+            let why = view.map(|view| why_no_candidate(&view, to)).unwrap_or_default();
+            let node = to.map(|to| format!("node {to}: ")).unwrap_or_default();
+            return Err(Failure::refused(format!("{node}{error}{why}")));
         }
         (Err(error @ ClientError::Transfer(_)), _) => return Err(Failure::refused(error)),
         (Err(error), _) => return Err(error.into()),
     };
-    match json {
-        true => print_line(&json!({ "leader": leader.0 }).to_string()),
-        false => print_line(&format!("node {leader} leads")),
+    print_line(&match json {
+        true => json!({ "leader": leader.0 }).to_string(),
+        false => format!("node {leader} leads"),
+    })?;
+    recheck::warn(&recheck::look(&client).await);
+    Ok(())
+}
+
+/// Checks the claim of node `id` that it leads already.
+async fn confirm_leader(client: &Client, id: NodeId, ends_at: Instant) -> Result<NodeId, Failure> {
+    match recheck::wait_for_leader(client, ends_at).await {
+        Some(leader) if leader == id => Ok(id),
+        Some(leader) => Err(Failure::refused(format!(
+            "node {id} has said that it leads, but node {leader} has replaced it; run this command again"
+        ))),
+        None => Err(Failure::environment(format!(
+            "node {id} has said that it leads, but no majority of the voters confirms this; see `{} status`",
+            program()
+        ))),
     }
+}
+
+/// Returns the end of the error text: what is wrong with node `to` or with any follower, and the members.
+pub(super) fn why_no_candidate(view: &View, to: Option<NodeId>) -> String {
+    let is_wanted = |id: &NodeId| to.map_or(view.leader != Some(*id), |to| to == *id);
+    let mut findings = recheck::findings(&view.statuses);
+    findings
+        .retain(|it| it.severity >= Severity::Unsafe && it.nodes.first().is_some_and(is_wanted));
+    let mut parts = Vec::from_iter(findings.iter().map(ToString::to_string));
+    parts.push(format!("in force are {}", in_words(&view.configuration)));
+    format!("; {}", parts.join("; "))
 }
 
 pub(super) async fn snapshot(args: SnapshotArgs) -> Result<(), Failure> {
     let SnapshotArgs { client: args, id, json } = args;
     let (client, timeout): (Client, _) = (args.connect()?, args.timeout);
-    let nodes = match id {
-        Some(id) => vec![NodeId(id)],
-        None => {
-            let view = View::of(&client).await?;
-            let members = view.configuration.members();
-            let members = members.into_iter().map(|member| member.id);
-            members.filter(|id| view.status(*id).is_some()).collect()
-        }
+    let (nodes, left_out) = match id {
+        Some(id) => (vec![NodeId(id)], Vec::new()),
+        None => reachable_members(&View::of(&client).await?)?,
     };
     let taken = nodes.iter().map(|id| client.snapshot(*id, timeout));
     let taken: Vec<_> = nodes.iter().zip(future::join_all(taken).await).collect();
@@ -312,5 +388,45 @@ pub(super) async fn snapshot(args: SnapshotArgs) -> Result<(), Failure> {
             Err(error) => return Err(Failure::environment(format!("node {id}: {error}"))),
         }
     }
+    for id in left_out {
+        stdio::tell(&format!(
+            "warning: node {id} cannot be reached as a member, and has taken no snapshot"
+        ));
+    }
+    recheck::warn(&recheck::look(&client).await);
     Ok(())
+}
+
+/// Returns the members that answer, and the other members. Fails if none answers.
+fn reachable_members(view: &View) -> Result<(Vec<NodeId>, Vec<NodeId>), Failure> {
+    let rows = view.rows();
+    let ids = |is_reachable: bool| {
+        let rows = rows.iter().filter(|row| (row.reachable == Reachable::Yes) == is_reachable);
+        Vec::from_iter(rows.map(|row| row.member.id))
+    };
+    let reachable = ids(true);
+    if reachable.is_empty() {
+        return Err(Failure::environment(
+            "no snapshot was taken, because the nodes that answer are no members; correct --cluster",
+        ));
+    }
+    Ok((reachable, ids(false)))
+}
+
+#[test]
+fn change_has_effect_only_with_its_role_address_and_disk() {
+    let member = |disk, address: &str| {
+        Member::of_incarnation(NodeId(1), raft_rsm::Incarnation(disk), address)
+    };
+    let members = Configuration::of_members([member(7, "a:1")], [], []);
+    assert!(has_effect(&MembershipChange::AddVoter(member(7, "a:1")), &members));
+    assert!(has_effect(&MembershipChange::Remove(NodeId(2)), &members));
+    for change in [
+        MembershipChange::AddVoter(member(7, "b:1")),
+        MembershipChange::AddVoter(member(8, "a:1")),
+        MembershipChange::AddLearner(member(7, "a:1")),
+        MembershipChange::Remove(NodeId(1)),
+    ] {
+        assert!(!has_effect(&change, &members), "{change:?}");
+    }
 }

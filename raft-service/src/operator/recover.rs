@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use raft_rsm::raft_core::{EntryId, NodeId};
+use raft_rsm::raft_core::{EntryId, Member, NodeId};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovered, Recovery, Restore, StorageError};
@@ -41,6 +41,7 @@ Then start the chosen node, start new nodes with empty directories and --join, a
   {program} node --id 4 --cluster 3=10.0.0.3:7101 --data node4 --listen 10.0.0.4:7101 --join
   {program} add --cluster 3=10.0.0.3:7101 --id 4 --address 10.0.0.4:7101
 
+Exit code 0 means that the directory was read back, is intact, and names this node as the only voter of the new cluster. \
 If this command is interrupted, run it again."))]
 pub(super) struct RecoverArgs {
     /// The data directory of the surviving node
@@ -70,6 +71,8 @@ voter of a new cluster. The backup is not changed. Stop all nodes of the old clu
 machine only. Afterwards, empty the data directories of all other nodes, start these nodes with --auto or --join, and add \
 them. If this command is interrupted, run it again. Until then, no node starts on the directory. To learn beforehand \
 whether the state machine can read the backup, run `inspect --try-restore` with the service's own program.
+
+Exit code 0 means that the new directory was read back, is intact, and names this node as the only voter of the new cluster.
 
 Example:
   {program} restore --from /backups/monday --data node2 --members 2=10.0.0.2:7101
@@ -116,6 +119,7 @@ pub(super) async fn restore(args: RestoreArgs, plain: Option<PlainFiles>) -> Res
     restore.copy(dir).map_err(Failure::caused)?;
     let recovered = open(&data, false).await?.begin_cluster_as(node, &members).await;
     let recovered = recovered.map_err(Failure::caused)?;
+    read_back(&data, &recovered, &members)?;
     if !backup.has_file_list {
         tell(&format!(
             "note: {} is a plain copy or an older backup, without a list of its files; check that its log is \
@@ -230,7 +234,26 @@ pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
     if !yes {
         confirm()?;
     }
-    print(&recovery.begin_cluster(&members).await.map_err(Failure::caused)?, json)
+    let recovered = recovery.begin_cluster(&members).await.map_err(Failure::caused)?;
+    read_back(&data, &recovered, &members)?;
+    print(&recovered, json)
+}
+
+/// Checks that `data` is intact, and that its node is the only voter of the new cluster.
+fn read_back(data: &Path, recovered: &Recovered, members: &Cluster) -> Result<(), Failure> {
+    let written = format!("{} was written, but does not pass its check", data.display());
+    let found = Inspection::of(data).and_then(|mut it| it.damage.take().map_or(Ok(it), Err));
+    let found = found.map_err(|error| Failure::caused(error).after(&written))?;
+    let raft_rsm::Identity { node, incarnation, .. } = recovered.identity;
+    let voter =
+        Member::of_incarnation(node, incarnation, members.address(node).unwrap_or_default());
+    let votes_alone = found.configuration().is_some_and(|it| it.voters() == [voter]);
+    if found.identity == recovered.identity && votes_alone {
+        return Ok(());
+    }
+    Err(Failure::environment(format!(
+        "{written}: node {node} is not the only voter of the new cluster; check the disk, and that no other command uses the directory"
+    )))
 }
 
 fn print(recovered: &Recovered, json: bool) -> Result<(), Failure> {

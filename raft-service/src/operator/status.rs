@@ -1,17 +1,26 @@
-//! The command `status`: shows the state of each node.
+//! The command `status`: shows the state of each node, and checks whether it is safe to stop one.
+
+use std::time::{Duration, Instant};
 
 use clap::Args;
+use raft_dashboard::findings::{Finding, Kind, Severity};
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{ClientError, ClusterId, Status, Symptom, TableStatus};
+use raft_rsm::{ClientError, ClusterId, Role, Status, Symptom, TableStatus};
 use serde_json::{Value, json};
 
 use super::view::{
-    Reachable, Survey, SurveyArgs, Warning, catch_up, freshest, is_refused, log_end_cell, reason,
+    Printout, Reachable, Survey, SurveyArgs, catch_up, freshest, is_refused, log_end_cell, reason,
+    warning_line,
 };
-use crate::failure::{Failure, with_hint};
+use crate::failure::Failure;
 use crate::output::{self, print_line};
-use crate::report::{refused, role, status_json, warnings};
-use crate::stdio::tell;
+use crate::report::{add_findings, refused, role, status_json};
+
+/// How long `--check` gives the voters to apply the entries that were committed at its first look.
+const APPLY_WAIT: Duration = Duration::from_secs(2);
+
+/// The pause between two looks of `--check`.
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -20,12 +29,23 @@ older term. The role `removed` marks a node that the cluster has removed: stop i
 Of two logs, the one whose last entry has the higher term is newer, whatever the indexes. `log` is the size of the log on \
 disk. `sessions` and `names` are the numbers of open sessions and of remembered idempotency keys, with their limits. `refused` is the number of messages that the \
 node has refused since its start, plus the requests that found a full queue; --json shows the count of each kind. Members are shown even if --cluster does not name \
-them. `cluster` is the id for --cluster-id. A warning names each disagreement between the nodes, such as two clusters or two leaders. \
+them. `cluster` is the id for --cluster-id. \
 A node that is reachable `without data` waits for the founding of its cluster, or for its place in it. \
-`tls` is `optional` while a node also accepts plain connections. The exit code is 2 if no node can be reached.")]
+`tls` is `optional` while a node also accepts plain connections.
+
+Each problem of the cluster is a warning on stderr, or with --json an item of `findings`. Without --check, exit code 0 \
+means only that a node has given its status. The exit code is 2 if none has.
+
+With --check, exit code 0 means that it is safe to stop one node: there is one leader, no joint configuration is in \
+force, and each voter is in contact with the leader, can serve, and has applied all that was committed when the check began. \
+Otherwise the exit code is 1. One or two voters pass under the same conditions, although such a cluster takes no commands \
+while a voter is stopped.")]
 pub(super) struct StatusArgs {
     #[command(flatten)]
     nodes: SurveyArgs,
+    /// Exit with code 1 while it is not safe to stop a node
+    #[arg(long)]
+    check: bool,
     /// Print a JSON array with one object per node
     #[arg(long)]
     json: bool,
@@ -39,62 +59,123 @@ struct Row<'a> {
 }
 
 pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
-    let StatusArgs { nodes, json } = args;
-    let mut survey = Survey::of(&nodes).await?;
+    let StatusArgs { nodes, check, json } = args;
+    let mut survey = look(&nodes).await?;
+    if check {
+        survey = look_until_applied(&nodes, survey).await?;
+    }
+    if survey.statuses.values().all(Result::is_err) {
+        return fail_without_status(&nodes, &survey, json);
+    }
+    printout(&survey, json).print()?;
+    if !check {
+        return Ok(());
+    }
+    let verdict = verdict(&survey)?;
+    if json {
+        crate::stdio::tell(&format!("note: {verdict}"));
+        return Ok(());
+    }
+    print_line(verdict)
+}
+
+async fn look(nodes: &SurveyArgs) -> Result<Survey, Failure> {
+    let mut survey = Survey::of(nodes).await?;
     survey.ask_each_cluster().await;
-    let rows = rows(&survey);
-    let disagreements = survey.warnings();
+    Ok(survey)
+}
+
+/// Looks again until each voter has applied what was committed at the first look. Under load, one look cannot
+/// tell a healthy follower from one that is far behind. And a node that has just restarted, or that runs an
+/// earlier release, may not report that it lags.
+async fn look_until_applied(nodes: &SurveyArgs, mut survey: Survey) -> Result<Survey, Failure> {
+    let earlier = survey.statuses.values().flatten().max_by_key(|it| it.commit).cloned();
+    let ends_at = Instant::now() + APPLY_WAIT;
+    while earlier.is_some() && needs_another_look(&survey) && Instant::now() < ends_at {
+        tokio::time::sleep(LOOK_AGAIN).await;
+        survey = look(nodes).await?;
+        survey.earlier.clone_from(&earlier);
+    }
+    Ok(survey)
+}
+
+fn needs_another_look(survey: &Survey) -> bool {
+    let obstacles = obstacles(survey);
+    match obstacles.is_empty() {
+        true => survey.earlier.is_none(),
+        false => obstacles.iter().all(|it| it.kind == Kind::Behind),
+    }
+}
+
+/// Returns the findings because of which no node should be stopped.
+fn obstacles(survey: &Survey) -> Vec<Finding> {
+    let mut findings = survey.evidence().findings();
+    findings.retain(|it| it.severity >= Severity::Unsafe);
+    findings
+}
+
+/// Returns the result of `--check`.
+pub(super) fn verdict(survey: &Survey) -> Result<&'static str, Failure> {
+    let problems = Vec::from_iter(obstacles(survey).into_iter().map(|it| it.problem));
+    let refusal = |why: &str| Failure::refused(format!("it is not safe to stop a node: {why}"));
+    if !problems.is_empty() {
+        return Err(refusal(&problems.join("; ")));
+    }
+    let leader = freshest(&survey.statuses).filter(|it| it.role == Role::Leader);
+    let leader = leader.ok_or_else(|| refusal("no leader has given its status"))?;
+    Ok(match leader.configuration.voters().len() {
+        0..=2 => {
+            "all voters are ready, but with fewer than three, the cluster pauses while one is stopped"
+        }
+        _ => "it is safe to stop one node",
+    })
+}
+
+fn fail_without_status(nodes: &SurveyArgs, survey: &Survey, json: bool) -> Result<(), Failure> {
     let is_host =
         |row: &Row<'_>| row.status.as_ref().is_err_and(|it| Symptom::ManyGroups.is_in(&reason(it)));
-    let has_no_status = rows.iter().all(|row| row.status.is_err());
-    if has_no_status && let Some(Row { address, .. }) = rows.iter().find(|row| is_host(row)) {
+    if let Some(Row { address, .. }) = rows(survey).into_iter().find(is_host) {
         return Err(Failure::environment(format!("{address} is a {}", Symptom::MANY_GROUPS_TEXT)));
     }
+    print_line(&printout(survey, json).result)?;
+    let errors = survey.statuses.values().filter_map(|status| status.as_ref().err());
+    let errors = Vec::from_iter(errors.chain(&survey.unknown));
+    let is_any_refused = errors.iter().any(|error| Reachable::after(error) != Reachable::No);
+    let failure = if is_any_refused { "has given its status" } else { "can be reached" };
+    let problems = Vec::from_iter(errors.into_iter().map(reason)).join("; ");
+    let cluster = &nodes.target.cluster;
+    Err(Failure::environment(format!("no node of {cluster} {failure}: {problems}")))
+}
+
+pub(super) fn printout(survey: &Survey, json: bool) -> Printout {
+    let rows = rows(survey);
+    let findings = survey.evidence().findings();
     if json {
-        let objects = rows.iter().map(|row| row_json(row, &disagreements));
-        print_line(&Value::from_iter(objects).to_string())?;
-    } else {
-        let heading = [
-            "node",
-            "address",
-            "reachable",
-            "role",
-            "term",
-            "leader",
-            "commit",
-            "applied",
-            "last",
-            "log",
-            "snapshot",
-            "sessions",
-            "names",
-            "cluster",
-            "tls",
-            "refused",
-        ];
-        let cells: Vec<_> = rows.iter().map(row_cells).collect();
-        print_line(output::table(heading, &cells).trim_end())?;
-        catch_up::lines(&survey.statuses).iter().try_for_each(|line| print_line(line))?;
+        let objects = rows.iter().map(|row| row_json(row, &findings));
+        return Printout { result: Value::from_iter(objects).to_string(), warnings: Vec::new() };
     }
-    let problems = rows.iter().filter_map(|row| row.status.as_ref().err()).map(reason);
-    let problems = problems.chain(survey.silent().map(reason));
-    if has_no_status {
-        let problems = problems.collect::<Vec<_>>().join("; ");
-        let errors = rows.iter().filter_map(|row| row.status.as_ref().err());
-        let is_any_refused =
-            errors.chain(survey.silent()).any(|error| Reachable::after(error) != Reachable::No);
-        let cluster = &nodes.target.cluster;
-        let failure = if is_any_refused { "has given its status" } else { "can be reached" };
-        return Err(Failure::environment(format!("no node of {cluster} {failure}: {problems}")));
-    }
-    if !json {
-        let of_nodes = survey.statuses.values().flatten().flat_map(warnings);
-        let disagreements = disagreements.into_iter().map(|warning| warning.text);
-        for warning in problems.chain(of_nodes).chain(disagreements) {
-            tell(&format!("warning: {}", with_hint(&warning)));
-        }
-    }
-    Ok(())
+    let heading = [
+        "node",
+        "address",
+        "reachable",
+        "role",
+        "term",
+        "leader",
+        "commit",
+        "applied",
+        "last",
+        "log",
+        "snapshot",
+        "sessions",
+        "names",
+        "cluster",
+        "tls",
+        "refused",
+    ];
+    let cells: Vec<_> = rows.iter().map(row_cells).collect();
+    let mut lines = vec![output::table(heading, &cells).trim_end().to_owned()];
+    lines.extend(catch_up::lines(&survey.statuses));
+    Printout { result: lines.join("\n"), warnings: findings.iter().map(warning_line).collect() }
 }
 
 /// Returns a row for each listed node, and for each member that is not listed.
@@ -111,7 +192,7 @@ fn rows<'a>(survey: &'a Survey) -> Vec<Row<'a>> {
     survey.statuses.iter().map(row).collect()
 }
 
-fn row_json(row: &Row<'_>, disagreements: &[Warning]) -> Value {
+fn row_json(row: &Row<'_>, findings: &[Finding]) -> Value {
     let Row { id, address, cluster, status } = row;
     let mut object = match status {
         Ok(status) => status_json(address, status),
@@ -124,9 +205,9 @@ fn row_json(row: &Row<'_>, disagreements: &[Warning]) -> Value {
             "error": reason(error),
         }),
     };
-    let own = disagreements.iter().filter(|warning| warning.nodes.contains(id));
-    let own = own.map(|warning| warning.text.clone());
-    object["warnings"] = status.iter().flat_map(warnings).chain(own).collect();
+    // The output has no object for the cluster, so each node gets the findings about the whole cluster.
+    let own = findings.iter().filter(|it| it.nodes.is_empty() || it.nodes.contains(id));
+    add_findings(&mut object, &Vec::from_iter(own.cloned()));
     object["cluster"] = json!(cluster.map(|cluster| cluster.to_string()));
     object
 }

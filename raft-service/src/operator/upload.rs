@@ -1,5 +1,16 @@
 //! Uploads files to an object store, and removes all traces of an upload that does not succeed.
+//!
+//! Only one upload may write to a place. Two backups use the same keys, so they would mix their files, and a
+//! failed backup would delete the files of the other one.
+//!
+//! So an upload first writes a *claim*, an empty object with a random name, and then lists the place. It goes
+//! on only if the list shows its own claim and no other. Of two uploads, at least the one that wrote its claim
+//! later sees both claims. The claim stays with a complete backup, and is deleted last after a failure.
+//!
+//! Unlike a conditional write, this works in stores that ignore conditions, and covers multipart uploads.
+//! Each request for a claim can also be repeated after a lost response, because no other upload uses its key.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,6 +20,7 @@ use futures::stream::FuturesUnordered;
 use futures::{TryFutureExt, TryStreamExt};
 use object_store::path::Path as Key;
 use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload};
+use ring::rand::{SystemRandom, generate};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{sleep, timeout};
@@ -24,6 +36,14 @@ const PARTS_MAX: u64 = 10_000;
 const PARTS_AT_ONCE: usize = 2;
 /// The time limit for each step of cleaning up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The start of the name of a claim.
+const CLAIM: &str = "claim-";
+/// The empty file with which a backup to a directory takes that directory. A `file://` URL may name the same
+/// directory.
+const LOCK: &str = "lock";
+/// How often, and at which interval, an upload lists its place while it waits for a change.
+const LISTINGS_MAX: usize = 50;
+const LISTING_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -36,6 +56,8 @@ pub(super) struct Item {
 
 pub(super) struct Upload<'a> {
     pub(super) store: &'a dyn ObjectStore,
+    /// The place of the backup. The keys of all items begin with it.
+    pub(super) prefix: &'a Key,
     /// Completes when a signal interrupts the upload, and yields the signal's name, such as `SIGTERM`.
     pub(super) signal: Shared<BoxFuture<'static, &'static str>>,
     /// Called each time the store confirms a part or a small file, with its size in bytes.
@@ -43,40 +65,109 @@ pub(super) struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    /// Uploads the items in order. The last item marks the backup as complete. After an error or a signal,
-    /// deletes the uploaded items, so that another attempt can use the same keys.
+    /// Claims the place, uploads the items in order, and checks that the store has them. The last item marks
+    /// the backup as complete. After an error or a signal, deletes the uploaded items and the claim, so that
+    /// another attempt can use the place.
     pub(super) async fn run(&self, items: &[Item]) -> Outcome<()> {
-        for (at, item) in items.iter().enumerate() {
-            if let Err(error) = self.send_file(item).await {
-                // Delete the failed item too. The store may have received it, and only the response may
-                // have been lost.
-                match self.delete_unless_complete(&items[..=at], &items[items.len() - 1]).await {
-                    Err(error) if at > 0 => tell(&format!(
-                        "warning: cannot delete the uploaded files: {error}; delete the incomplete backup yourself"
-                    )),
-                    Ok(()) | Err(_) => {}
-                }
-                return Err(error);
+        let (last, others) = items.split_last().ok_or("the backup has no files")?;
+        let claim = new_claim(self.prefix)?;
+        if let Err(error) = self.until_signal(Duration::ZERO, self.take_place(&claim)).await {
+            // If the claim stays, the error of the next backup names it.
+            let _ = clean_up(self.store.delete(&claim)).await;
+            return Err(error);
+        }
+        let mut written = vec![claim];
+        let sent = self.send_files(others, last, &mut written).await;
+        if sent.is_err()
+            && let Err(error) = self.delete_unless_complete(&written, last).await
+        {
+            tell(&format!(
+                "warning: cannot delete the uploaded files: {error}; delete the incomplete backup yourself"
+            ));
+        }
+        sent
+    }
+
+    /// Writes the claim `own`, and succeeds if it is the only one. If uploads see each other's claims, the one
+    /// with the least name waits for the others to withdraw.
+    async fn take_place(&self, own: &Key) -> Outcome<()> {
+        self.store.put(own, PutPayload::new()).await?;
+        let mut rival = None;
+        for _ in 0..LISTINGS_MAX {
+            let mut claims = claims(self.store, self.prefix).await?;
+            let is_listed = claims.remove(own);
+            rival = claims.pop_first();
+            if rival.is_none() && is_listed {
+                return Ok(());
             }
+            if rival.as_ref().is_some_and(|rival| rival < own) {
+                break;
+            }
+            sleep(LISTING_INTERVAL).await;
+        }
+        Err(match rival {
+            Some(rival) => claimed_by(&rival).into(),
+            None => format!("the store has accepted {own}, but does not list it").into(),
+        })
+    }
+
+    /// Sends `last` only after the store has listed all `others`. Adds each key to `written` before its
+    /// request, because the store may receive a file even if the request fails.
+    async fn send_files(
+        &self,
+        others: &[Item],
+        last: &Item,
+        written: &mut Vec<Key>,
+    ) -> Outcome<()> {
+        let mut expected = BTreeMap::new();
+        for batch in [others, std::slice::from_ref(last)] {
+            for item in batch {
+                written.push(item.key.clone());
+                self.send_file(item).await?;
+                expected.insert(item.key.clone(), item.bytes);
+            }
+            self.until_signal(Duration::ZERO, self.check(expected.clone())).await?;
         }
         Ok(())
     }
 
-    /// Deletes `items`, unless the store holds `last`, the item that marks a backup as complete. If `last`
-    /// exists, a concurrent run may have written a complete backup under the same keys, and deleting `items`
-    /// would destroy that backup.
-    async fn delete_unless_complete(&self, items: &[Item], last: &Item) -> Outcome<()> {
+    /// Fails unless the store lists each key with its size in bytes.
+    async fn check(&self, mut unseen: BTreeMap<Key, u64>) -> Outcome<()> {
+        for _ in 0..LISTINGS_MAX {
+            let mut objects = self.store.list(Some(self.prefix));
+            while let Some(object) = objects.try_next().await? {
+                if unseen.get(&object.location) == Some(&object.size) {
+                    unseen.remove(&object.location);
+                }
+            }
+            if unseen.is_empty() {
+                break;
+            }
+            sleep(LISTING_INTERVAL).await;
+        }
+        match unseen.pop_first() {
+            Some((key, bytes)) => {
+                Err(format!("after the upload, the store does not list {key} with {bytes} bytes")
+                    .into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes `keys` in reverse order, unless the store holds `last`, the item that marks a backup as
+    /// complete. That backup may be usable, and may even come from an earlier release, which ignores claims.
+    async fn delete_unless_complete(&self, keys: &[Key], last: &Item) -> Outcome<()> {
         let mut is_complete = false;
         clean_up(self.store.head(&last.key).map_ok(|_| is_complete = true)).await?;
         if is_complete {
             tell(&format!(
-                "warning: nothing is deleted, because {} exists and may belong to another run; test that backup with a restore",
+                "warning: nothing is deleted, because {} exists, so the backup may be complete; test it with a restore",
                 last.key
             ));
             return Ok(());
         }
-        for item in items.iter().rev() {
-            clean_up(self.store.delete(&item.key)).await?;
+        for key in keys.iter().rev() {
+            clean_up(self.store.delete(key)).await?;
         }
         Ok(())
     }
@@ -132,8 +223,12 @@ impl Upload<'_> {
             let Some(len) = sending.try_next().await? else { break };
             (self.progress)(len);
         }
-        upload.complete().await?;
-        Ok(())
+        match upload.complete().await {
+            // If a response was lost and the request repeated, the store may no longer know the upload. The
+            // later check shows whether the object exists.
+            Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Runs `work`. If a signal arrives, waits at most `grace` longer for `work`, and then returns an error.
@@ -157,6 +252,44 @@ impl Upload<'_> {
     }
 }
 
+/// Fails if the place `prefix` holds data or a claim. This writes nothing, so it disturbs no running upload.
+pub(super) async fn refuse_used(store: &dyn ObjectStore, prefix: &Key) -> Outcome<()> {
+    match claims(store, prefix).await?.pop_first() {
+        Some(claim) => Err(claimed_by(&claim).into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns the claims in the place `prefix`. Fails if the place holds data.
+async fn claims(store: &dyn ObjectStore, prefix: &Key) -> Outcome<BTreeSet<Key>> {
+    let mut claims = BTreeSet::new();
+    let mut objects = store.list(Some(prefix));
+    while let Some(object) = objects.try_next().await? {
+        let name = object.location.filename().unwrap_or_default();
+        // Other empty objects do not count, because some stores represent each folder by one.
+        if object.size > 0 || name == LOCK {
+            return Err(format!("it holds {} already; choose a new place", object.location).into());
+        }
+        if name.starts_with(CLAIM) && object.location != *prefix {
+            claims.insert(object.location);
+        }
+    }
+    Ok(claims)
+}
+
+fn new_claim(prefix: &Key) -> Outcome<Key> {
+    let random = generate::<[u8; 16]>(&SystemRandom::new());
+    let random = random.map_err(|_| "the system gives no random numbers")?.expose();
+    Ok(prefix.clone().join(format!("{CLAIM}{:032x}", u128::from_le_bytes(random))))
+}
+
+fn claimed_by(claim: &Key) -> String {
+    format!(
+        "another backup has claimed this place; choose a new place, or delete {claim} if that backup no \
+         longer runs"
+    )
+}
+
 async fn read(file: &mut (impl AsyncRead + Unpin), bytes: u64) -> Outcome<PutPayload> {
     let mut content = vec![0; usize::try_from(bytes)?];
     file.read_exact(&mut content).await?;
@@ -172,18 +305,22 @@ async fn clean_up(request: impl Future<Output = object_store::Result<()>>) -> Ou
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use async_trait::async_trait;
     use futures::FutureExt;
     use futures::future::{pending, ready};
     use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
     use object_store::{PutResult, UploadPart};
 
     use super::*;
 
-    fn upload(store: &InMemory) -> Upload<'_> {
-        Upload { store, signal: pending().boxed().shared(), progress: &|_| {} }
+    static ROOT: LazyLock<Key> = LazyLock::new(Key::default);
+
+    fn upload(store: &dyn ObjectStore) -> Upload<'_> {
+        Upload { store, prefix: &ROOT, signal: pending().boxed().shared(), progress: &|_| {} }
     }
 
     fn item(dir: &tempfile::TempDir, name: &str, content: &[u8]) -> Item {
@@ -255,8 +392,62 @@ mod tests {
         for failing in items.iter().rev() {
             std::fs::remove_file(&failing.path).unwrap();
             upload(&store).run(&items).await.unwrap_err();
-            assert_eq!(store.list_with_delimiter(None).await.unwrap().objects.len(), 3);
+            assert_eq!(store.list_with_delimiter(None).await.unwrap().objects.len(), 4);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_of_two_uploads_succeeds_and_keeps_its_files() {
+        let names = ["log", "files", "identity"];
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let contents = [b"one", b"two"];
+        let items = [0, 1].map(|run| names.map(|name| item(&dirs[run], name, contents[run])));
+        let slow = ThrottleConfig {
+            wait_put_per_call: Duration::from_secs(1),
+            wait_delete_per_call: Duration::from_secs(1),
+            ..ThrottleConfig::default()
+        };
+        for delay in (0..12).map(|step| Duration::from_millis(400) * step) {
+            let store = ThrottledStore::new(InMemory::new(), slow);
+            let upload = upload(&store);
+            let later = async {
+                sleep(delay).await;
+                upload.run(&items[1]).await
+            };
+            let (first, second) = tokio::join!(upload.run(&items[0]), later);
+            assert_ne!(first.is_ok(), second.is_ok(), "{delay:?}: {first:?}, {second:?}");
+            for name in names {
+                let stored = store.get(&Key::from(name)).await.unwrap().bytes().await.unwrap();
+                assert_eq!(&stored[..], &contents[usize::from(second.is_ok())][..]);
+            }
+            assert_eq!(store.list_with_delimiter(None).await.unwrap().objects.len(), 4);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_leaves_a_claimed_or_locked_place_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let items = [item(&dir, "identity", b"1")];
+        // These claims sort before and after any random one.
+        for name in ["claim-", "claim-z", "lock"] {
+            let store = InMemory::new();
+            store.put(&Key::from(name), PutPayload::new()).await.unwrap();
+            refuse_used(&store, &ROOT).await.unwrap_err();
+            let error = upload(&store).run(&items).await.unwrap_err().to_string();
+            assert!(error.contains(name), "{error}");
+            assert_eq!(store.list_with_delimiter(None).await.unwrap().objects.len(), 1);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_fails_if_the_store_loses_a_file() {
+        let store = InMemory::new();
+        let dir = tempfile::tempdir().unwrap();
+        let items = ["log", "identity"].map(|name| item(&dir, name, b"1"));
+        let lose = |_: u64| store.delete(&items[0].key).now_or_never().unwrap().unwrap();
+        let error = Upload { progress: &lose, ..upload(&store) }.run(&items).await.unwrap_err();
+        assert!(error.to_string().contains("does not list log"), "{error}");
+        assert_eq!(store.list_with_delimiter(None).await.unwrap().objects, []);
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,23 +2,56 @@
 //! each member.
 
 pub(super) mod catch_up;
+pub(super) mod recheck;
 mod survey;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures::future;
-use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, Member, NodeId, Role};
+use raft_dashboard::findings::{Answers, Finding, Severity};
+pub(super) use raft_dashboard::findings::{freshest, reason};
+use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId, Role};
 use raft_rsm::transport::IdentifyError;
 use raft_rsm::{ClientError, Cluster, Status, Symptom};
 use serde_json::{Value, json};
 
-pub(super) use self::survey::{Survey, SurveyArgs, Warning};
+pub(super) use self::survey::{Survey, SurveyArgs};
 use super::Client;
-use crate::failure::Failure;
+use crate::failure::{Failure, with_hint};
+use crate::output::print_line;
 use crate::report::log_end_json;
+use crate::stdio::tell;
 
 /// The status of each node that was asked, or the error if it did not answer.
-pub(crate) type Statuses = BTreeMap<NodeId, Result<Status, ClientError>>;
+pub(crate) type Statuses = Answers;
+
+/// The output of `status` or `members`.
+pub(super) struct Printout {
+    /// The text for stdout.
+    pub(super) result: String,
+    /// The lines for stderr.
+    pub(super) warnings: Vec<String>,
+}
+
+impl Printout {
+    pub(super) fn print(&self) -> Result<(), Failure> {
+        print_line(&self.result)?;
+        for warning in &self.warnings {
+            tell(warning);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the line on stderr for a finding.
+pub(super) fn warning_line(finding: &Finding) -> String {
+    let mark = match finding.severity {
+        Severity::Warning => "",
+        Severity::Unsafe => " [stop no node]",
+        Severity::Outage => " [outage]",
+    };
+    format!("warning: {}{mark}", with_hint(&finding.to_string()))
+}
 
 /// The state of a cluster.
 pub(super) struct View {
@@ -27,7 +60,7 @@ pub(super) struct View {
     pub(super) configuration: Configuration,
     /// The leader of the newest term, or `None` if it did not answer.
     pub(super) leader: Option<NodeId>,
-    statuses: Statuses,
+    pub(super) statuses: Statuses,
 }
 
 /// The state of one member.
@@ -218,58 +251,6 @@ pub(super) async fn ask_all(client: &Client) -> Result<Statuses, ClientError> {
     Ok(statuses)
 }
 
-/// Returns the status of the leader of the newest term. If no such leader answered, returns the
-/// status of the most up-to-date node.
-///
-/// The nodes may belong to separately founded clusters ([`foundings`]), whose terms cannot be compared. So
-/// this function considers the nodes of only one such cluster. It prefers a cluster with a leader, and then
-/// the one with the most answering nodes.
-pub(super) fn freshest(statuses: &Statuses) -> Option<&Status> {
-    let freshness = |status: &&Status| (status.term, status.role == Role::Leader, status.last);
-    let has_leader = |group: &[&Status]| group.iter().any(|status| status.role == Role::Leader);
-    let founding = foundings(statuses)
-        .into_iter()
-        .max_by_key(|group| (has_leader(group), group.len(), group.iter().map(freshness).max()));
-    let known = founding.unwrap_or_else(|| statuses.values().flatten().collect());
-    known.into_iter().max_by_key(freshness)
-}
-
-/// Sorts the nodes into one list for each founding (the first start of a cluster) that they descend from. Two
-/// foundings can produce the same cluster id, but they share no incarnation, because incarnations are random.
-/// A node whose configuration names no incarnation is in no list.
-fn foundings(statuses: &Statuses) -> Vec<Vec<&Status>> {
-    let mut groups: Vec<(BTreeSet<Incarnation>, Vec<&Status>)> = Vec::new();
-    for status in statuses.values().flatten() {
-        let named = status.configuration.members().into_iter().filter_map(|m| m.incarnation);
-        let mut known: BTreeSet<_> = named.filter(|named| *named != Incarnation::NOBODY).collect();
-        if known.is_empty() {
-            continue;
-        }
-        known.insert(status.incarnation);
-        // Merges this node with all groups that share an incarnation with it.
-        let related: Vec<_>;
-        (related, groups) = groups.into_iter().partition(|(other, _)| !other.is_disjoint(&known));
-        let mut nodes = Vec::new();
-        for (other, others) in related {
-            known.extend(other);
-            nodes.extend(others);
-        }
-        nodes.push(status);
-        groups.push((known, nodes));
-    }
-    groups.into_iter().map(|(_, nodes)| nodes).collect()
-}
-
-/// Returns why a node gave no status. For `Unavailable`, returns only the inner reason: the full
-/// message says that no node could carry out the operation, which is misleading in a row about one
-/// node.
-pub(super) fn reason(error: &ClientError) -> String {
-    if let ClientError::Unavailable { reason } = error {
-        return reason.clone();
-    }
-    error.to_string()
-}
-
 /// Returns whether a node gave no status because TLS refuses the connection.
 pub(super) fn is_refused(status: &Result<Status, ClientError>) -> bool {
     status.as_ref().is_err_and(ClientError::is_tls_refusal)
@@ -330,5 +311,13 @@ mod tests {
         let joint = Configuration::joint(ids(&[2, 3]), ids(&[1, 2]), ids(&[4]));
         let roles = [1, 2, 3, 4].map(|id| role(&joint, joint.member(NodeId(id)).unwrap()));
         assert_eq!(roles, ["outgoing", "voter", "voter", "learner"]);
+    }
+
+    #[test]
+    fn new_disk_of_a_voter_has_role_learner_at_first() {
+        let member = |disk| Member::of_incarnation(NodeId(3), raft_rsm::Incarnation(disk), "");
+        let learning = Configuration::of_members([member(30)], [], [member(31)]);
+        assert_eq!(role(&learning, &member(31)), "learner");
+        assert_eq!(role(&learning.with_voter(member(31)), &member(31)), "voter");
     }
 }

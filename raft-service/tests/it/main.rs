@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
+mod checked_results;
 mod guides;
 mod hosts;
 mod http;
@@ -9,6 +10,8 @@ mod processes;
 mod program;
 mod public_interface;
 mod remedies;
+#[cfg(unix)]
+mod rolling_restart;
 #[cfg(feature = "cloud")]
 mod slow_buckets;
 mod trials;

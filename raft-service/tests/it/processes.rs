@@ -16,13 +16,16 @@ use test_support::{Process, TestDir, eventually, free_address, member_list};
 
 pub(crate) const LINE: &str = "SERVICE_COMMAND_LINE";
 
+/// If this variable is set, each restore takes that many seconds.
+pub(crate) const RESTORE_SECONDS: &str = "SERVICE_RESTORE_SECONDS";
+
 /// The output of the test runner, which precedes that of the service.
 const RUNNER_OUTPUT: &str = "\nrunning 1 test\n";
 
-struct Counter(i64);
+pub(crate) struct Counter(i64);
 
 #[derive(Serialize, Deserialize)]
-enum Query {
+pub(crate) enum Query {
     Total,
 }
 
@@ -46,6 +49,8 @@ impl StateMachine for Counter {
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        let seconds = std::env::var(RESTORE_SECONDS).map_or(0, |text| text.parse().unwrap());
+        std::thread::sleep(std::time::Duration::from_secs(seconds));
         raft_rsm::restore_into(&mut self.0, image)
     }
 }

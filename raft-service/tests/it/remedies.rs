@@ -235,7 +235,7 @@ fn found_a_second_cluster(flag: &str) {
     assert_eq!(site.json(&mut client("propose 5 --idempotency-key k")), 5);
     wipe(founder);
     let alone = start_with(flag, 1, 1);
-    site.wait_for("node1.log", "empty its directory, and list all members");
+    site.wait_for("node1.log", "start it with an empty one and a list of all members");
     wipe(alone);
     let _founder = start(1, 3);
     site.wait_for("node1.out", "ready");

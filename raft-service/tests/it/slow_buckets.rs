@@ -1,27 +1,105 @@
-//! Tests the time limits of requests to a bucket, with a server that advances the clock.
+//! Tests the time limits and the repetition of requests to a bucket, with a server that advances the clock.
 
+use std::cell::RefCell;
+use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::TryStreamExt;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 use raft_service::object_stores;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::time::{Instant, sleep};
+
+const USER: [(&str, &str); 2] =
+    [("AWS_ACCESS_KEY_ID", "tester"), ("AWS_SECRET_ACCESS_KEY", "a secret")];
+
+const OUTAGE: Duration = Duration::from_secs(3 * 60);
+
+thread_local! {
+    static WARNINGS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Opens an object in a bucket. The store and the metadata service are both at `address`.
+fn open(
+    address: SocketAddr,
+    more: &[(&str, &str)],
+) -> object_store::Result<(Box<dyn ObjectStore>, Path)> {
+    let endpoint = format!("http://{address}");
+    let usual = [
+        ("AWS_ENDPOINT", &*endpoint),
+        ("AWS_METADATA_ENDPOINT", &*endpoint),
+        ("AWS_ALLOW_HTTP", "true"),
+    ];
+    let variables = usual.into_iter().chain(more.iter().copied());
+    let variables = variables.map(|(name, value)| (OsString::from(name), OsString::from(value)));
+    let warn: fn(&str) = |text| WARNINGS.with_borrow_mut(|all| all.push(text.to_owned()));
+    object_stores::open(&"s3://bucket/key".parse().unwrap(), variables, warn)
+}
 
 /// Returns a listener, and an object in a bucket at its address.
 async fn bucket() -> (TcpListener, Box<dyn ObjectStore>, Path) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let settings = [
-        ("AWS_ENDPOINT", &*endpoint),
-        ("AWS_ALLOW_HTTP", "true"),
-        ("AWS_ACCESS_KEY_ID", "tester"),
-        ("AWS_SECRET_ACCESS_KEY", "a secret"),
-    ];
-    let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let (store, key) = object_stores::open(&"s3://bucket/key".parse().unwrap(), settings).unwrap();
+    let (store, key) = open(listener.local_addr().unwrap(), &USER).unwrap();
     (listener, store, key)
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Trouble {
+    Refusal,
+    Reset,
+    BrokenBody,
+    Status(u16),
+}
+
+/// Starts a server that has `trouble` for the time `outage`. Afterwards it accepts empty objects, and lists
+/// nothing. The clock must be paused.
+fn troubled_server(trouble: Trouble, outage: Duration) -> SocketAddr {
+    // A paused clock jumps to the next timer. This keeps the jumps short, so that bytes arrive in time.
+    tokio::spawn(async {
+        loop {
+            sleep(Duration::from_millis(50)).await;
+        }
+    });
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
+    let end = Instant::now() + outage;
+    tokio::spawn(async move {
+        if trouble == Trouble::Refusal {
+            sleep(outage).await;
+        }
+        let listener = socket.listen(16).unwrap();
+        while let Ok((stream, _)) = listener.accept().await {
+            // The client may have closed the connection.
+            let _ = answer(stream, (Instant::now() < end).then_some(trouble)).await;
+        }
+    });
+    address
+}
+
+async fn answer(mut stream: TcpStream, trouble: Option<Trouble>) -> std::io::Result<()> {
+    let body = "<Result></Result>";
+    let (status, bytes) = match trouble {
+        // Closing a socket with unread data resets the connection.
+        Some(Trouble::Refusal | Trouble::Reset) => return stream.read_u8().await.map(drop),
+        Some(Trouble::BrokenBody) => (200, body.len() + 1),
+        Some(Trouble::Status(status)) => (status, body.len()),
+        None => (200, body.len()),
+    };
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut head).await? == 0 {
+            return Ok(());
+        }
+    }
+    let tag = if head.starts_with("PUT") { "ETag: \"1\"\r\n" } else { "" };
+    let head =
+        format!("HTTP/1.1 {status} Any\r\n{tag}Connection: close\r\nContent-Length: {bytes}");
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await
 }
 
 /// Accepts one connection, and reads the head of its request. A retry finds no server.
@@ -79,7 +157,7 @@ async fn download_may_take_minutes_until_it_stalls() {
         assert_eq!(chunks.try_next().await.unwrap().unwrap(), "x");
     }
     tokio::time::pause();
-    let stalled = tokio::time::timeout(Duration::from_secs(300), chunks.try_next());
+    let stalled = tokio::time::timeout(Duration::from_secs(3600), chunks.try_next());
     stalled.await.expect("the download ends").unwrap_err();
 }
 
@@ -91,9 +169,63 @@ async fn upload_to_a_silent_store_ends() {
         tokio::time::pause();
         stream
     };
-    let upload = tokio::time::timeout(Duration::from_secs(600), store.put(&key, "text".into()));
+    let upload = tokio::time::timeout(Duration::from_secs(3600), store.put(&key, "text".into()));
     let (uploaded, _stream) = tokio::join!(upload, serve);
     uploaded.expect("the upload ends").unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_outlast_minutes_of_trouble() {
+    for trouble in [Trouble::Refusal, Trouble::Reset, Trouble::BrokenBody, Trouble::Status(503)] {
+        let begun_at = Instant::now();
+        let (store, key) = open(troubled_server(trouble, OUTAGE), &USER).unwrap();
+        let create = store.put_opts(&key, PutPayload::new(), PutOptions::from(PutMode::Create));
+        let (created, listed) = tokio::join!(create, store.list_with_delimiter(None));
+        assert!(created.is_ok() && listed.is_ok(), "{trouble:?}: {created:?}, {listed:?}");
+        assert!(begun_at.elapsed() >= OUTAGE, "{trouble:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_endpoint_is_named_soon_and_fails_in_the_end() {
+    // Another test may have run on this thread.
+    WARNINGS.take();
+    let address = troubled_server(Trouble::Refusal, 100 * OUTAGE);
+    let (store, key) = open(address, &USER).unwrap();
+    let soon = async {
+        sleep(Duration::from_secs(15)).await;
+        WARNINGS.take()
+    };
+    let (found, warnings) = tokio::join!(store.head(&key), soon);
+    assert!(warnings.len() == 1 && warnings[0].contains(&address.to_string()), "{warnings:?}");
+    let error = found.unwrap_err().to_string();
+    assert!(error.contains(&format!("gave up on the server at {address}")), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_settings_fail_without_a_long_wait() {
+    let without_http = [USER[0], USER[1], ("AWS_ALLOW_HTTP", "false")];
+    let cases: [(_, &[_], _); 4] = [
+        (Trouble::Status(403), &USER, "403"),
+        (Trouble::Status(501), &USER, "501"),
+        (Trouble::Refusal, &without_http, "gave up on the server"),
+        (Trouble::Refusal, &[], "credential service"),
+    ];
+    for (trouble, settings, words) in cases {
+        let begun_at = Instant::now();
+        let (store, _) = open(troubled_server(trouble, OUTAGE), settings).unwrap();
+        let error = store.list_with_delimiter(None).await.unwrap_err().to_string();
+        assert!(error.contains(words) && begun_at.elapsed() < OUTAGE / 4, "{error}");
+    }
+}
+
+#[test]
+fn endpoint_that_is_no_url_is_refused() {
+    for endpoint in ["", "127.0.0.1:1", "localhost:1", "http://127.0.0.1:1 "] {
+        let settings = [USER[0], USER[1], ("AWS_ENDPOINT", endpoint)];
+        let error = open("127.0.0.1:1".parse().unwrap(), &settings).unwrap_err().to_string();
+        assert!(error.contains("AWS_ENDPOINT must be a URL"), "{error}");
+    }
 }
 
 /// The function `open` is not public, because its types would tie the interface of this crate to one

@@ -1,17 +1,19 @@
 //! Tests of a node behind nginx, under the prefix `/kv`.
 
+mod round_robin;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use serde_json::json;
 use test_support::Browser;
 use test_support::http::{ask, connect, get, put, read_head};
-use test_support::nginx::{self, Nginx};
+use test_support::proxy::{Configuration, Proxy};
 
 use super::{cluster, leader};
 
-fn nginx_of_manual(node: &str) -> Option<Nginx> {
-    Nginx::start(&nginx::of_manual("127.0.0.1:8101", node))
+fn nginx_of_manual(node: &str) -> Option<Proxy> {
+    Configuration::with_prefixes("127.0.0.1:8101", node).start()
 }
 
 fn open_stream(proxy: &str, path: &str) -> BufReader<TcpStream> {
@@ -32,7 +34,7 @@ fn read_until(stream: &mut BufReader<TcpStream>, text: &str) {
 fn streams_and_location_work_behind_nginx() {
     let cluster = cluster(1, &[]);
     let node = leader(&cluster);
-    let by_default = Nginx::start(&nginx::with_defaults("/kv/", &format!("http://{node}/")));
+    let by_default = Configuration::with_defaults("/kv/", &format!("http://{node}/")).start();
     for nginx in by_default.into_iter().chain(nginx_of_manual(node)) {
         let proxy = &nginx.address;
         let mut watch = open_stream(proxy, "/kv/v1/watch");

@@ -1,6 +1,6 @@
 //! Tests of watches.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
@@ -157,7 +157,10 @@ fn event_source_is_asked_to_connect_again_without_majority() {
     let mut watch = Watch::open_as_event_source(node, "");
     assert_eq!(watch.head.status, 200);
     let mut text = String::new();
-    watch.stream.read_to_string(&mut text).unwrap();
+    // An empty chunk ends the response. The connection stays open.
+    while !text.ends_with("\r\n0\r\n") {
+        assert!(watch.stream.read_line(&mut text).unwrap() > 0, "{text}");
+    }
     assert!(text.contains("retry: 1000\n"), "{text}");
 }
 

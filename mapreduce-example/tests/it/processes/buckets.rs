@@ -1,4 +1,4 @@
-//! Jobs on a bucket. The tests start an S3-compatible server, `weed` of SeaweedFS, on this machine.
+//! Jobs and backups in a bucket. The tests start an S3-compatible server, `weed` of SeaweedFS, on this machine.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -25,6 +25,7 @@ impl Server {
         let mut command = Command::new("weed");
         command.args(["server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-filer", "-s3"]);
         command.args(["-s3.port.iceberg=0", "-master.volumeSizeLimitMB=64", "-volume.max=20"]);
+        command.arg("-master.telemetry=false");
         command.arg(format!("-dir={}", dir.path().display())).envs(USER);
         for (part, ports) in ["master", "volume", "filer", "s3"].iter().zip(ports.chunks(2)) {
             command.arg(format!("-{part}.port={}", ports[0]));
@@ -65,14 +66,26 @@ impl Server {
         }
     }
 
+    /// Returns a command that knows no store and no credentials except those of this server.
+    fn command(&self) -> Command {
+        let mut command = Command::new(PROGRAM);
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().to_ascii_uppercase().starts_with("AWS_") {
+                command.env_remove(name);
+            }
+        }
+        command.envs(USER).env("AWS_ALLOW_HTTP", "true");
+        command.env("AWS_ENDPOINT", &self.endpoint).env("AWS_METADATA_ENDPOINT", &self.endpoint);
+        command
+    }
+
     /// Starts `run` for a word count whose inputs and results are in the bucket.
     fn run(&self, input: &str, environment: &[(&str, &str)]) -> Process {
         let job = "word-count";
         let output = "s3://texts/word-count";
-        let mut command = Command::new(PROGRAM);
+        let mut command = self.command();
         command.args(["run", "--workers", "1", "--job", job, "--reducers", "1"]);
         command.args(["--input", input, "--output", output]);
-        command.envs(USER).env("AWS_ENDPOINT", &self.endpoint).env("AWS_ALLOW_HTTP", "true");
         // Other programs use these environment variables. They must not change the settings of the
         // store.
         command.envs([("TIMEOUT", "soon"), ("TOKEN", "other"), ("REGION", "home")]);
@@ -103,6 +116,22 @@ fn word_count_on_bucket_equals_local_count() {
     server.assert_is_done("word-count", &folder);
     let again: Ran = server.run("s3://texts/in/*", &[]).end();
     again.fails_last(2, &["s3://texts/word-count", "not empty"]);
+}
+
+#[test]
+#[ignore = "needs the programs weed (SeaweedFS) and curl"]
+fn one_of_two_backups_to_a_bucket_succeeds_and_restores() {
+    let server = Server::start();
+    let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/processes/stored/0.1.2/node");
+    let url = "s3://texts/backup";
+    let members = format!("1={}", free_address());
+    let backup = ["backup", "--data", data, "--cluster", &members, "--to", url];
+    let backups = [(); 2].map(|()| start_command(server.command().args(backup)));
+    let ends = backups.map(|backup| backup.end());
+    assert_eq!(ends.iter().filter(|ran| ran.code == Some(0)).count(), 1, "{ends:?}");
+    let dir = tempfile::tempdir().unwrap();
+    let restore = ["restore", "--from", url, "--members", &members, "--data"];
+    start_command(server.command().args(restore).arg(dir.path().join("node"))).end().ok();
 }
 
 /// The results exceed two limits of the store: the maximum size of a copy, and the maximum number

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use test_support::nginx::{self, Nginx};
+use test_support::proxy::Configuration;
 use test_support::{Browser, Process, TIME_LIMIT, eventually};
 
 use super::cluster::Cluster;
@@ -75,7 +75,9 @@ fn page_behind_nginx_shows_errors_and_names_on_a_phone() {
     const NAME: &str = "Größe  100% [1]";
     let mut cluster = Cluster::of(OWN_JOBS, 1);
     let address = page_address(cluster.restart_with_page(1));
-    let Some(nginx) = Nginx::start(&nginx::of_manual("127.0.0.1:8301", &address)) else { return };
+    let Some(nginx) = Configuration::with_prefixes("127.0.0.1:8301", &address).start() else {
+        return;
+    };
     let Some(browser) = Browser::start() else { return };
     browser.resize(375, 800);
     browser.open(&format!("http://{}/jobs", nginx.address));
@@ -94,8 +96,8 @@ fn page_behind_nginx_shows_errors_and_names_on_a_phone() {
     browser.shows("#leader", "Node 1");
     assert_eq!(browser.evaluate(fits), true);
 
-    let only_nodes = nginx::with_defaults("/nodes/", &format!("http://{address}/cluster/"));
-    let Some(nginx) = Nginx::start(&only_nodes) else { return };
+    let only_nodes = Configuration::with_defaults("/nodes/", &format!("http://{address}/cluster/"));
+    let Some(nginx) = only_nodes.start() else { return };
     browser.open(&format!("http://{}/nodes/", nginx.address));
     browser.wait_for("location.pathname === '/nodes/' && document.title.includes('leader')");
 }

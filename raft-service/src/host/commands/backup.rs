@@ -28,6 +28,10 @@ all commands that were answered before it began, unless there is a warning. A re
 With --all, a range or a list, each group gets a folder in --to, with its id as the name. The groups are not copied at one \
 instant. If the command is interrupted, run it again: it keeps the folders that are complete.
 
+Exit code 0 means that --to holds a complete backup of each group: the command has read the copies back, and verified their \
+checksums. For an object store, it has verified the copy before the upload, and the store lists every file with the right \
+size. Of two backups to one place, at most one succeeds.
+
 Examples:
   {program} group backup --all --to /backups/monday
   {program} group backup 7 --to /backups/tuesday/7"))]

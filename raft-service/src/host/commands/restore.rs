@@ -31,6 +31,10 @@ With --all, a range or a list, --from is a directory with a folder for each grou
 for the loss of all hosts. Start empty hosts with a new --cluster-id, and give it to the clients too, so that old hosts that \
 return stay outside. If the command is interrupted, run it again.
 
+Exit code 0 means that the checksums of each backup match, that each group has committed the wanted hosts as its voters, and \
+that these hosts answer. With --all, a range or a list, a group that an earlier restore has created keeps its data, with a \
+warning.
+
 Examples:
   {program} group restore --all --from /backups/monday
   {program} group restore 1007 --from /backups/monday/7 --on 1,2,3"))]

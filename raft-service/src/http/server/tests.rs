@@ -11,8 +11,9 @@ use crate::http::limits::WRITE_TIMEOUT;
 async fn stream_with_unacknowledged_data_is_closed() {
     let Server { listener, address, budget, guard, .. } =
         Server::bind(Options::new("127.0.0.1:0")).await.unwrap();
-    assert_eq!(u128::from(tcp_user_timeout(&listener.socket).unwrap()), WRITE_TIMEOUT.as_millis());
-    set_tcp_user_timeout(&listener.socket, 300).unwrap();
+    let (_, port) = &listener.sockets[0];
+    assert_eq!(u128::from(tcp_user_timeout(port).unwrap()), WRITE_TIMEOUT.as_millis());
+    set_tcp_user_timeout(port, 300).unwrap();
     let page = Page::new("");
     let connections = Arc::new(Connections::new(1, Policy::ReplaceIdle, budget, guard));
     let (_stop, stopping) = watch::channel(false);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use rcgen::{
@@ -45,6 +45,22 @@ struct Owner {
     serials: Vec<u64>,
     is_revoked: bool,
     needs_certificate: bool,
+}
+
+/// The folder of a node or a client, after [`Authority::write`].
+pub(super) struct Folder {
+    pub(super) name: String,
+    pub(super) dir: PathBuf,
+    pub(super) uri: String,
+    pub(super) state: State,
+}
+
+/// The state of the certificate in a folder.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum State {
+    New,
+    Kept,
+    Revoked,
 }
 
 impl Authority {
@@ -123,23 +139,22 @@ impl Authority {
         Ok(())
     }
 
-    /// Signs the new certificates, and writes all files. Returns a row for each node or client: its folder,
-    /// its URI, and the state of its certificate (`new`, `kept` or `revoked`).
+    /// Signs the new certificates, and writes all files. Returns the folder of each node and client.
     pub(super) fn write(
         &mut self,
         out: &Path,
         lifetime: Duration,
         renews: bool,
-    ) -> Result<Vec<[String; 3]>, String> {
+    ) -> Result<Vec<Folder>, String> {
         let key = KeyPair::from_pem(&self.key).map_err(cannot_sign)?;
         let issuer = Issuer::new(of_authority(&self.subject), key);
         let revocations = self.revocations(&issuer).map_err(cannot_sign)?;
         let mut files = vec![(out.join("ca.crt"), self.certificate.clone())];
-        let mut rows = Vec::new();
+        let mut folders = Vec::new();
         for (folder, owner) in &mut self.owners {
             let dir = out.join(folder);
             let state = if owner.is_revoked {
-                "revoked"
+                State::Revoked
             } else if renews || owner.needs_certificate {
                 self.last_serial += 1;
                 owner.serials.push(self.last_serial);
@@ -151,16 +166,16 @@ impl Authority {
                     files.push((dir.join("ca.crt"), self.certificate.clone()));
                 }
                 files.extend([(dir.join("tls.key"), key), (dir.join("tls.crt"), certificate)]);
-                "new"
+                State::New
             } else {
-                "kept"
+                State::Kept
             };
             if !owner.is_revoked && !self.revoked.is_empty() {
                 let path = dir.join("ca.crl");
                 let lists = revocations.clone() + &lists_of_others(&path, &self.subject);
                 files.push((path, lists));
             }
-            rows.push([dir.display().to_string(), owner.uri.clone(), state.to_owned()]);
+            folders.push(Folder { name: folder.clone(), dir, uri: owner.uri.clone(), state });
         }
         // Save the serial numbers before writing the certificates, so that every certificate on the disk can
         // still be revoked after a crash.
@@ -168,7 +183,7 @@ impl Authority {
         files.iter().try_for_each(|(path, text)| replace(path, text))?;
         self.owners.values_mut().for_each(|owner| owner.needs_certificate = false);
         self.save(out)?;
-        Ok(rows)
+        Ok(folders)
     }
 
     fn save(&self, out: &Path) -> Result<(), String> {
@@ -266,8 +281,8 @@ fn cannot_sign(error: rcgen::Error) -> String {
     format!("cannot create a certificate: {error}")
 }
 
-/// Replaces a file atomically. On Unix, a file with a private key is readable only by its owner.
-/// Certificates and revocation lists are public, and get the default permissions.
+/// Replaces a file atomically, and reads it back. On Unix, a file with a private key is readable only by its
+/// owner. Certificates and revocation lists are public, and get the default permissions.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
     let write = || {
         let dir = path.parent().unwrap_or(path);
@@ -281,7 +296,10 @@ fn replace(path: &Path, text: &str) -> Result<(), String> {
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
         file.persist(path)?;
-        io::Result::Ok(())
+        if fs::read(path)? != text.as_bytes() {
+            return Err(io::Error::other("the file has another content after the write"));
+        }
+        Ok(())
     };
     write().map_err(|error| format!("cannot write {}: {error}", path.display()))
 }

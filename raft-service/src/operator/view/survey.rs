@@ -1,17 +1,18 @@
-//! Asks the nodes in `--cluster` for their status and finds disagreements between them, for the
-//! commands `status` and `members`.
+//! Asks the nodes in `--cluster` for their identity and their status, for the commands
+//! `status` and `members`.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use futures::StreamExt;
 use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
-use raft_rsm::raft_core::{Configuration, Incarnation, NodeId, Role};
+use raft_dashboard::findings::Evidence;
+use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Addresses, ClientError, ClusterId, ConnectOptions, Identity, Status};
 
-use super::{Statuses, ask_all, foundings, freshest, has_no_data, is_tls_refusal};
+use super::{Statuses, ask_all, freshest, has_no_data, is_tls_refusal};
 use crate::client::{Target, for_each_node};
 use crate::failure::Failure;
 use crate::operator::Client;
@@ -38,17 +39,12 @@ pub(crate) struct Survey {
     /// The id, address and identity of each node that answers at an address in `--cluster`, sorted by id. The
     /// id is the one in `--cluster`, or the node's own if `--cluster` has no ids.
     found: Vec<(NodeId, String, Identity)>,
-    /// The addresses that do not answer and have no node id in `--cluster`, each with its error.
-    silent: Vec<(String, ClientError)>,
+    /// The errors of the listed addresses that do not answer, and belong to no known node.
+    pub(crate) unknown: Vec<ClientError>,
+    /// A status from an earlier survey, if there was one.
+    pub(crate) earlier: Option<Status>,
     list: Addresses,
     options: ConnectOptions,
-}
-
-/// A disagreement between nodes.
-pub(crate) struct Warning {
-    /// The nodes that the warning is about.
-    pub(crate) nodes: Vec<NodeId>,
-    pub(crate) text: String,
 }
 
 impl Survey {
@@ -110,7 +106,11 @@ impl Survey {
         };
         let cluster = connector.cluster_id();
         let list = list.clone();
-        Ok(Survey { cluster, statuses, found, silent, list, options })
+        let members = freshest(&statuses).map(|status| status.configuration.members());
+        let members = members.unwrap_or_default();
+        silent.retain(|(address, _)| members.iter().all(|member| member.address != *address));
+        let unknown = silent.into_iter().map(|(_, error)| error).collect();
+        Ok(Survey { cluster, statuses, found, unknown, earlier: None, list, options })
     }
 
     /// If no cluster was chosen, fetches the status of each listed node from whichever cluster it
@@ -142,14 +142,6 @@ impl Survey {
         self.list.cluster().map_or_else(answered, |list| list.address(id))
     }
 
-    /// Returns the errors of the listed addresses that do not answer, and belong to no known node.
-    pub(crate) fn silent(&self) -> impl Iterator<Item = &ClientError> {
-        let members = freshest(&self.statuses).map(|status| status.configuration.members());
-        let members = members.unwrap_or_default();
-        let is_member = move |address: &str| members.iter().any(|member| member.address == address);
-        self.silent.iter().filter(move |(address, _)| !is_member(address)).map(|(_, error)| error)
-    }
-
     /// Returns the chosen cluster if node `id` has answered as one of its nodes. Otherwise returns
     /// the cluster of the node that answers at the listed address of `id`.
     pub(crate) fn cluster_of(&self, id: NodeId) -> Option<ClusterId> {
@@ -167,121 +159,15 @@ impl Survey {
         self.cluster.is_some_and(|cluster| cluster != found.cluster)
     }
 
-    pub(crate) fn warnings(&self) -> Vec<Warning> {
-        let mut warnings = self.of_addresses();
-        if let Some(cluster) = self.cluster {
-            warnings.extend(self.of_foundings(cluster));
-            warnings.extend(self.of_incarnations());
-        }
-        warnings.extend(self.of_leaders());
-        warnings
+    pub(crate) fn evidence(&self) -> Evidence<'_> {
+        let mut evidence = Evidence::new(&self.statuses, SystemTime::now());
+        evidence.earlier = self.earlier.as_ref();
+        evidence.cluster = self.cluster;
+        evidence.found = &self.found;
+        evidence.unknown = &self.unknown;
+        evidence
     }
-
-    fn of_addresses(&self) -> Vec<Warning> {
-        let clusters = self.clusters();
-        let warning = |(id, address, found): &(NodeId, String, Identity)| {
-            let Identity { node, cluster, .. } = found;
-            let text = match self.cluster {
-                Some(chosen) if chosen != *cluster => format!(
-                    "{address} is node {node} of another cluster, {cluster}, and not of cluster {chosen}; after a restore, keep the cluster that `restore` has printed, and start the other nodes again with empty directories; otherwise correct --cluster, or stop that node"
-                ),
-                None if clusters.len() > 1 => format!(
-                    "the nodes belong to different clusters, and {address} is node {node} of cluster {cluster}; correct --cluster, or choose a cluster with --cluster-id"
-                ),
-                Some(_) | None if node != id => {
-                    format!(
-                        "{address} is node {node}, but is listed as node {id}; correct --cluster"
-                    )
-                }
-                Some(_) | None => return None,
-            };
-            Some(Warning { nodes: vec![*id], text })
-        };
-        self.found.iter().filter_map(warning).collect()
-    }
-
-    fn of_foundings(&self, cluster: ClusterId) -> Option<Warning> {
-        let foundings = foundings(&self.statuses);
-        let groups: Vec<_> = foundings.iter().map(|group| in_words(group)).collect();
-        (groups.len() > 1).then(|| Warning {
-            nodes: foundings.iter().flatten().map(|status| status.id).collect(),
-            text: format!(
-                "{} have the same cluster id, {cluster}, but know no incarnation of each other: they are different clusters, probably after a second --init; stop the nodes with the wrong data",
-                groups.join(" and ")
-            ),
-        })
-    }
-
-    fn of_incarnations(&self) -> Vec<Warning> {
-        let Some(freshest) = freshest(&self.statuses) else { return Vec::new() };
-        let warning = |it: &Status| of_incarnation(&freshest.configuration, it.id, it.incarnation);
-        self.statuses.values().flatten().filter_map(warning).collect()
-    }
-
-    fn of_leaders(&self) -> Option<Warning> {
-        let leaders = || self.statuses.values().flatten().filter(|node| node.role == Role::Leader);
-        let claims: Vec<_> =
-            leaders().map(|node| format!("node {} in term {}", node.id, node.term)).collect();
-        (claims.len() > 1).then(|| Warning {
-            nodes: leaders().map(|leader| leader.id).collect(),
-            text: format!(
-                "several nodes say that they lead: {}; if this lasts longer than an election timeout, they are different clusters",
-                claims.join(", ")
-            ),
-        })
-    }
-}
-
-/// Returns a warning if node `id` has lost its disk, and `incarnation` has not yet replaced the lost one.
-fn of_incarnation(
-    members: &Configuration,
-    id: NodeId,
-    incarnation: Incarnation,
-) -> Option<Warning> {
-    let named = members.member(id)?.incarnation?;
-    let text = if named != incarnation {
-        format!(
-            "node {id} has incarnation {incarnation}, but the member is incarnation {named}: the node has another data directory, and does not count until it is added again"
-        )
-    } else if members.is_voter(id) && !members.is_voter_as(id, incarnation) {
-        format!(
-            "node {id} has a new data directory, and is not a voter again yet; stop no other voter; if the node does not catch up, its log says why"
-        )
-    } else {
-        return None;
-    };
-    Some(Warning { nodes: vec![id], text })
-}
-
-fn in_words(nodes: &[&Status]) -> String {
-    let ids: Vec<_> = nodes.iter().map(|status| status.id.to_string()).collect();
-    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
 }
 
 #[cfg(test)]
-mod tests {
-    use raft_rsm::raft_core::Member;
-
-    use super::super::role;
-    use super::*;
-
-    /// Until the last step, the operator must not conclude that the cluster tolerates another failure.
-    #[test]
-    fn new_disk_has_a_warning_until_it_is_a_voter() {
-        let id = NodeId(3);
-        let lost = Member::of_incarnation(id, Incarnation(30), "");
-        let new = Member::of_incarnation(id, Incarnation(31), "");
-        let warning = |members| of_incarnation(members, id, Incarnation(31)).map(|it| it.text);
-
-        let unknown = Configuration::of_members([lost.clone()], [], []);
-        assert!(warning(&unknown).unwrap().contains("but the member is incarnation"));
-
-        let learning = Configuration::of_members([lost], [], [new.clone()]);
-        assert!(warning(&learning).unwrap().contains("is not a voter again yet"));
-        assert_eq!(role(&learning, &new), "learner");
-
-        let promoted = learning.with_voter(new.clone());
-        assert_eq!(warning(&promoted), None);
-        assert_eq!(role(&promoted, &new), "voter");
-    }
-}
+mod tests;

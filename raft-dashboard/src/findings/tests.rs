@@ -1,0 +1,130 @@
+//! Tests of the rules that involve several nodes. `raft-service` has a test with a case for each [`Kind`].
+
+use raft_rsm::raft_core::Member;
+use raft_rsm::{Configuration, Incarnation};
+
+use super::*;
+use crate::testing::status_of_leader;
+
+/// Returns the answers of healthy members, of which node 1 leads.
+fn healthy(members: &Configuration) -> Answers {
+    let mut template = status_of_leader();
+    template.configuration = members.clone();
+    template.version_waits_for.clear();
+    template.impaired.clear();
+    let answer = |member: &Member| {
+        let mut status = template.clone();
+        status.id = member.id;
+        status.incarnation = member.incarnation.unwrap();
+        status.role = if member.id == NodeId(1) { Role::Leader } else { Role::Follower };
+        (member.id, Ok(status))
+    };
+    members.members().into_iter().map(answer).collect()
+}
+
+fn voters(count: u64) -> Configuration {
+    Configuration::new((1..=count).map(NodeId), [])
+}
+
+fn failing(mut answers: Answers, ids: &[u64], reason: &str) -> Answers {
+    for id in ids {
+        answers.insert(NodeId(*id), Err(ClientError::Unavailable { reason: reason.to_owned() }));
+    }
+    answers
+}
+
+fn status(answers: &mut Answers, id: u64) -> &mut Status {
+    answers.get_mut(&NodeId(id)).unwrap().as_mut().unwrap()
+}
+
+fn judged(answers: &Answers) -> Vec<(Kind, Severity)> {
+    let findings = Evidence::new(answers, SystemTime::UNIX_EPOCH).findings();
+    findings.iter().map(|it| (it.kind, it.severity)).collect()
+}
+
+fn worst(members: &Configuration, down: &[u64]) -> (Kind, Severity) {
+    judged(&failing(healthy(members), down, "refused"))[0]
+}
+
+#[test]
+fn healthy_cluster_of_any_size_has_no_finding() {
+    for count in 1..=4 {
+        assert_eq!(judged(&healthy(&voters(count))), []);
+    }
+}
+
+#[test]
+fn failed_voters_are_counted_in_each_set() {
+    let five = Configuration::new((1..=5).map(NodeId), [NodeId(6)]);
+    assert_eq!(worst(&five, &[6]), (Kind::Unreachable, Severity::Warning));
+    assert_eq!(worst(&five, &[5, 6]), (Kind::Unreachable, Severity::Unsafe));
+    assert_eq!(worst(&five, &[4, 5]), (Kind::LastSpareVoter, Severity::Unsafe));
+    assert_eq!(worst(&five, &[1, 4, 5]), (Kind::NoMajority, Severity::Outage));
+    let joint = Configuration::joint([1, 2, 3].map(NodeId), [1, 4, 5].map(NodeId), []);
+    assert_eq!(worst(&joint, &[3, 5]).0, Kind::LastSpareVoter);
+    assert_eq!(worst(&joint, &[1, 4]).0, Kind::NoMajority);
+}
+
+#[test]
+fn nodes_that_only_the_observer_misses_are_no_outage() {
+    assert_eq!(worst(&voters(3), &[2, 3]), (Kind::NoMajority, Severity::Unsafe));
+    assert_eq!(worst(&voters(3), &[1]), (Kind::LastSpareVoter, Severity::Unsafe));
+}
+
+#[test]
+fn busy_voter_does_not_count_as_failed() {
+    let answers = failing(healthy(&voters(2)), &[2], "node 2 is busy");
+    assert_eq!(judged(&answers), [(Kind::Busy, Severity::Unsafe)]);
+}
+
+#[test]
+fn member_that_was_not_asked_does_not_count_as_failed() {
+    let mut answers = healthy(&voters(3));
+    answers.retain(|id, _| *id == NodeId(2));
+    assert_eq!(judged(&answers), []);
+}
+
+#[test]
+fn full_disks_are_an_outage_only_if_no_command_can_commit() {
+    let is_outage = |down: &[u64], full: &[u64]| {
+        let mut answers = failing(healthy(&voters(3)), down, "refused");
+        full.iter().for_each(|id| status(&mut answers, *id).disk_full = true);
+        judged(&answers).contains(&(Kind::NoRoom, Severity::Outage))
+    };
+    assert!(!is_outage(&[], &[3]));
+    assert!(is_outage(&[], &[1]) && is_outage(&[], &[2, 3]) && is_outage(&[2], &[3]));
+}
+
+#[test]
+fn impairment_that_two_nodes_report_is_one_finding() {
+    let mut answers = healthy(&voters(3));
+    for id in [1, 2] {
+        status(&mut answers, id).impaired.push((NodeId(2), Impairment::Restoring));
+    }
+    assert_eq!(judged(&answers), [(Kind::Restoring, Severity::Unsafe)]);
+}
+
+#[test]
+fn voter_with_a_new_disk_counts_as_failed_until_it_votes() {
+    let member = |id, disk| Member::of_incarnation(NodeId(id), Incarnation(disk), "");
+    let kinds = |members: &Configuration| {
+        let mut answers = healthy(members);
+        status(&mut answers, 3).incarnation = Incarnation(31);
+        Vec::from_iter(judged(&answers).into_iter().map(|(kind, _)| kind))
+    };
+    let voters = [member(1, 10), member(2, 20), member(3, 30)];
+    let unknown = Configuration::of_members(voters.clone(), [], []);
+    assert_eq!(kinds(&unknown), [Kind::LastSpareVoter, Kind::OtherIncarnation]);
+    let learning = Configuration::of_members(voters, [], [member(3, 31)]);
+    assert_eq!(kinds(&learning), [Kind::LastSpareVoter, Kind::NotVoterYet]);
+    assert_eq!(kinds(&learning.with_voter(member(3, 31))), []);
+}
+
+#[test]
+fn manual_explains_each_kind() {
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
+    let manual = std::fs::read_to_string(manual).unwrap();
+    for kind in Kind::ALL {
+        assert!(manual.contains(&format!("`{}`", kind.code())), "{kind:?}");
+    }
+}

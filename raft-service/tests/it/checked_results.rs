@@ -1,0 +1,86 @@
+//! Tests with real nodes that the operator's commands check their results, and warn of other trouble.
+
+use std::fs;
+
+use serde_json::Value;
+use test_support::{Process, eventually, free_address};
+
+use crate::processes::Site;
+
+fn start(site: &Site, id: usize, options: &str) -> Process {
+    let line = format!("node --id {id} --data node{id} {options}");
+    site.start(&format!("node{id}"), &mut site.service(&line))
+}
+
+#[test]
+fn check_fails_and_commands_warn_while_a_voter_is_down() {
+    let site = Site::new(3);
+    let list = format!("--cluster {}", site.list(3));
+    let auto = format!("--auto {list}");
+    let run = |line: &str| site.run(&mut site.raftctl(&format!("{line} {list} --timeout 60s")), "");
+    let wait_until_safe = || {
+        eventually("the check passes without a warning", || {
+            let (code, stdout, stderr) = run("status --check");
+            (code == 0 && stdout.contains("safe to stop") && stderr.is_empty()).then_some(())
+        });
+    };
+    let mut nodes = Vec::from([1, 2, 3].map(|id| start(&site, id, &auto)));
+    site.json(&mut site.service(&format!("propose 5 --idempotency-key k --timeout 60s {list}")));
+    wait_until_safe();
+
+    nodes.pop();
+    let (code, _, stderr) = run("status --check");
+    assert!(code == 1 && stderr.contains("error: it is not safe to stop a node"), "{stderr}");
+    for command in ["status", "members"] {
+        let (code, _, stderr) = run(command);
+        assert!(code == 0 && stderr.contains("warning: node 3 does not answer"), "{stderr}");
+    }
+    let rows: Value = serde_json::from_str(&run("status --json").1).unwrap();
+    let findings = rows[2]["findings"].as_array().unwrap();
+    assert!(findings.iter().any(|it| it["kind"] == "unreachable" && it["severity"] == "unsafe"));
+    let (code, stdout, stderr) = run("snapshot");
+    assert_eq!((code, stdout.lines().count()), (0, 2), "{stderr}");
+    assert!(stderr.contains("node 3 cannot be reached as a member"), "{stderr}");
+
+    nodes.push(start(&site, 3, &auto));
+    wait_until_safe();
+}
+
+#[test]
+fn add_all_records_the_new_address_of_a_voter() {
+    let mut site = Site::new(1);
+    let node = start(&site, 1, &format!("--init --cluster {}", site.list(1)));
+    site.wait_for("node1.out", "ready");
+    drop(node);
+    site.addresses[0] = free_address();
+    let list = format!("--cluster {}", site.list(1));
+    let _node = start(&site, 1, &list);
+    let members = site.json(&mut site.raftctl(&format!("add --all --learner --json {list}")));
+    assert_eq!(members["voters"][0]["address"], *site.addresses[0]);
+}
+
+#[test]
+fn snapshot_fails_if_no_member_answers() {
+    let site = Site::new(2);
+    let founder = start(&site, 1, &format!("--init --cluster {}", site.list(1)));
+    site.wait_for("node1.out", "ready");
+    let _joining = start(&site, 2, &format!("--join --cluster {}", site.list(2)));
+    site.wait_for("node2.out", "ready");
+    drop(founder);
+    let line = format!("snapshot --timeout 60s --cluster 2={}", site.addresses[1]);
+    site.fails(&mut site.raftctl(&line), 2, "no snapshot was taken");
+}
+
+#[test]
+fn certs_fails_only_if_a_wanted_folder_does_not_work() {
+    let site = Site::new(0);
+    let certs = |options: &str| site.raftctl(&format!("certs --out certs --json {options}"));
+    site.json(&mut certs("--cluster 1=localhost:1 --client alice=read"));
+    site.json(&mut certs("--revoke alice"));
+    site.fails(&mut certs("--client alice=read"), 2, "is revoked");
+
+    fs::write(site.path("certs/node1/ca.crt"), "").unwrap();
+    site.fails(&mut certs("--client bob=read"), 0, "warning: ");
+    site.fails(&mut certs("--cluster 1=localhost:1"), 2, "cannot be used");
+    site.fails(&mut certs("--renew"), 2, "cannot be used");
+}
