@@ -18,7 +18,7 @@ impl AnyCluster {
     }
 
     /// Delays all work of the node's applier up to the time `until`, also after a restart. Commands that the
-    /// driver applies itself are not delayed.
+    /// driver applies itself are not delayed. A later call does not release the work that is already delayed.
     pub(crate) fn stall_applier(&self, id: NodeId, until: Duration) {
         if let Some(node) = self.nodes().get(&id) {
             *node.applier_stalls_until.lock().unwrap_or_else(PoisonError::into_inner) = until;

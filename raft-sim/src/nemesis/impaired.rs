@@ -19,8 +19,13 @@ use crate::random::Random;
 /// The share of the runs that end with such work.
 const SHARE: f64 = 0.3;
 
-/// The operator writes for this time before the work begins, so that the voter notices its impairment.
-const NOTICED_WITHIN: Duration = Duration::from_secs(3);
+/// A machine that runs in the driver's task hangs only when its work moves to another thread. If that has not
+/// happened within this time, it does not hang at all, because no node could notice a hang that begins with the
+/// work.
+const BEGINS_WITHIN: Duration = Duration::from_secs(1);
+
+/// The operator writes for this further time before the work begins, so that the voter notices its impairment.
+const NOTICED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The operator writes for this time from the beginning of the work.
 const WRITES_FOR: Duration = Duration::from_secs(4);
@@ -97,10 +102,13 @@ impl Nemesis {
         let [impaired, healthy] = [pick, pick + 1].map(|at| followers[at % followers.len()]);
         let what = format!("{work:?} while node {impaired} {harm:?}");
         self.emit(Event::Fault { kind: NAME, what: what.clone() });
-        let heals_at = cluster.now() + NOTICED_WITHIN + WRITES_FOR + GAP_MAX;
+        let heals_at = cluster.now() + BEGINS_WITHIN + NOTICED_WITHIN + WRITES_FOR + GAP_MAX;
         self.impair(impaired, harm, heals_at);
 
-        let mut written = self.write_until(cluster.now() + NOTICED_WITHIN).await;
+        let mut written = self.write_until(cluster.now() + BEGINS_WITHIN).await;
+        cluster.stall_applier(impaired, Duration::ZERO);
+        written = written.and(self.write_until(cluster.now() + NOTICED_WITHIN).await);
+        let is_unaware = cluster.status(impaired).is_some_and(|it| it.running && !it.disk_full);
         // With a priority, the leadership may have moved meanwhile.
         if written.is_ok() && cluster.leader() == Some(leader) {
             let working = self.work(work, impaired, healthy);
@@ -122,6 +130,12 @@ impl Nemesis {
             }
         }
 
+        // A storage of the user may not know its free space. Its node then notices nothing, and stops at the first
+        // write that fails. Such a crash in the middle of the work can leave a write in doubt.
+        let runs = cluster.status(impaired).is_some_and(|status| status.running);
+        if harm == Harm::IsFull && is_unaware && !runs {
+            written = Ok(());
+        }
         cluster.disk(impaired).set_full(false);
         self.start(impaired);
         if harm != Harm::IsFull {
