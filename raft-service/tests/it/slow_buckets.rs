@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::TryStreamExt;
+use futures::future::ready;
+use futures::{FutureExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 use raft_service::object_stores;
@@ -67,11 +68,18 @@ fn troubled_server(trouble: Trouble, outage: Duration) -> SocketAddr {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap();
     let end = Instant::now() + outage;
-    tokio::spawn(async move {
-        if trouble == Trouble::Refusal {
+    // Any other trouble must begin with the first request, which a late listener would refuse.
+    let listener = if trouble == Trouble::Refusal {
+        async move {
             sleep(outage).await;
+            socket.listen(16).unwrap()
         }
-        let listener = socket.listen(16).unwrap();
+        .boxed()
+    } else {
+        ready(socket.listen(16).unwrap()).boxed()
+    };
+    tokio::spawn(async move {
+        let listener = listener.await;
         while let Ok((stream, _)) = listener.accept().await {
             // The client may have closed the connection.
             let _ = answer(stream, (Instant::now() < end).then_some(trouble)).await;
