@@ -248,7 +248,8 @@ pub enum MembershipError {
         problem: String,
     },
     /// *Not yet*: a node did not catch up in time ([`raft_core::Options::catch_up_max`]). The node is either
-    /// a new voter, or an existing voter that the change needs for a majority.
+    /// a new voter, or an existing voter that the change needs: for a majority, or as the leader, although it
+    /// still restores or lags.
     ///
     /// A new voter stays a learner. If the change was meant to replace an earlier incarnation of the same
     /// node ([`crate::Incarnation`]), the earlier incarnation remains the voter. Request the change again

@@ -191,7 +191,8 @@ pub struct Options {
     /// responses together can take up to twice the limit.
     pub name_bytes_max: u64,
     /// How long a node that shuts down waits for unfinished work: a write, a command that is being
-    /// applied, and connections that are being closed. Default: 5 s.
+    /// applied, and connections that are being closed. The only voter of a cluster first waits up to this long
+    /// to answer the commands in its log. Default: 5 s.
     pub shutdown_timeout: Duration,
     /// Whether a node that restarts waits for answers from all other members before it takes part in Raft.
     /// Default: `false`, which limits the wait to a second, or to the election timeout if that is longer. If

@@ -139,7 +139,8 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// This detects a node that has lost its disk, and has then founded a new cluster alone instead of
     /// rejoining its old one. A node that has founded its cluster alone and is dialled by a foreign peer was
-    /// probably a member of that peer's cluster. The node then reports that it is not ready.
+    /// probably a member of that peer's cluster. The node is then not ready, and refuses all commands until it
+    /// is restarted. So report only a peer that is authorized as a node.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }

@@ -123,6 +123,8 @@ impl Adding<'_> {
             }
             if let Some(member) = configuration.member(id).filter(|it| it.address != address) {
                 let old = &member.address;
+                // A member that is down answers at neither address, although it may not have moved.
+                self.wait_for_start(id, address).await?;
                 // The listed address may be an alias that works only on this machine, such as `localhost`.
                 let there = self
                     .client

@@ -108,7 +108,11 @@ impl Nemesis {
         let mut written = self.write_until(cluster.now() + BEGINS_WITHIN).await;
         cluster.stall_applier(impaired, Duration::ZERO);
         written = written.and(self.write_until(cluster.now() + NOTICED_WITHIN).await);
-        let is_unaware = cluster.status(impaired).is_some_and(|it| it.running && !it.disk_full);
+        // A node may still have room in a preallocated file, or may not know its free space. Its disk would then
+        // fail in the middle of the work, which no leader can foresee. So only a disk with an effect stays full.
+        if cluster.status(impaired).is_some_and(|it| it.running && !it.disk_full) {
+            cluster.disk(impaired).set_full(false);
+        }
         // With a priority, the leadership may have moved meanwhile.
         if written.is_ok() && cluster.leader() == Some(leader) {
             let working = self.work(work, impaired, healthy);
@@ -130,12 +134,6 @@ impl Nemesis {
             }
         }
 
-        // A storage of the user may not know its free space. Its node then notices nothing, and stops at the first
-        // write that fails. Such a crash in the middle of the work can leave a write in doubt.
-        let runs = cluster.status(impaired).is_some_and(|status| status.running);
-        if harm == Harm::IsFull && is_unaware && !runs {
-            written = Ok(());
-        }
         cluster.disk(impaired).set_full(false);
         self.start(impaired);
         if harm != Harm::IsFull {

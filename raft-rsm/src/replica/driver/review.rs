@@ -94,10 +94,12 @@ impl Driver {
     }
 
     pub(super) fn review(&mut self) {
+        // A duty may change the facts or the configuration after another duty has run. Both are taken before
+        // the duties, so that such a change causes another review.
         let facts = self.facts();
+        let configuration = self.state.node.configuration().clone();
         self.duties.health.check_certificate(|| self.io.parts.transport.tls_status(), &self.state);
         self.duties.run(&mut self.state, &mut self.callers, self.io.chunks(), facts.commit_waits);
-        let configuration = self.state.node.configuration().clone();
         self.reviewed = Some(Reviewed { facts, configuration });
     }
 

@@ -156,7 +156,9 @@ impl DiskSpace {
         }
         self.full_peers.retain(|_, until| *until > now);
         self.follow_shared_room();
-        let Some(measured_bytes) = self.measured_bytes else { return NEVER };
+        // A sleeping leader runs no other round in which it could forget a report.
+        let expires_at = self.full_peers.values().copied().min().unwrap_or(NEVER);
+        let Some(measured_bytes) = self.measured_bytes else { return expires_at };
         let is_due = self.must_measure(now);
         if is_due {
             self.measure_at = state.after(MEASURE_EACH);
@@ -180,7 +182,7 @@ impl DiskSpace {
         if has_changed || (is_full && is_due) {
             state.broadcast(PeerMessage::DiskFull(is_full));
         }
-        NEVER
+        expires_at
     }
 
     /// On a leader, refuses a command that does not fit on this node's disk. Also refuses the command if too
@@ -257,8 +259,8 @@ mod tests {
         assert_eq!(disk.admit(1, &mut state, &Followers::default()), Ok(()));
         disk.heard_of_disk(NodeId(3), true, &state);
         assert_eq!(disk.admit(1, &mut state, &Followers::default()), Err(ProposeError::DiskFull));
-        state.now += REPORT_LASTS;
-        disk.run(&mut state);
+        state.now = disk.run(&mut state);
+        assert_eq!(disk.run(&mut state), NEVER);
         assert_eq!(disk.admit(1, &mut state, &Followers::default()), Ok(()));
     }
 }

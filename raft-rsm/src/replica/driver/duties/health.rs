@@ -167,7 +167,9 @@ impl Health {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        self.has_news || self.own.is_some()
+        // `disk_space.rs` can forget the report of a full disk outside a review.
+        let shows_full_disk = self.shown.iter().any(|(_, it)| *it == Impairment::DiskFull);
+        self.has_news || self.own.is_some() || shows_full_disk
     }
 
     /// Updates this node's impairment, and tells the leader of a change.
