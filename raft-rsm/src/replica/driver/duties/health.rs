@@ -39,9 +39,9 @@ pub(crate) struct Health {
     lag: ApplyLag,
     is_certificate_invalid: bool,
     /// The next second of the runtime's clock in which the node looks at its certificate.
-    certificate_second: u64,
-    /// The term of the latest leader that was told the present value of `own`.
-    told_in: Option<Term>,
+    certificate_second: u32,
+    /// The term of the latest leader that was told the present value of `own`, or term 0, which has no leader.
+    told_in: Term,
     reports: Reports,
     /// Whether `lag` or `reports` has changed since the last run.
     has_news: bool,
@@ -112,7 +112,7 @@ impl Health {
             lag: ApplyLag::default(),
             is_certificate_invalid: false,
             certificate_second: 0,
-            told_in: None,
+            told_in: Term(0),
             reports: Reports::default(),
             has_news: false,
             transfer_at: Duration::ZERO,
@@ -154,10 +154,11 @@ impl Health {
         tls: impl FnOnce() -> Option<TlsStatus>,
         state: &State,
     ) {
-        if state.now.as_secs() < self.certificate_second {
+        let second = u32::try_from(state.now.as_secs()).unwrap_or(u32::MAX);
+        if second < self.certificate_second {
             return;
         }
-        self.certificate_second = state.now.as_secs().saturating_add(1);
+        self.certificate_second = second.saturating_add(1);
         let is_invalid = |(tls, date): (TlsStatus, Duration)| {
             // A transport of the user may leave both times at 0.
             let has_expired = (1..date.as_secs()).contains(&tls.expires_at_seconds);
@@ -191,12 +192,12 @@ impl Health {
         let has_changed = std::mem::replace(&mut self.own, own) != own;
         let term = state.node.term();
         if let Some(leader) = state.node.leader().filter(|_| !state.leads()) {
-            let is_new_leader = self.told_in.replace(term) != Some(term);
+            let is_new_leader = std::mem::replace(&mut self.told_in, term) != term;
             if has_changed || (is_new_leader && own.is_some()) {
                 state.send(leader, PeerMessage::Impaired(own));
             }
         } else {
-            self.told_in = None;
+            self.told_in = Term(0);
         }
         self.reports.retain(|id| state.leads() && state.is_member(id));
         let full = disk.full_peers().filter(|_| state.leads()).map(|id| (id, Impairment::DiskFull));
