@@ -28,7 +28,7 @@ pub(crate) use self::node::of_tls;
 /// The status of each node that was asked, or the error if the node gave none.
 pub type Answers = BTreeMap<NodeId, Result<Status, ClientError>>;
 
-/// What a finding means for the operator. The greatest value is the worst.
+/// The severity of a finding. The greatest value is the worst.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// The cluster needs attention, but tolerates as many failures as ever.
@@ -53,7 +53,7 @@ impl Severity {
 
 macro_rules! kinds {
     ($($kind:ident = $code:literal, $severity:ident;)*) => {
-        /// What was found. `docs/operations.md` explains each code.
+        /// The kind of a finding. `docs/operations.md` explains each code.
         #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             $(#[doc = $code] $kind,)*
@@ -131,16 +131,16 @@ kinds! {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// What was found.
+    /// The kind of the problem.
     pub kind: Kind,
-    /// What it means for the operator.
+    /// The severity of the problem.
     pub severity: Severity,
     /// The nodes that have the problem, followed by the node that reports it, if that is another one. The list
     /// is empty if the finding concerns the whole cluster.
     pub nodes: Vec<NodeId>,
     /// The problem, as a text for people.
     pub problem: String,
-    /// What the operator can do.
+    /// The steps by which the operator can solve the problem.
     pub remedy: &'static str,
 }
 

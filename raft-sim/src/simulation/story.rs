@@ -31,7 +31,7 @@ const MISSED_OPERATIONS: usize = 30;
 /// How many operations each client does while the leader is being made to give up its leadership.
 const OPERATIONS_BESIDE_DEPARTURE: usize = 10;
 
-/// What the operator does at the end of a run.
+/// The work that the operator does at the end of a run.
 #[derive(Default)]
 pub(super) struct PlannedWork {
     pub(super) departure: Option<Departure>,

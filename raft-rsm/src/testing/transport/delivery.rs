@@ -127,7 +127,7 @@ pub(super) fn a_new_member_answers_a_peer_that_it_does_not_know(network: &dyn Ne
 
 pub(super) fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network) {
     // A node whose list arrives after a peer has dialled may reconnect, and the peer may report that late.
-    // So the other nodes have their lists before node 1 dials, and these lists make them dial nobody.
+    // So nodes 2 and 3 get their lists before node 1 dials. The lists are empty, so only node 1 dials first.
     let harness = Harness::with_lists(network, |_| false);
     harness.transport(TWO).set_peers(&[]);
     harness.transport(THREE).set_peers(&[]);

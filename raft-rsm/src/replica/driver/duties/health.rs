@@ -51,14 +51,14 @@ pub(crate) struct Health {
     pub(super) shown: Box<[(NodeId, Impairment)]>,
 }
 
-/// What the other duties know about this node.
+/// The signs of an impairment of this node, which other duties observe.
 #[derive(Copy, Clone, Default)]
 pub(super) struct Signs {
     pub(super) restores_snapshot: bool,
     pub(super) machine_hangs: bool,
 }
 
-/// What the other duties know about the followers.
+/// The state of the followers, borrowed from other duties.
 #[derive(Copy, Clone)]
 pub(super) struct View<'a> {
     pub(super) followers: &'a Followers,
