@@ -8,6 +8,7 @@
 //! | `router.rs` | the search for the leader, or for another node that can carry out a request |
 //! | `route.rs` | the order of the calls, and the pauses between rounds |
 //! | `call.rs` | one call to one node, and whether it is safe to repeat |
+//! | `call_timeout.rs` | extends the time limit of a call on a slow cluster |
 //! | `leader_cache.rs` | the last known leader and members, remembered between operations |
 //! | `choice.rs` | the choice of one cluster, if the nodes belong to several |
 //! | `session.rs` | [`Session`], which applies each command exactly once |
@@ -17,6 +18,7 @@
 
 mod backup;
 mod call;
+mod call_timeout;
 mod choice;
 mod leader_cache;
 mod route;
@@ -65,6 +67,13 @@ pub struct ClientOptions {
     /// slowest write of a healthy cluster. Otherwise commands that succeed late are reported as
     /// [`ClientError::Maybe`].
     pub call_timeout: Duration,
+    /// Lets the client extend `call_timeout` up to this time while the cluster is slow. Default: `None`.
+    ///
+    /// The limit doubles after each call that times out, and is at least four times as long as the latest
+    /// answer took. Fast answers bring it back to `call_timeout`. So the same options suit a local cluster,
+    /// where the client should soon leave a node that hangs, and a distant one. A client of hosts extends only
+    /// its calls to groups.
+    pub call_timeout_max: Option<Duration>,
     /// The pause after the first round without success. Default: 10 ms. In one round, the client
     /// calls each known node once. Each further pause is twice as long, up to `backoff_max`. The
     /// client shortens every pause at random, by up to half. A value below 1 ms counts as 1 ms.
@@ -91,6 +100,7 @@ impl Default for ClientOptions {
         ClientOptions {
             deadline: Duration::from_secs(10),
             call_timeout: Duration::from_secs(1),
+            call_timeout_max: None,
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(160),
         }
@@ -403,7 +413,7 @@ impl<M: StateMachine> Client<M> {
         query: &M::Query,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::Query(Consistency::Stale), (), query);
-        async move { self.router.ask_node(node, request?, self.router.options.call_timeout).await }
+        async move { self.router.ask_node(node, request?, self.router.call_timeout()).await }
     }
 
     /// Returns the status of one node, with its view of the cluster. The client calls the node once
@@ -412,7 +422,7 @@ impl<M: StateMachine> Client<M> {
     /// # Errors
     /// The node did not answer, or the client cannot read the answer.
     pub async fn status(&self, node: NodeId) -> Result<Status, ClientError> {
-        let timeout = self.router.options.call_timeout;
+        let timeout = self.router.call_timeout();
         self.router.ask_node(node, protocol::encode_status_request(), timeout).await
     }
 
@@ -450,7 +460,7 @@ impl<M: StateMachine> Client<M> {
             return change;
         };
         if member.incarnation.is_none() && !member.address.is_empty() {
-            let patience = patience.min(self.router.options.call_timeout);
+            let patience = patience.min(self.router.call_timeout());
             let found = identify(&*self.router.connector, &member.address, patience).await;
             let found = found.ok().filter(|identity| identity.node == member.id);
             member.incarnation = found.map(|identity| identity.incarnation);
@@ -491,6 +501,14 @@ impl<M: StateMachine> Client<M> {
     pub fn tls_refusal(&self) -> Option<ClientError> {
         let (_, reason) = lock(&self.router.cache).tls_refusal.clone()?;
         Some(ClientError::Unavailable { reason })
+    }
+
+    /// Returns why the latest call to a node has failed, or `None` if the cluster has carried out a request
+    /// since. Use this method to tell a user what an operation waits for, or why it was unfinished when a time
+    /// limit of your own ended it.
+    #[must_use]
+    pub fn last_failure(&self) -> Option<String> {
+        lock(&self.router.cache).last_failure.clone()
     }
 
     /// Returns a clone for the operator's requests, which do not depend on the state machine. Do not send

@@ -93,6 +93,7 @@ impl Router {
             if now < ends_at || reason.is_none() {
                 let problem = tally.problem(None);
                 self.note_if_tls_refusal(None, &problem);
+                lock(&self.cache).last_failure = Some(problem.clone());
                 reason = Some(problem);
             }
             refused_since = tally.needs_operator().then(|| refused_since.unwrap_or(now));
@@ -111,7 +112,7 @@ impl Router {
     /// Asks the listed nodes once for their ids and for the members.
     pub(super) fn discover(&self) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
-            let timeout = self.options.call_timeout;
+            let timeout = self.call_timeout();
             // The client waits for the answer of each plain address, because `before_call` alone could miss a
             // node. The round in `before_call` ends once a majority has answered, and the list of members does
             // not include a node that is still waiting to be added to the cluster.
@@ -239,7 +240,7 @@ impl Router {
             let left = ends_at.saturating_sub(self.runtime.now());
             // An error is ignored. If a node later names a leader that the client does not know, the operation
             // asks for the members again.
-            let _ = self.ask_for_members(left.min(self.options.call_timeout)).await;
+            let _ = self.ask_for_members(left.min(self.call_timeout())).await;
             self.rounds.has_asked_members.store(true, Ordering::Release);
         }
         Ok(Some(chosen))
@@ -252,6 +253,7 @@ impl Router {
             *cache = LeaderCache::default();
         }
         cache.recheck = None;
+        cache.last_failure = None;
         cache.disagreement = disagreement;
         drop(cache);
         self.connector.stay_in(chosen);
@@ -259,11 +261,14 @@ impl Router {
 
     /// Collects answers until they allow the choice of a cluster, or until no further answer is expected.
     async fn ask(&self, tally: &mut Tally, ends_at: Duration) -> Option<ClusterId> {
-        let timeout = self.options.call_timeout.min(self.options.deadline);
+        let timeout = self.call_timeout().min(self.options.deadline);
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
-        let left = ends_at.saturating_sub(self.runtime.now());
+        let began_at = self.runtime.now();
+        let left = ends_at.saturating_sub(began_at);
         let ask = |(place, address): (usize, String)| async move {
-            (place, identify(&*self.connector, &address, timeout.min(left)).await)
+            let answer = identify(&*self.connector, &address, timeout.min(left)).await;
+            self.extension.record(self.runtime.now().saturating_sub(began_at), answer.is_ok());
+            (place, answer)
         };
         let mut answers: FuturesUnordered<_> = tally.addresses().enumerate().map(ask).collect();
         // Both futures stay pending until the first answer starts them. `waited` ends the wait for the other

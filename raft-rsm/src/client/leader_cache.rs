@@ -60,6 +60,8 @@ pub(super) struct LeaderCache {
     /// or when that node answers. The node is `None` if the refusal happened while the client was choosing
     /// its cluster. In that case, an answer from any node clears the field.
     pub(super) tls_refusal: Option<(Option<NodeId>, String)>,
+    /// The result of [`crate::Client::last_failure`].
+    pub(super) last_failure: Option<String>,
     /// The number of members that the client knew before [`LeaderCache::start_over`].
     members_before: usize,
 }
@@ -72,6 +74,7 @@ impl LeaderCache {
         *self = LeaderCache {
             recheck: Some(members),
             members_before: members,
+            last_failure: self.last_failure.take(),
             ..LeaderCache::default()
         };
     }

@@ -17,6 +17,7 @@ use raft_core::NodeId;
 use serde::de::DeserializeOwned;
 
 use super::call::{Obstacle, Outcome, answer_of, maybe_or};
+use super::call_timeout::Extension;
 use super::choice::Rounds;
 use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following, jitter};
@@ -59,7 +60,7 @@ pub(super) struct Plan {
     pub(super) after_maybe: AfterMaybe,
     /// The time limit of the whole operation, counted from its start.
     pub(super) deadline: Duration,
-    /// The time limit of each call.
+    /// The time limit of each call, without its [`Extension`].
     pub(super) call_timeout: Duration,
     /// The cluster in which the request's session was opened. The request must go to no other cluster,
     /// because the same session id may belong to another client there.
@@ -78,6 +79,7 @@ pub(super) struct Router {
     pub(super) connector: Arc<dyn Connector>,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) options: ClientOptions,
+    pub(super) extension: Extension,
     pub(super) cache: Arc<Mutex<LeaderCache>>,
     pub(super) rounds: Rounds,
     /// Whether the connector got its addresses without ids, in which case it knows no nodes at first.
@@ -97,6 +99,7 @@ impl Router {
             has_plain_addresses: !connector.plain_addresses().is_empty(),
             connector,
             runtime,
+            extension: Extension::new(&options),
             options: options.with_valid_pauses(),
             cache: Arc::default(),
             rounds: Rounds::default(),
@@ -108,6 +111,11 @@ impl Router {
     pub(super) fn plan(&self, required: RequiredNode, after_maybe: AfterMaybe) -> Plan {
         let ClientOptions { deadline, call_timeout, .. } = self.options;
         Plan { required, after_maybe, deadline, call_timeout, session_of: None }
+    }
+
+    /// Returns the current time limit of a call.
+    pub(super) fn call_timeout(&self) -> Duration {
+        self.options.call_timeout.saturating_add(self.extension.get())
     }
 
     /// Fails if the runtime has ended. No retry can succeed then, because no task would carry the request.
@@ -189,26 +197,47 @@ impl Router {
         now: Duration,
         left: Duration,
     ) -> Outcome {
+        // Some calls, such as `query_when_ready`, may wait at the node, and have a longer timeout than usual.
+        // That wait is no sign of a slow or hanging node.
+        let wait = || plan.call_timeout.saturating_sub(self.options.call_timeout);
         // If the caller drops the operation while the call hangs, the next operation starts at
         // another node. Otherwise a caller that gives up earlier than the client would call the
         // same hung node each time.
         let on_cancel = OnDrop(|| {
-            // Some calls, such as `query_when_ready`, have a longer timeout than usual. The extra time is
-            // added to the time after which the client suspects that the node hangs.
-            let usual = self.options.call_timeout;
-            let silent_max = usual / SILENT_PART + plan.call_timeout.saturating_sub(usual);
+            let silent_max = (self.call_timeout() / SILENT_PART).saturating_add(wait());
             if self.runtime.now() >= now.saturating_add(silent_max) {
                 let nodes = self.members();
                 lock(&self.cache).forget(node, &nodes);
             }
         });
-        let outcome = self.calls.call(node, request, left.min(plan.call_timeout)).await;
+        let timeout = left.min(plan.call_timeout.saturating_add(self.extension.get()));
+        let outcome = self.calls.call(node, request, timeout).await;
         std::mem::forget(on_cancel);
-        match matches!(outcome, Outcome::Answered(_)) {
+        let is_answered = matches!(outcome, Outcome::Answered(_));
+        if self.extension.is_possible() {
+            let took = self.runtime.now().saturating_sub(now);
+            self.extension.record(took.saturating_sub(wait()), is_answered);
+        }
+        match is_answered {
             true => self.answered(plan.required, node),
-            false => lock(&self.cache).avoid(node),
+            false => self.failed(node, &outcome),
         }
         outcome
+    }
+
+    /// Records that `node` has not carried out a request.
+    fn failed(&self, node: NodeId, outcome: &Outcome) {
+        let mut cache = lock(&self.cache);
+        cache.avoid(node);
+        match outcome {
+            Outcome::Retry(_, reason) | Outcome::Maybe { reason, is_answer: _ } => {
+                cache.last_failure = Some(reason.clone());
+            }
+            Outcome::Incompatible(error) => cache.last_failure = Some(error.to_string()),
+            // The operation ends with this error, so it does not wait for anything.
+            Outcome::Fatal(_) => cache.last_failure = None,
+            Outcome::Answered(_) | Outcome::Elsewhere(_) => {}
+        }
     }
 
     /// Calls one node after another. Begins with the outcome of `first_call`, if there was one.
@@ -453,7 +482,8 @@ impl Router {
         let ClientOptions { backoff_min, backoff_max, call_timeout, .. } = self.options;
         if lock(&self.cache).may_learn(self.runtime.now(), backoff_min) {
             let wait = backoff_max.max(LEARN_WAIT_MIN);
-            self.learning(node, left.min(call_timeout).min(wait)).await;
+            let timeout = wait.min(call_timeout).saturating_add(self.extension.get());
+            self.learning(node, left.min(timeout)).await;
         }
     }
 
@@ -464,6 +494,7 @@ impl Router {
         let mut cache = lock(&self.cache);
         cache.remember(required, node);
         cache.tls_refusal = None;
+        cache.last_failure = None;
         let begins_to_stay = required != RequiredNode::AnyNode && !cache.stays;
         cache.stays |= begins_to_stay;
         // The client asks for the members in the background, so that it knows other nodes when `node`
@@ -475,7 +506,7 @@ impl Router {
             self.connector.stay_with(Some(node));
         }
         if learns {
-            let learning = self.learning(node, self.options.call_timeout);
+            let learning = self.learning(node, self.call_timeout());
             self.runtime.spawn("client-learn", Box::pin(learning));
         }
     }

@@ -34,6 +34,25 @@ fn refusal_after_lost_answer_returns_maybe() {
     assert_eq!(second, ClientError::TooLarge { len: 2, max: 1 });
 }
 
+#[test]
+fn last_failure_lasts_until_a_request_succeeds() {
+    let is_up = Arc::new(AtomicBool::new(false));
+    let answers = Arc::clone(&is_up);
+    let connector = Arc::new(FnConnector::answering(&NODES, move |to, _| {
+        match answers.load(Ordering::SeqCst) {
+            true => Ok(protocol::encode_response(Ok(&()))),
+            false => Err(CallError::NotSent { to, reason: "the cable is cut".to_owned() }),
+        }
+    }));
+    let client = Client::<()>::new(connector, clock(), ClientOptions::default());
+    assert_eq!(client.last_failure(), None);
+    crate::block_on(client.propose(&())).unwrap_err();
+    assert!(client.last_failure().is_some_and(|it| it.contains("the cable is cut")));
+    is_up.store(true, Ordering::SeqCst);
+    crate::block_on(client.propose(&())).unwrap();
+    assert_eq!(client.last_failure(), None);
+}
+
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// A cluster whose only member and leader is node 9. The client is given the nodes 1 to 3, which

@@ -141,7 +141,9 @@ impl ConnectOptions {
         let ConnectOptions { addresses, cluster, mut options, mut limits, runtime, tls, streams } =
             self.clone();
         options.call_timeout = options.call_timeout.min(options.deadline);
-        limits.connect_timeout = limits.connect_timeout.max(options.call_timeout);
+        // A client that adapts to a slow network must be able to connect over it.
+        let adapted = options.call_timeout_max.unwrap_or_default().min(limits.handshake_timeout);
+        limits.connect_timeout = limits.connect_timeout.max(options.call_timeout).max(adapted);
         let (runtime, network) = runtime.with_network(streams);
         let connector =
             TcpConnector::create(network, addresses, cluster, limits, tls, Arc::clone(&runtime));
