@@ -14,7 +14,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use crate::addresses::list;
 use crate::failure::Failure;
-use crate::stdio::tell;
+use crate::stdio::{one_line, tell};
 use crate::tls::VARIABLE;
 use crate::units::seconds;
 
@@ -29,8 +29,7 @@ const STDIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 pub struct ClientArgs {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Give up after this time without an answer, such as 30 or 500ms. A node that has not answered
-    /// after a tenth of this time may be skipped, so allow at least 50 round trips
+    /// Give up after this time without an answer, such as 30 or 500ms. Allow at least 20 round trips
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
     pub(crate) timeout: Duration,
 }
@@ -73,6 +72,7 @@ impl ClientArgs {
         call_timeout_max: Duration,
     ) -> Result<Client<M>, Failure> {
         let options = self.connect_options()?;
+        let options = options.options(|options| options.call_timeout_max = Some(call_timeout_max));
         Ok(options.call_timeout(call_timeout(self.timeout).min(call_timeout_max)).connect())
     }
 }
@@ -169,11 +169,35 @@ pub(crate) fn on_current_runtime(mut options: ConnectOptions) -> ConnectOptions 
 
 /// Sets the time limit of a subcommand to `timeout`, and derives the time limit of each call to a node.
 ///
-/// A call gets at least a tenth of `timeout`, so a user on a slow network can raise both limits with
-/// `--timeout`. A fixed limit per call could be too short on such a network, because a write through a new
-/// connection takes four round trips, and a large request must be transferred within one call.
+/// A call gets at least a tenth of `timeout`, because a large request must be transferred within one call. On
+/// a slow cluster, a call gets up to half of `timeout`, which leaves time to try another node.
 pub(crate) fn for_command(options: ConnectOptions, timeout: Duration) -> ConnectOptions {
+    let options = options.options(|options| options.call_timeout_max = Some(timeout / 2));
     options.deadline(timeout).call_timeout(call_timeout(timeout))
+}
+
+/// If stderr is a terminal, tells the user there why the requests of `client` keep failing. The report runs on
+/// the caller's tokio runtime until that ends, so use it only for the client of a command.
+pub fn report_waits<M: StateMachine>(client: &Client<M>) {
+    const FIRST_SECOND: u64 = 3;
+    const EACH_SECONDS: u64 = 30;
+    let client = client.erased();
+    let report = async move {
+        let mut seconds = 0;
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let failure = client.last_failure();
+            seconds = if failure.is_some() { seconds + 1 } else { 0 };
+            if let Some(failure) = failure.filter(|_| seconds % EACH_SECONDS == FIRST_SECOND) {
+                tell(&format!("waiting for the cluster: {}", one_line(&failure)));
+            }
+        }
+    };
+    if let Ok(runtime) = tokio::runtime::Handle::try_current()
+        && io::stderr().is_terminal()
+    {
+        runtime.spawn(report);
+    }
 }
 
 fn call_timeout(timeout: Duration) -> Duration {

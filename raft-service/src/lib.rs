@@ -174,7 +174,7 @@ pub mod units;
 
 pub use {clap, raft_rsm};
 
-pub use self::client::ClientArgs;
+pub use self::client::{ClientArgs, report_waits};
 pub use self::command_line::parse;
 pub use self::failure::Failure;
 pub use self::json::refuse_unknown_fields;

@@ -13,7 +13,8 @@ use crate::findings::Answers;
 /// How long a sample waits for answers. A later answer counts for the next sample.
 const WAIT_MAX: Duration = Duration::from_millis(150);
 
-/// A member counts as unreachable while a call to it has been pending for longer than this.
+/// A member counts as unreachable while a call to it has been pending for longer than this, and for more than
+/// twice the time of its previous answer.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The latest information about a member.
@@ -23,6 +24,8 @@ struct Report {
     answer: Option<Result<Status, ClientError>>,
     /// When the call in flight was started.
     asked_at: Option<Instant>,
+    /// How long the latest status took to arrive.
+    took: Duration,
 }
 
 pub(super) struct Peers {
@@ -49,13 +52,16 @@ impl Peers {
         let deadline = Instant::now() + WAIT_MAX;
         while let Ok(Some(Ok((id, answer)))) = timeout_at(deadline, self.calls.join_next()).await {
             let Some(report) = self.reports.get_mut(&id) else { continue };
-            *report = Report { answer: Some(answer), asked_at: None };
+            let took = report.asked_at.filter(|_| answer.is_ok()).map(|at| at.elapsed());
+            *report =
+                Report { answer: Some(answer), asked_at: None, took: took.unwrap_or_default() };
         }
         let mut answers = Answers::from([(own.id, Ok(own.clone()))]);
         for (id, report) in &mut self.reports {
-            let is_late = report.asked_at.is_some_and(|at| at.elapsed() > UNREACHABLE_AFTER);
+            let limit = UNREACHABLE_AFTER.max(2 * report.took);
+            let is_late = report.asked_at.is_some_and(|at| at.elapsed() > limit);
             if is_late && report.answer.as_ref().is_none_or(Result::is_ok) {
-                let reason = format!("no answer within {UNREACHABLE_AFTER:?}");
+                let reason = format!("no answer within {limit:.0?}");
                 report.answer = Some(Err(ClientError::Unavailable { reason }));
             }
             answers.extend(report.answer.clone().map(|answer| (*id, answer)));

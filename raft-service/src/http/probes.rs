@@ -15,7 +15,8 @@ use super::error::HttpError;
 use super::json::json_response;
 use super::server::Node;
 
-/// If a query takes longer than this, the node is not ready.
+/// If a query takes longer than this, the node is not ready. A query that asks the leader may also take a third
+/// of the election timeout, which is more than three round trips.
 const READY_WITHIN: Duration = Duration::from_secs(1);
 
 /// Succeeds as long as the process runs.
@@ -38,7 +39,11 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     } else {
         (Consistency::Linearizable, "the node has not caught up with the leader")
     };
-    match timeout(READY_WITHIN, node.replica.query_nothing(consistency)).await {
+    let limit = match consistency == Consistency::Stale {
+        true => READY_WITHIN,
+        false => READY_WITHIN.max(node.election_timeout / 3),
+    };
+    match timeout(limit, node.replica.query_nothing(consistency)).await {
         Ok(Ok(())) => node.caught_up_in_term.store(status.term.0, Ordering::Relaxed),
         Ok(Err(error @ (QueryError::Busy | QueryError::Stopped))) => {
             return Err(HttpError::of_read(error, &node).await);

@@ -83,6 +83,8 @@ pub struct Options {
     /// Further addresses of the node. The server also accepts their host names in the `Host` header.
     #[doc(hidden)]
     pub own_addresses: Vec<String>,
+    /// The node's election timeout, from which `/readyz` derives its time limit. Zero if it is unknown.
+    pub(crate) election_timeout: Duration,
 }
 
 impl Options {
@@ -101,6 +103,7 @@ impl Options {
             data: None,
             command_bytes_max: raft_rsm::Options::new(NodeId(1)).core.limits.command_bytes_max,
             own_addresses: Vec::new(),
+            election_timeout: Duration::ZERO,
         }
     }
 
@@ -282,6 +285,7 @@ impl Server {
             replica,
             typed_replica,
             caught_up_in_term: AtomicU64::new(0),
+            election_timeout: options.election_timeout,
             page,
             added_metrics,
             program,
@@ -375,6 +379,7 @@ pub(super) struct Node {
     /// The term in which `/readyz` last found this node caught up with the leader. 0 means none, because no
     /// leader has the term 0.
     pub(super) caught_up_in_term: AtomicU64,
+    pub(super) election_timeout: Duration,
     pub(super) page: Page,
     pub(super) added_metrics: Vec<AddMetrics>,
     /// The name and the version of the program.

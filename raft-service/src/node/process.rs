@@ -92,6 +92,7 @@ impl NodeProcess {
                 http.tls = tls.clone().filter(|_| !settings.is_http_plain);
                 http.data = Some(data.clone());
                 http.own_addresses = listen.iter().chain(advertise).cloned().collect();
+                http.election_timeout = options.core.election_timeout;
                 http.command_bytes_max = options.core.limits.command_bytes_max;
                 tokio::select! {
                     bound = Server::bind_for_node(http, *id, cluster, start.auto) => {

@@ -2,7 +2,7 @@
 //! `status` and `members`.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use futures::StreamExt;
@@ -24,10 +24,17 @@ use crate::units::seconds;
 pub(crate) struct SurveyArgs {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Treat a node as unreachable after this time without an answer
-    #[arg(long, value_name = "SECONDS", default_value = "3", value_parser = seconds)]
-    timeout: Duration,
+    /// Treat a node as unreachable after this time without an answer [default: 3, or longer if
+    /// the first answer is slow]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    timeout: Option<Duration>,
 }
+
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// By default, the nodes get at least this multiple of the time that the first answer took, because a status
+/// needs further round trips.
+const FIRST_ANSWER_FACTOR: u32 = 4;
 
 /// The answers of the listed nodes, and of the members that they name.
 pub(crate) struct Survey {
@@ -49,8 +56,12 @@ pub(crate) struct Survey {
 
 impl Survey {
     pub(crate) async fn of(args: &SurveyArgs) -> Result<Survey, Failure> {
-        let target = &args.target;
-        let timeout = args.timeout;
+        Survey::within(&args.target, args.timeout).await
+    }
+
+    async fn within(target: &Target, given: Option<Duration>) -> Result<Survey, Failure> {
+        let began_at = Instant::now();
+        let timeout = given.unwrap_or(TIMEOUT);
         let list = &target.cluster;
         let options = for_each_node(target.options()?, timeout);
         let client: Client = options.connect();
@@ -68,6 +79,10 @@ impl Survey {
             let has_answered = answer.2.is_ok();
             answers.push(answer);
             if has_answered {
+                let needed = began_at.elapsed() * FIRST_ANSWER_FACTOR;
+                if given.is_none() && needed > timeout {
+                    return Box::pin(Survey::within(target, Some(needed))).await;
+                }
                 // Fetch the statuses as soon as one node has answered, concurrently with the remaining
                 // `identify` calls. Waiting for all these calls first would let one silent address delay
                 // the statuses.
