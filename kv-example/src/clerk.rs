@@ -219,6 +219,8 @@ impl Clerk {
     /// measured in log time: the clock that leaders write into the log. That clock stands still while there
     /// is no leader. A lease may therefore last longer than `ttl`, but it never ends early.
     ///
+    /// Without a session, a request that is sent again can grant a second lease, which expires unused.
+    ///
     /// # Errors
     /// Returns a [`LeaseError`]. If the lease was granted despite the error, it ends by itself.
     pub async fn grant(&self, ttl: Duration) -> Result<LeaseId, LeaseError> {

@@ -97,6 +97,10 @@ struct NodeArgs {
     /// fails
     #[arg(long, value_name = "BYTES", default_value_t = Limits::default().history_bytes_max, value_parser = memory_size)]
     history_bytes: usize,
+    /// Refuse writes that add data while the keys and values take this much memory. Choose a third of
+    /// the node's memory, after subtracting 192MiB. Use the same value on all nodes [default: no quota]
+    #[arg(long, value_name = "BYTES", value_parser = quota)]
+    quota_bytes: Option<u64>,
 }
 
 #[derive(Debug, Args)]
@@ -149,7 +153,7 @@ struct PutArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The value is printed unchanged, followed by a line feed. The exit code is 1 if the key does not exist.
+The value is printed unchanged, followed by a line feed unless --raw is given. The exit code is 1 if the key does not exist.
 
 Consistency:
   linearizable  sees every write that was completed before the read; needs a majority of the nodes
@@ -163,6 +167,9 @@ struct GetArgs {
     /// The consistency of the read
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
     consistency: Consistency,
+    /// Print only the bytes of the value, without a line feed
+    #[arg(long, conflicts_with = "json")]
+    raw: bool,
     /// Print a JSON object with the key, its version, the revisions `created` and `modified`, the
     /// lease if there is one, value_base64, and the value if it is text: the same object as over
     /// HTTP
@@ -289,10 +296,11 @@ async fn act(action: Action) -> Result<(), Failure> {
 }
 
 async fn serve(args: NodeArgs) -> Result<(), Failure> {
-    let NodeArgs { node, key_bytes_max, value_bytes_max, history_bytes } = args;
+    let NodeArgs { node, key_bytes_max, value_bytes_max, history_bytes, quota_bytes } = args;
     let limits = Limits { key_bytes_max, value_bytes_max, history_bytes_max: history_bytes };
     limits.check_possible().map_err(Failure::environment)?;
-    node::serve(node.settings(|options| node::tune::<Store>(options, limits))?, limits).await
+    let settings = node.settings(|options| node::tune::<Store>(options, limits))?;
+    node::serve(settings, limits, quota_bytes).await
 }
 
 /// Parses a time limit. A number without a unit means seconds.
@@ -307,6 +315,11 @@ fn seconds(text: &str) -> Result<Duration, String> {
 /// Parses a size in bytes that must fit into a `usize`, such as the maximum length of a key.
 fn memory_size(text: &str) -> Result<usize, String> {
     usize::try_from(size(text)?).map_err(|_| format!("expected at most {}", usize::MAX))
+}
+
+fn quota(text: &str) -> Result<u64, String> {
+    let bytes = Some(size(text)?).filter(|bytes| *bytes > 0);
+    bytes.ok_or_else(|| "expected at least 1; for no quota, leave the option out".to_owned())
 }
 
 /// Parses the number of lines that an import writes concurrently. The number has a limit, because each of

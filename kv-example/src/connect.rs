@@ -10,7 +10,7 @@ use raft_service::tls::client_options;
 use serde::Deserialize;
 
 use crate::failure::Failure;
-use crate::store::Store;
+use crate::store::{Query, Store};
 
 /// Creates a client of the cluster on the tokio runtime of the caller. The client sends nothing
 /// before its first request.
@@ -28,23 +28,28 @@ pub fn connect_to(list: Addresses, options: ClientOptions) -> Result<Client<Stor
     Ok(client_options(list).tokio(runtime).options(|own| *own = options).connect())
 }
 
-/// Returns client options with a time limit: each operation ends after `deadline`.
+/// Returns client options with a time limit: each operation ends after `deadline`. On a slow cluster, one call
+/// may take half of that time.
 #[must_use]
 #[doc(alias = "with_deadline")]
 pub fn within(deadline: Duration) -> ClientOptions {
     let mut options = ClientOptions::default();
     options.deadline = deadline;
     options.call_timeout = options.call_timeout.min(deadline);
+    options.call_timeout_max = Some(deadline / 2);
     options
 }
 
 /// Returns `list` if it has node ids. Otherwise asks the nodes, and returns the members in the leader's
 /// configuration. If no leader answers, uses the configuration of the most up-to-date node.
-pub(crate) async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
+pub(crate) async fn with_ids(list: &Addresses, timeout: Duration) -> Result<Cluster, Failure> {
     if let Some(cluster) = list.cluster() {
         return Ok(cluster.clone());
     }
-    let client = connect_to(list.clone(), ClientOptions::default())?;
+    let client = connect_to(list.clone(), within(timeout))?;
+    // Unlike `discover`, a query is repeated until the client has adapted to a slow network.
+    let asked = client.query_with(&Query::About, raft_rsm::Consistency::Stale).await;
+    asked.map_err(Failure::environment)?;
     let nodes = client.discover().await.map_err(Failure::environment)?;
     let statuses = join_all(nodes.into_iter().map(|id| client.status(id))).await;
     let freshest = (statuses.into_iter().flatten())

@@ -52,6 +52,7 @@ use raft_service::http::{Caller, HttpError, Routes, Server, StartError};
 use serde_json::Value;
 
 use self::leader::Leader;
+pub(crate) use self::metrics::with_quota_metrics;
 use crate::limits::Limits;
 use crate::store::{Repeats, Store};
 

@@ -2,6 +2,7 @@
 
 use std::any::TypeId;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use raft_rsm::raft_core::{Lease, NodeId};
 use raft_rsm::transport::TcpLimits;
@@ -11,7 +12,7 @@ use raft_service::{NodeProcess, NodeSettings};
 use crate::failure::Failure;
 use crate::http;
 use crate::limits::Limits;
-use crate::store::{About, Store};
+use crate::store::{About, Quota, Store};
 
 /// The default of [`Options::snapshot_log_bytes`].
 pub const SNAPSHOT_LOG_BYTES: u64 = 16 * 1024 * 1024;
@@ -96,16 +97,23 @@ pub(crate) fn tune<M: StateMachine>(options: &mut raft_rsm::Options, limits: Lim
 /// # Errors
 /// Returns an error if the node cannot start or stops by itself.
 pub async fn run(options: Options) -> Result<(), Failure> {
-    serve(options.settings::<Store>(), options.limits).await
+    serve(options.settings::<Store>(), options.limits, None).await
 }
 
-pub(crate) async fn serve(settings: NodeSettings, limits: Limits) -> Result<(), Failure> {
+pub(crate) async fn serve(
+    settings: NodeSettings,
+    limits: Limits,
+    quota_bytes: Option<u64>,
+) -> Result<(), Failure> {
     let Some(process) = NodeProcess::prepare(settings).await? else { return Ok(()) };
     let own_http = process.http_advertised();
     let client = process.client();
     let store = Store::new(limits).on_node(About { http: own_http.clone(), ..About::default() });
+    let quota = Arc::new(Quota::new(quota_bytes));
+    let store = store.with_quota(Arc::clone(&quota));
     let routes = http::routes(limits, Some(store.repeats()), client.clone(), own_http);
-    process.run(store, client, routes, |_| async {}).await
+    let routes = http::with_quota_metrics(routes, Arc::clone(&quota));
+    process.run(store, client, routes, |raft| quota.attach(raft)).await
 }
 
 /// Opens the disk and the port of a node, and starts the node on the tokio runtime of the caller. The node

@@ -14,6 +14,7 @@ mod history;
 mod image;
 mod leases;
 pub mod limits;
+mod quota;
 mod recent;
 mod repeats;
 #[cfg(test)]
@@ -34,6 +35,8 @@ pub use self::command::*;
 use self::history::{At, Happened, History};
 use self::leases::{Lease, Leases, TooMany};
 use self::limits::Limits;
+pub(crate) use self::quota::Quota;
+use self::quota::entry_bytes;
 use self::recent::HiddenChanges;
 pub(crate) use self::repeats::{RECOVERY_SKIPS, Repeats};
 
@@ -68,6 +71,10 @@ pub struct Store {
     about: About,
     /// A copy of `state.repeats`, which the HTTP server of this node reads.
     repeats: Arc<RwLock<Repeats>>,
+    /// The sum of [`entry_bytes`] over `state.map`. A restore computes it again, so no snapshot holds it.
+    used_bytes: u64,
+    /// The quota of this node. It is not part of the replicated state.
+    quota: Arc<Quota>,
 }
 
 /// The replicated state.
@@ -107,6 +114,10 @@ impl Store {
     #[must_use]
     pub fn on_node(self, about: About) -> Store {
         Store { about, ..self }
+    }
+
+    pub(crate) fn with_quota(self, quota: Arc<Quota>) -> Store {
+        Store { quota, ..self }
     }
 
     /// Returns a shared handle to the record of reused versions. The store keeps the record up to
@@ -253,12 +264,15 @@ impl Store {
 
     /// Writes a value, and returns the new version of the key.
     fn write(&mut self, at: Revision, key: &str, value: Bytes, lease: Option<LeaseId>) -> Version {
+        let added = entry_bytes(key, &value);
+        let mut freed = 0;
         let State { map, leases, .. } = &mut self.state;
         let new =
             |version, created| Arc::new(Versioned { version, value, created, modified: at, lease });
         let (key, written, versioned) = match map.get_key_value_mut(key) {
             Some((key, stored)) => {
                 let before = std::mem::replace(stored, new(stored.version.next(), stored.created));
+                freed = entry_bytes(key, &before.value);
                 if let Some(before) = before.lease {
                     leases.untie(key, before);
                 }
@@ -274,6 +288,7 @@ impl Store {
         if let Some(lease) = lease {
             leases.tie(&key, lease);
         }
+        self.set_used_bytes(self.used_bytes + added - freed);
         let version = versioned.version;
         self.happened(at, key, written, Happened::Put(versioned));
         version
@@ -286,7 +301,13 @@ impl Store {
         if let Some(lease) = lease {
             leases.untie(&key, lease);
         }
+        self.set_used_bytes(self.used_bytes - entry_bytes(&key, &removed.value));
         self.happened(at, key, Some(modified), Happened::Deleted(version));
+    }
+
+    fn set_used_bytes(&mut self, bytes: u64) {
+        self.used_bytes = bytes;
+        self.quota.publish(bytes);
     }
 
     /// Records a change to `key` at `revision`. `written` is the revision of the key's previous write, or
@@ -462,7 +483,11 @@ impl StateMachine for Store {
 
     fn admission(&self) -> Admission<Command> {
         let limits = self.limits;
-        Arc::new(move |command| limits.check(command).map_err(|error| error.explain(command)))
+        let quota = Arc::clone(&self.quota);
+        Arc::new(move |command| {
+            limits.check(command).map_err(|error| error.explain(command))?;
+            quota.check(command)
+        })
     }
 
     fn query(&self, query: Query) -> Answer {
@@ -499,12 +524,14 @@ impl StateMachine for Store {
         // The old state is dropped first, so that memory never holds the old and the new state
         // together.
         self.state = State::default();
+        self.used_bytes = 0;
         self.state = image::read(image)?;
         let State { map, revision, hidden, .. } = &self.state;
         self.history = match hidden {
             Some(hidden) => History::after_restore(*revision, recent::recent_keys(map, hidden)),
             None => History::since(*revision),
         };
+        self.set_used_bytes(self.iter().map(|(key, it)| entry_bytes(key, &it.value)).sum());
         self.publish_repeats();
         Ok(())
     }

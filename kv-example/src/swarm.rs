@@ -558,6 +558,7 @@ fn may_be_in_session<W: StoreWorkload>(session: &Session<W>, member: &Member) ->
 fn client_of<W: StoreWorkload>(session: &Session<W>, deadline: Option<Duration>) -> Client<Store> {
     let mut options = ClientOptions::default();
     options.deadline = deadline.unwrap_or(options.deadline);
+    options.call_timeout_max = (session.number() % 2 == 1).then_some(options.deadline / 2);
     let connector = Arc::clone(session.client().connector());
     let runtime = session.cluster().world_runtime(session.number());
     Client::new(connector, runtime, options)

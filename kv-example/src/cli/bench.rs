@@ -99,7 +99,7 @@ pub(super) async fn bench(args: BenchArgs) -> Result<(), Failure> {
     } = args;
     let history = history.map(|path| History::create(&path)).transpose()?;
     let options = bench::Options {
-        cluster: with_ids(&cluster).await?,
+        cluster: with_ids(&cluster, timeout).await?,
         clients,
         value_bytes: values,
         reads_percent: reads,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderWriter;
 use bytes::Bytes;
-use raft_rsm::ClientError;
+use raft_rsm::{Client, ClientError};
 use raft_service::ClientArgs;
 use ring::digest::{self, Digest};
 use serde_json::{Value, json};
@@ -18,22 +18,33 @@ use serde_json::{Value, json};
 use super::{DeleteArgs, ExportArgs, GetArgs, ImportArgs, PutArgs, ScanArgs};
 use crate::clerk::{Clerk, DeleteError, PutError, TransactError};
 use crate::failure::Failure;
+use crate::limits::VALUE_BYTES_POSSIBLE;
 use crate::output::{self, print, print_line, progress_bar, stdout_outcome};
 use crate::stdio::tell;
-use crate::store::{self, Condition, LeaseId, Transaction, Version, Versioned};
+use crate::store::{self, Condition, LeaseId, Store, Transaction, Version, Versioned};
 use crate::text::{self, ExportError, Import, ImportError, Imported, Survey};
 
 /// The number of keys in one page of a scan.
 const PAGE_KEYS: u32 = 1000;
 
-/// The maximum size of a value on stdin, in bytes.
-const STDIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// The maximum size of a value on stdin, in bytes. A longer value does not fit into a request. A shorter one is
+/// sent, because only the node knows its own limit.
+const STDIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The time limit for closing a session. A session that is not closed expires by itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn clerk(args: &ClientArgs) -> Result<Clerk, Failure> {
-    args.connect().map(Clerk::new)
+    client(args).map(Clerk::new)
+}
+
+/// Returns a clerk for a write that would otherwise take effect twice if it is sent again. [`close`] it.
+pub(super) fn clerk_in_session(args: &ClientArgs) -> Result<Clerk, Failure> {
+    client(args).map(Clerk::in_session)
+}
+
+fn client(args: &ClientArgs) -> Result<Client<Store>, Failure> {
+    args.connect().inspect(raft_service::report_waits)
 }
 
 /// Prints the result of a command: `object` with `--json`, and otherwise `text`.
@@ -54,7 +65,9 @@ fn argument_or_stdin(argument: Option<OsString>) -> Result<Vec<u8>, Failure> {
     let problem = match io::stdin().take(STDIN_BYTES_MAX + 1).read_to_end(&mut bytes) {
         Ok(0) => "the value is missing; give it as an argument or on stdin".to_owned(),
         Ok(read) if read as u64 <= STDIN_BYTES_MAX => return Ok(bytes),
-        Ok(_) => format!("the value on stdin has more than {STDIN_BYTES_MAX} bytes"),
+        Ok(_) => format!(
+            "the value on stdin has more than {STDIN_BYTES_MAX} bytes, and no node accepts more than {VALUE_BYTES_POSSIBLE}; nothing was written"
+        ),
         Err(error) => format!("cannot read the value from stdin: {error}"),
     };
     Err(Failure::environment(problem))
@@ -134,7 +147,7 @@ fn put_failure(key: &str, version_given: bool, expected: Version, error: PutErro
 }
 
 pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
-    let GetArgs { cluster, key, consistency, json } = args;
+    let GetArgs { cluster, key, consistency, raw, json } = args;
     let found = clerk(&cluster)?
         .get_with(&key, consistency.into())
         .await
@@ -145,6 +158,9 @@ pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
     if json {
         return print_line(&output::entry_json(&key, &versioned).to_string());
     }
+    if raw {
+        return print(&versioned.value);
+    }
     let mut line = versioned.value.to_vec();
     line.push(b'\n');
     print(&line)
@@ -154,8 +170,7 @@ pub(super) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let DeleteArgs { cluster, key, version, json } = args;
     let clerk = match version {
         Some(_) => clerk(&cluster)?,
-        // Without an expected version, a resent deletion could take effect twice. A session prevents that.
-        None => Clerk::in_session(cluster.connect()?),
+        None => clerk_in_session(&cluster)?,
     };
     let deleted = delete_with(&clerk, &key, version).await;
     close(&clerk).await;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use raft_service::ClientArgs;
 use serde_json::json;
 
-use super::clients::{clerk, print_result};
+use super::clients::{clerk, clerk_in_session, close, print_result};
 use super::seconds;
 use crate::clerk::LeaseError;
 use crate::failure::Failure;
@@ -66,7 +66,10 @@ struct OneArgs {
 pub(super) async fn lease(args: LeaseArgs) -> Result<(), Failure> {
     match args.action {
         LeaseAction::Grant(GrantArgs { cluster, ttl, json }) => {
-            match clerk(&cluster)?.grant(ttl).await {
+            let clerk = clerk_in_session(&cluster)?;
+            let granted = clerk.grant(ttl).await;
+            close(&clerk).await;
+            match granted {
                 Ok(lease) => print_result(
                     json,
                     &json!({ "lease": lease.0, "ttl_seconds": ttl.as_secs_f64() }),

@@ -8,8 +8,8 @@ use clap::Args;
 use raft_service::ClientArgs;
 use serde_json::json;
 
-use super::clients::{client_failure_at, close, print_result};
-use crate::clerk::{Clerk, TransactError};
+use super::clients::{clerk_in_session, client_failure_at, close, print_result};
+use crate::clerk::TransactError;
 use crate::failure::Failure;
 use crate::output::quoted;
 use crate::store::{Condition, LeaseId, Transaction, Version, Write};
@@ -56,7 +56,7 @@ pub(super) async fn transact(args: TransactArgs) -> Result<(), Failure> {
     if let Some(twice) = writes.iter().find(|write| !keys.insert(write.key())) {
         return Err(Failure::environment(format!("key {} is written twice", quoted(twice.key()))));
     }
-    let clerk = Clerk::in_session(cluster.connect()?);
+    let clerk = clerk_in_session(&cluster)?;
     let made = clerk.transact(Transaction { conditions, writes }).await;
     close(&clerk).await;
     match made {

@@ -1,9 +1,25 @@
 //! The metrics of the store.
 
+use std::sync::Arc;
+
 use raft_dashboard::Exporter;
 use raft_rsm::{Consistency, Raft};
+use raft_service::http::Routes;
 
-use crate::store::{Answer, Holds, Query, Store};
+use crate::store::{Answer, Holds, Query, Quota, Store};
+
+pub(crate) fn with_quota_metrics(routes: Routes<Store>, quota: Arc<Quota>) -> Routes<Store> {
+    routes.metrics(move |_, mut text: Exporter| {
+        let help = "Bytes that the keys and values take in memory, as the quota counts them.";
+        text.single("kv_used_bytes", "gauge", help, quota.used_bytes());
+        if let Some(bytes) = quota.bytes_max() {
+            let help =
+                "The value of kv_used_bytes at which this node refuses writes that add data.";
+            text.single("kv_quota_bytes", "gauge", help, bytes);
+        }
+        std::future::ready(text)
+    })
+}
 
 pub(super) async fn add(raft: Raft<Store>, mut text: Exporter) -> Exporter {
     if let Ok(Answer::About(about)) = raft.query_with(Query::About, Consistency::Stale).await {

@@ -1,6 +1,7 @@
 mod leases;
 #[cfg(feature = "swarm")]
 mod model;
+mod quota;
 mod repeats;
 mod transactions;
 mod watching;

@@ -24,6 +24,8 @@ fn put_without_value_reads_stdin_unless_it_is_empty() {
     put(&[], b"").fails(2, &["value is missing"]);
     put(&[], &[0; 1025]).fails(1, &["1024"]);
     assert_eq!(cluster.run(&["get", "k"]).ok().stdout, b"\xff\0\n\n");
+    assert_eq!(cluster.run(&["get", "k", "--raw"]).ok().stdout, b"\xff\0\n");
+    put(&[], &vec![0; 17 << 20]).fails(2, &["no node accepts"]);
 }
 
 #[test]

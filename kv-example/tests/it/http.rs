@@ -14,6 +14,7 @@ mod manual;
 mod origins;
 mod probes;
 mod proxy;
+mod quota;
 mod small;
 mod transactions;
 mod watches;

@@ -123,7 +123,7 @@ fn metrics_show_age_of_newest_snapshot() {
 
 #[test]
 fn metrics_page_names_all_metrics() {
-    let cluster = cluster(1, &[]);
+    let cluster = cluster(1, &["--quota-bytes", "1MiB"]);
     let metrics = get(leader(&cluster), "/metrics").is(200);
     let text = metrics.text();
     let served = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
