@@ -29,8 +29,11 @@ use crate::run::{self, Outcome};
 
 const ABOUT: &str = "Distributed locks on the replicated store of kv-example, with fencing tokens";
 
-/// The time limit of one client request. If `--wait` is longer, the limit is raised.
-pub(crate) const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+/// The default of `--timeout`, unless `--wait` is longer.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time for sending the request that closes the session. A session that is not closed expires.
+const CLOSE_WITHIN: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Parser)]
 #[command(name = "lock-example", version, about = ABOUT, after_help = AFTER_HELP)]
@@ -68,6 +71,20 @@ struct LockArgs {
     /// How long to wait for the lock; 0s takes the lock only if it is free
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     wait: Duration,
+    /// Give up after this time without an answer of the store [default: 30s, or --wait if that is
+    /// longer]
+    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    timeout: Option<Duration>,
+}
+
+impl LockArgs {
+    fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(self.wait.max(TIMEOUT))
+    }
+
+    fn connect(&self) -> Result<FencedLock, Failure> {
+        locks(self.cluster.clone(), self.timeout(), self.ttl)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -144,10 +161,15 @@ async fn act(action: Action) -> ExitCode {
 }
 
 async fn run_command(args: RunArgs) -> ExitCode {
-    let RunArgs { lock: LockArgs { cluster, name, ttl, wait }, grace, json, command } = args;
-    let options = run::Options { name, ttl, wait, grace, command };
-    let Outcome { code, token, is_lost } = match locks(cluster, wait) {
-        Ok(locks) => run::outcome(&locks, &options).await,
+    let RunArgs { lock, grace, json, command } = args;
+    let LockArgs { ttl, wait, .. } = lock;
+    let options = run::Options { name: lock.name.clone(), ttl, wait, grace, command };
+    let Outcome { code, token, is_lost } = match lock.connect() {
+        Ok(locks) => {
+            let outcome = run::outcome(&locks, &options, lock.timeout()).await;
+            let _ = tokio::time::timeout(CLOSE_WITHIN, locks.clerk().close()).await;
+            outcome
+        }
         Err(failure) => run::failed(run::TROUBLE, failure),
     };
     if json {
@@ -191,15 +213,22 @@ fn token_of_environment() -> Result<Token, Failure> {
 }
 
 async fn hold_lock(args: HoldArgs) -> Result<(), Failure> {
-    let LockArgs { cluster, name, ttl, wait } = args.lock;
-    hold::run(&locks(cluster, wait)?, &name, ttl, wait, &FencedFile::new(&args.file)).await
+    let LockArgs { name, ttl, wait, .. } = &args.lock;
+    hold::run(&args.lock.connect()?, name, *ttl, *wait, &FencedFile::new(&args.file)).await
 }
 
-/// Connects to the locks of a cluster. `wait` is how long the caller will wait for a lock.
-pub(crate) fn locks(cluster: Addresses, wait: Duration) -> Result<FencedLock, Failure> {
+/// Connects to the locks of a cluster. `timeout` limits each request, and `ttl` is the lease time of the locks.
+pub(crate) fn locks(
+    cluster: Addresses,
+    timeout: Duration,
+    ttl: Duration,
+) -> Result<FencedLock, Failure> {
     let runtime = TokioRuntime::current().map_err(Failure::environment)?;
-    let client = connect_to(cluster, within(wait.max(REQUEST_WITHIN)))?;
-    Ok(FencedLock::new(Clerk::new(client), Arc::new(runtime)))
+    let mut options = within(timeout);
+    // If a node hangs, a renewal needs time to reach another one before the lease ends.
+    options.call_timeout_max = options.call_timeout_max.min(Some(ttl / 2));
+    let client = connect_to(cluster, options)?;
+    Ok(FencedLock::new(Clerk::in_session(client), Arc::new(runtime)))
 }
 
 /// Returns a parser for file paths that rejects `-`, the usual name for stdin or stdout.
@@ -215,6 +244,11 @@ fn name(text: &str) -> Result<String, String> {
         true => Ok(text.to_owned()),
         false => Err(format!("expected 1 to {NAME_BYTES_MAX} bytes")),
     }
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let time = Some(duration(text)?).filter(|time| !time.is_zero());
+    time.ok_or_else(|| "expected a time above 0".to_owned())
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {

@@ -33,6 +33,7 @@ use kv_example::clerk::{Clerk, LeaseError, TransactError};
 use raft_rsm::{ClientError, Runtime};
 
 use self::lease::KeptLease;
+pub(crate) use self::lease::Loss;
 use self::queue::{Entered, Queue, View};
 use crate::fence::Token;
 use crate::time::{until, within};
@@ -46,7 +47,7 @@ pub const TTL_MAX: Duration = kv_example::limits::LEASE_TTL_MAX;
 /// The maximum length of a lock's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// How long a client that gives up waits for the store to confirm that the client has left the
+/// How long a client that gives up waits for a fast store to confirm that the client has left the
 /// queue.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
@@ -96,6 +97,9 @@ pub enum AcquireError {
 impl FencedLock {
     /// Creates a client for the locks of a store. `clerk` is the client of that store. This
     /// function sends no request.
+    ///
+    /// Prefer a clerk [in a session](Clerk::in_session). Without one, a request that is sent again can
+    /// leave an unused lease in the store, until that lease expires.
     #[must_use]
     pub fn new(clerk: Clerk, runtime: Arc<dyn Runtime>) -> FencedLock {
         FencedLock { clerk, runtime }
@@ -163,6 +167,15 @@ impl FencedLock {
     #[doc(alias = "queue_len")]
     pub async fn in_line(&self, name: &str) -> Result<usize, ClientError> {
         Queue::new(self.clerk.clone(), name).len().await
+    }
+
+    /// Returns why the latest call to the store has failed, if none has succeeded since.
+    pub(crate) fn last_failure(&self) -> Option<String> {
+        self.clerk.client().last_failure()
+    }
+
+    pub(crate) fn clerk(&self) -> &Clerk {
+        &self.clerk
     }
 
     /// Returns the error for a request that was abandoned before the store answered. If a TLS connection
@@ -292,7 +305,8 @@ impl FencedLock {
     /// in the background, or expires.
     async fn leave(&self, place: Option<KeptLease>) -> bool {
         let Some(lease) = place else { return true };
-        matches!(within(&*self.runtime, LEAVE_MAX, lease.end()).await, Some(Ok(())))
+        let limit = lease.time_limit(LEAVE_MAX);
+        matches!(within(&*self.runtime, limit, lease.end()).await, Some(Ok(())))
     }
 }
 
@@ -366,9 +380,14 @@ impl Guard {
         self.lease.left()
     }
 
-    /// Returns the holder's key, if the lock is lost because the key was deleted or overwritten.
-    pub(crate) fn lost_key(&self) -> Option<String> {
-        self.lease.lost_entry()
+    /// Returns why the lock is lost. Call this only if it is.
+    pub(crate) fn loss(&self) -> Loss {
+        self.lease.loss()
+    }
+
+    /// Returns how long to wait for an answer of the store: `usual`, or longer if the store is slow.
+    pub(crate) fn time_limit(&self, usual: Duration) -> Duration {
+        self.lease.time_limit(usual)
     }
 
     #[cfg(feature = "swarm")]

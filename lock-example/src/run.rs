@@ -1,6 +1,7 @@
 //! `lock-example run`: runs a command while it holds a lock.
 
 mod child;
+mod messages;
 
 use std::ffi::OsString;
 use std::fmt;
@@ -10,11 +11,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use raft_service::Failure;
-use raft_service::stdio::{quoted, tell};
+use raft_service::stdio::tell;
 use tokio::time::Instant;
 
 use self::child::{Child, Signal, Signals};
-use crate::cli::REQUEST_WITHIN;
+use crate::cli::TIMEOUT;
 use crate::fence::Token;
 use crate::fenced::{AcquireError, FencedLock, Guard};
 
@@ -57,7 +58,7 @@ pub struct Options {
 /// Call this function only in a process that does nothing else. The function takes over the signal
 /// handling of the process, and collects the exit status of all its child processes.
 pub async fn run(locks: &FencedLock, options: Options) -> ExitCode {
-    ExitCode::from(outcome(locks, &options).await.code)
+    ExitCode::from(outcome(locks, &options, TIMEOUT).await.code)
 }
 
 /// How [`run`] has ended.
@@ -71,7 +72,8 @@ pub(crate) struct Outcome {
     pub(crate) is_lost: bool,
 }
 
-pub(crate) async fn outcome(locks: &FencedLock, options: &Options) -> Outcome {
+/// Does the work of [`run`]. `timeout` is the time limit of one request to the store.
+pub(crate) async fn outcome(locks: &FencedLock, options: &Options, timeout: Duration) -> Outcome {
     // Install the signal handlers before acquiring the lock, so that a failed installation leaves no lock
     // to release.
     let mut signals = match Signals::new() {
@@ -80,10 +82,14 @@ pub(crate) async fn outcome(locks: &FencedLock, options: &Options) -> Outcome {
     };
     let guard = tokio::select! {
         biased;
-        acquired = acquire(locks, options) => match acquired {
+        acquired = acquire(locks, options, timeout) => match acquired {
             Ok(guard) => guard,
-            Err(error) => return not_held(options, &error),
+            Err(error) => {
+                let code = if matches!(error, AcquireError::TimedOut) { TIMED_OUT } else { TROUBLE };
+                return failed(code, messages::not_acquired(locks, options, &error));
+            }
         },
+        never = messages::report_wait(locks, &options.name) => match never {},
         // `select!` drops the future that waits for the lock. The client then leaves the queue by a
         // request in the background. Sleep briefly, so that the request can reach the store before this
         // process exits.
@@ -92,23 +98,36 @@ pub(crate) async fn outcome(locks: &FencedLock, options: &Options) -> Outcome {
             return Outcome { code: signal.exit_code(), ..Outcome::default() };
         }
     };
-    let mut ending = Ending { grace: options.grace, ..Ending::default() };
+    let mut ending = Ending {
+        locks,
+        options,
+        is_lost: false,
+        was_told_to_end: false,
+        kill_at: None,
+        is_killed: false,
+    };
     let code = run_under_lock(&guard, &options.command, &mut ending, &mut signals).await;
     let token = Some(guard.token());
-    if let Err(problem) = released(guard.release(), signals.end()).await {
+    let limit = guard.time_limit(RELEASE_MAX);
+    if let Err(problem) = released(guard.release(), limit, signals.end()).await {
         let ttl = options.ttl;
         tell(&format!("warning: the next holder may have to wait for {ttl:?}: {problem}"));
     }
     Outcome { code, token, is_lost: ending.is_lost }
 }
 
-/// Acquires the lock. If `wait` is zero, this function does not wait for another holder, but still waits up
-/// to [`REQUEST_WITHIN`] for the store's answers.
-async fn acquire(locks: &FencedLock, options: &Options) -> Result<Guard, AcquireError> {
+/// Acquires the lock. If `wait` is zero, this function does not wait for another holder, but still waits for
+/// the store's answers. Each of them may take `timeout`.
+async fn acquire(
+    locks: &FencedLock,
+    options: &Options,
+    timeout: Duration,
+) -> Result<Guard, AcquireError> {
+    const REQUESTS: u32 = 4;
     let Options { name, ttl, wait, .. } = options;
     match wait.is_zero() {
         true => {
-            let guard = locks.try_acquire(name, *ttl, REQUEST_WITHIN).await?;
+            let guard = locks.try_acquire(name, *ttl, timeout.saturating_mul(REQUESTS)).await?;
             guard.ok_or(AcquireError::TimedOut)
         }
         false => locks.acquire(name, *ttl, *wait).await,
@@ -119,7 +138,7 @@ async fn acquire(locks: &FencedLock, options: &Options) -> Result<Guard, Acquire
 /// that fails, the next client has to wait until the lease expires.
 const LEAVE: Duration = Duration::from_millis(200);
 
-/// How long this process waits for the release of the lock after the command has ended. If the
+/// How long this process waits for a fast store to release the lock after the command has ended. If the
 /// release fails, the lease expires by itself.
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 
@@ -127,9 +146,10 @@ const RELEASE_MAX: Duration = Duration::from_secs(2);
 /// as a zombie until its parent reaps it, which may never happen.
 const KILLED_MAX: Duration = Duration::from_secs(1);
 
-/// Waits for `release` for at most [`RELEASE_MAX`], and for at most [`LEAVE`] after a `signal`.
+/// Waits for `release` for at most `limit`, and for at most [`LEAVE`] after a `signal`.
 async fn released(
     release: impl Future<Output = Result<(), impl fmt::Display>>,
+    limit: Duration,
     signal: impl Future<Output = Signal>,
 ) -> Result<(), String> {
     let told = async {
@@ -145,7 +165,7 @@ async fn released(
         biased;
         released = &mut release => released.map_err(|error| error.to_string()),
         () = &mut told => Err("this process was told to end before the store had answered".to_owned()),
-        () = tokio::time::sleep(RELEASE_MAX) => Err(format!("no answer within {RELEASE_MAX:?}")),
+        () = tokio::time::sleep(limit) => Err(format!("no answer within {limit:.0?}")),
     }
 }
 
@@ -153,7 +173,7 @@ async fn released(
 async fn run_under_lock(
     guard: &Guard,
     command: &[OsString],
-    ending: &mut Ending,
+    ending: &mut Ending<'_>,
     signals: &mut Signals,
 ) -> u8 {
     let token = guard.token().to_string();
@@ -205,7 +225,7 @@ enum Event {
     GraceIsOver,
 }
 
-async fn event(guard: &Guard, signals: &mut Signals, ending: &Ending) -> Event {
+async fn event(guard: &Guard, signals: &mut Signals, ending: &Ending<'_>) -> Event {
     tokio::select! {
         biased;
         () = guard.lost(), if !ending.is_lost => Event::Lost,
@@ -215,9 +235,9 @@ async fn event(guard: &Guard, signals: &mut Signals, ending: &Ending) -> Event {
 }
 
 /// The steps that this process has taken to end the command.
-#[derive(Default)]
-struct Ending {
-    grace: Duration,
+struct Ending<'a> {
+    locks: &'a FencedLock,
+    options: &'a Options,
     is_lost: bool,
     /// Whether the command was told to end. If so, the lock is kept until the processes that the
     /// command has started have ended as well.
@@ -226,7 +246,7 @@ struct Ending {
     is_killed: bool,
 }
 
-impl Ending {
+impl Ending<'_> {
     async fn meet(
         &mut self,
         event: Event,
@@ -259,20 +279,15 @@ impl Ending {
         let is_continued = since.elapsed() < time && guard.is_held();
         match is_continued || self.is_lost {
             true => child.resume(),
-            false => {
-                self.lose("expires while the command is stopped; it is told to end", guard, child)
-            }
+            false => self.end_command(&messages::expires_while_stopped(guard), child),
         }
     }
 
     fn lose(&mut self, how: &str, guard: &Guard, child: &mut Child) {
-        let name = quoted(guard.name());
-        let problem = match guard.lost_key() {
-            Some(key) => {
-                format!("the key {} was deleted or overwritten, so lock {name} {how}", quoted(&key))
-            }
-            None => format!("the lease of lock {name} {how}"),
-        };
+        self.end_command(&messages::lost(self.locks, self.options, guard, how), child);
+    }
+
+    fn end_command(&mut self, problem: &str, child: &mut Child) {
         told(LOST, problem);
         child.terminate();
         self.is_lost = true;
@@ -282,7 +297,7 @@ impl Ending {
 
     fn set_kill_at(&mut self) {
         if self.kill_at.is_none() && !self.is_killed {
-            self.kill_at = Instant::now().checked_add(self.grace);
+            self.kill_at = Instant::now().checked_add(self.options.grace);
         }
     }
 }
@@ -292,26 +307,6 @@ async fn at(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,
-    }
-}
-
-fn not_held(options: &Options, error: &AcquireError) -> Outcome {
-    let name = quoted(&options.name);
-    let wait = options.wait;
-    match error {
-        AcquireError::TimedOut if wait.is_zero() => failed(
-            TIMED_OUT,
-            format!("other clients hold lock {name} or wait for it; use --wait to wait for them"),
-        ),
-        AcquireError::TimedOut => failed(
-            TIMED_OUT,
-            format!("other clients held lock {name} for {wait:?}; use --wait to wait longer"),
-        ),
-        AcquireError::NoAnswer
-        | AcquireError::Name { .. }
-        | AcquireError::Ttl { .. }
-        | AcquireError::TooMany
-        | AcquireError::Client(_) => failed(TROUBLE, format!("lock {name}: {error}")),
     }
 }
 
@@ -332,9 +327,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn wait_for_release_ends_on_signal_or_timeout() {
         let never = std::future::pending::<Result<(), String>>;
-        let problem = released(never(), async { Signal::Interrupt }).await.unwrap_err();
+        let problem =
+            released(never(), RELEASE_MAX, async { Signal::Interrupt }).await.unwrap_err();
         assert!(problem.contains("told to end"), "{problem}");
-        let problem = released(never(), std::future::pending()).await.unwrap_err();
+        let problem = released(never(), RELEASE_MAX, std::future::pending()).await.unwrap_err();
         assert!(problem.contains("no answer within 2s"), "{problem}");
     }
 
@@ -344,6 +340,6 @@ mod tests {
             tokio::task::yield_now().await;
             Ok::<(), String>(())
         };
-        assert_eq!(released(release, async { Signal::Interrupt }).await, Ok(()));
+        assert_eq!(released(release, RELEASE_MAX, async { Signal::Interrupt }).await, Ok(()));
     }
 }

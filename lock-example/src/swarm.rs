@@ -304,6 +304,7 @@ fn versioned_name(client: u64) -> String {
 fn versioned_lock(session: &Session<Locks>) -> Lock {
     let mut options = ClientOptions::default();
     options.deadline = REQUEST_WITHIN;
+    options.call_timeout_max = Some(REQUEST_WITHIN);
     let cluster = session.cluster();
     let number = session.number();
     let clerk = Clerk::new(cluster.client(number, options));

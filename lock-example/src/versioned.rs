@@ -24,9 +24,9 @@ use crate::time::within;
 /// is twice as long.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a read that found the lock taken counts as recent. If `acquire` times out within this time after
-/// such a read, the error is [`AcquireError::Taken`]. Otherwise the store may have become unreachable, and
-/// the error is [`AcquireError::NoAnswer`].
+/// How long a read that found the lock taken counts as recent, plus twice the time that the read took. If
+/// `acquire` times out while such a read is recent, the error is [`AcquireError::Taken`]. Otherwise the store
+/// may have become unreachable, and the error is [`AcquireError::NoAnswer`].
 const FRESH: Duration = Duration::from_secs(1);
 
 /// One client's handle to a lock. It needs no session, because each put expects a version, so the
@@ -112,13 +112,13 @@ impl Lock {
     /// [`Lock::acquire`] or [`Lock::release`] first finds out whether this client holds the lock.
     pub async fn acquire(&mut self, timeout: Duration) -> Result<(), AcquireError> {
         let runtime = Arc::clone(&self.runtime);
-        let mut taken_at = None;
-        let acquired = within(&*runtime, timeout, self.retry_until_held(&mut taken_at)).await;
-        let is_fresh = |at| runtime.now().saturating_sub(at) <= FRESH;
+        let mut taken_until = None;
+        let acquired = within(&*runtime, timeout, self.retry_until_held(&mut taken_until)).await;
+        let is_fresh = |until| runtime.now() <= until;
         match acquired {
             Some(acquired) => acquired,
             None if self.is_unsettled() => Err(AcquireError::Maybe),
-            None if taken_at.is_some_and(is_fresh) => Err(AcquireError::Taken),
+            None if taken_until.is_some_and(is_fresh) => Err(AcquireError::Taken),
             None => {
                 let refusal = self.clerk.client().tls_refusal();
                 Err(refusal.map_or(AcquireError::NoAnswer, AcquireError::Client))
@@ -143,14 +143,14 @@ impl Lock {
         self.settle().await
     }
 
-    /// Tries to acquire the lock until it succeeds. Stores in `taken_at` the last time at which
-    /// another client was seen to hold the lock.
+    /// Tries to acquire the lock until it succeeds. Stores in `taken_until` until when the last
+    /// read that found the lock taken counts as recent.
     async fn retry_until_held(
         &mut self,
-        taken_at: &mut Option<Duration>,
+        taken_until: &mut Option<Duration>,
     ) -> Result<(), AcquireError> {
         self.settle().await.map_err(|_| AcquireError::Maybe)?;
-        while !self.is_held() && !self.attempt(taken_at).await? {
+        while !self.is_held() && !self.attempt(taken_until).await? {
             let spread = u64::try_from(PAUSE.as_micros()).unwrap_or(u64::MAX).max(1);
             let more = Duration::from_micros(self.runtime.random() % spread);
             self.runtime.sleep(PAUSE + more).await;
@@ -159,11 +159,13 @@ impl Lock {
     }
 
     /// Tries once to acquire the lock. Returns whether the lock is held.
-    async fn attempt(&mut self, taken_at: &mut Option<Duration>) -> Result<bool, AcquireError> {
+    async fn attempt(&mut self, taken_until: &mut Option<Duration>) -> Result<bool, AcquireError> {
+        let begun = self.runtime.now();
         let found = self.clerk.get(&self.key).await.map_err(AcquireError::Client)?;
         let version = match found {
             Some(found) if !found.value.is_empty() => {
-                *taken_at = Some(self.runtime.now());
+                let now = self.runtime.now();
+                *taken_until = Some(now + FRESH + 2 * now.saturating_sub(begun));
                 return Ok(false);
             }
             Some(found) => found.version,

@@ -21,14 +21,15 @@ Examples:
   lock-example run --cluster $CLUSTER --name backup -- ./backup.sh
   lock-example run --cluster $CLUSTER --name log -- lock-example append log.txt 'it is my turn'
 
-Processes get the lock in the order in which they began to wait for it. The command finds the \
+Processes get the lock in the order in which they began to wait for it. After five seconds, a \
+process says on stderr what it waits for. The command finds the \
 lock's name and the fencing token in its environment, as LOCK_NAME and LOCK_TOKEN. Each token is \
 greater than the tokens of all earlier holders. Pass it to the resource that the lock protects, \
 and let the resource refuse smaller tokens.
 
 The lock passes on when the command has ended, or when this process has not renewed its lease for \
---ttl. After the end of the command, this process waits at most two seconds for the store to \
-release the lock. The lock is lost if this process is paused or cannot reach the store, if its \
+--ttl. After the end of the command, this process waits two seconds for the store to \
+release the lock, or longer if the store has been slow. The lock is lost if this process is paused or cannot reach the store, if its \
 lease is revoked, or if its key is deleted or overwritten. This process notices that within --ttl, \
 tells the command to end (SIGTERM) and kills it after --grace. The next holder \
 may be at work by then. If this process is killed, the command goes on without a lock. In both \

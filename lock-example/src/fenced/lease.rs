@@ -62,8 +62,19 @@ struct State {
     /// The key of the queue entry, and the revision at which it was created. `None` until the client
     /// has found its entry in the queue.
     entry: Option<(String, Revision)>,
-    /// Whether the lease counts as lost because its queue entry was deleted or overwritten.
-    is_entry_lost: bool,
+    /// Why the keeper has stopped, if it has.
+    over: Option<Over>,
+    /// How long the latest grant or renewal took.
+    answer_time: Duration,
+}
+
+/// Why a holder has lost its lock.
+pub(crate) enum Loss {
+    /// The queue entry with this key was deleted or overwritten.
+    Entry(String),
+    /// The store no longer has the lease.
+    Ended,
+    NotRenewed,
 }
 
 impl Life {
@@ -83,12 +94,15 @@ impl Life {
         left
     }
 
-    /// Extends the lease to `until`. Returns false if the renewal came too late: a lost lease is
-    /// never held again.
-    fn prolong(&self, now: Duration, until: Duration) -> bool {
+    /// Records the answer to a renewal for `ttl` that was sent at `begun`. Returns false if the answer
+    /// came too late: a lost lease is never held again.
+    fn prolong(&self, begun: Duration, now: Duration, ttl: Duration) -> bool {
+        let until = begun.saturating_add(reliable_time(ttl));
         let lives = self.left(now).is_some();
         if lives {
-            self.lock().until = Some(until);
+            let mut state = self.lock();
+            state.until = Some(until);
+            state.answer_time = now.saturating_sub(begun);
         }
         lives
     }
@@ -107,13 +121,20 @@ impl KeptLease {
         runtime: &Arc<dyn Runtime>,
         ttl: Duration,
     ) -> Result<KeptLease, LeaseError> {
-        let begun = runtime.now();
+        let mut begun = runtime.now();
         let id = clerk.grant(ttl).await?;
+        // The first request also connects and finds the leader, so it can use up most of the lease time as
+        // this client counts it. Nothing relies on the lease yet, so a renewal may start that count again.
+        let granted_at = runtime.now();
+        if granted_at.saturating_sub(begun) > ttl / 2 && clerk.keep_alive(id).await.is_ok() {
+            begun = granted_at;
+        }
+        let answer_time = runtime.now().saturating_sub(begun);
         let (stop, stopped) = oneshot::channel();
         let (losing, lost) = oneshot::channel();
         let (ending, ended) = oneshot::channel();
         let until = Some(begun.saturating_add(reliable_time(ttl)));
-        let state = State { until, stop: Some(stop), entry: None, is_entry_lost: false };
+        let state = State { until, stop: Some(stop), entry: None, over: None, answer_time };
         let life = Arc::new(Life { state: Mutex::new(state) });
         let keeper = Keeper {
             id,
@@ -144,10 +165,18 @@ impl KeptLease {
         self.life.lock().entry.get_or_insert((key, created)).1 == created
     }
 
-    /// Returns the key of the queue entry, if a renewal has found it deleted or overwritten.
-    pub(super) fn lost_entry(&self) -> Option<String> {
+    pub(super) fn loss(&self) -> Loss {
         let state = self.life.lock();
-        state.entry.as_ref().filter(|_| state.is_entry_lost).map(|(key, _)| key.clone())
+        match (state.over, &state.entry) {
+            (Some(Over::EntryLost), Some((key, _))) => Loss::Entry(key.clone()),
+            (Some(Over::Ended), _) => Loss::Ended,
+            (Some(Over::EntryLost | Over::Told | Over::TimeIsUp) | None, _) => Loss::NotRenewed,
+        }
+    }
+
+    /// Returns `usual`, plus time for a request that first waits for an earlier one in the store.
+    pub(super) fn time_limit(&self, usual: Duration) -> Duration {
+        usual.saturating_add(self.life.lock().answer_time.saturating_mul(2))
     }
 
     pub(super) fn is_held(&self) -> bool {
@@ -221,7 +250,7 @@ impl Keeper {
             }
         };
         let over = select(pin!(renewals), pin!(self.expiry())).await.factor_first().0;
-        self.life.lock().is_entry_lost = over == Over::EntryLost;
+        self.life.lock().over = Some(over);
         self.life.end();
         drop(losing);
         match over {
@@ -287,8 +316,7 @@ impl Keeper {
         let renewal = join(self.clerk.keep_alive(self.id), self.is_entry_intact());
         match within(&*self.runtime, left, renewal).await {
             Some((Ok(ttl), Ok(true))) => {
-                let until = begun.saturating_add(reliable_time(ttl));
-                (!self.life.prolong(self.runtime.now(), until)).then(|| self.end_of_time())
+                (!self.life.prolong(begun, self.runtime.now(), ttl)).then(|| self.end_of_time())
             }
             Some((Err(LeaseError::NoLease), _)) => Some(Over::Ended),
             Some((_, Ok(false))) => Some(Over::EntryLost),

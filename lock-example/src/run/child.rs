@@ -18,7 +18,8 @@ mod signals;
 mod unix;
 
 use std::ffi::OsString;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::process::Command;
 
 #[cfg(not(unix))]
@@ -63,14 +64,52 @@ pub(super) fn start(command: &[OsString], variables: &[(&str, &str)]) -> Result<
         let problem = "the command is empty".to_owned();
         return Err(NotStarted { code: NOT_FOUND, problem });
     };
-    let mut command = Command::new(program);
-    command.args(arguments).envs(variables.iter().copied());
-    Child::spawn(command).map_err(|error| {
-        let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_START };
-        let program = program.to_string_lossy();
+    let spawn = |mut command: Command| {
+        command.args(arguments).envs(variables.iter().copied());
+        Child::spawn(command)
+    };
+    let mut spawned = spawn(Command::new(program));
+    if spawned.as_ref().is_err_and(is_script_without_interpreter) {
+        // A shell runs such a file as a shell script, and so does `flock`.
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", r#"exec "$0" "$@""#]).arg(program);
+        spawned = spawn(shell);
+    }
+    spawned.map_err(|error| {
+        let is_missing = error.kind() == ErrorKind::NotFound;
+        let advice = if is_missing { advice_if_present(Path::new(program)) } else { "" };
+        let program = raft_service::stdio::quoted(&program.to_string_lossy());
         NotStarted {
-            code,
-            problem: format!("cannot start {}: {error}", raft_service::stdio::quoted(&program)),
+            code: if is_missing { NOT_FOUND } else { CANNOT_START },
+            problem: format!("cannot start {program}: {error}{advice}"),
         }
     })
+}
+
+/// Whether the system has refused an executable file because it is no program and has no `#!` line.
+#[cfg(unix)]
+fn is_script_without_interpreter(error: &io::Error) -> bool {
+    rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::NOEXEC)
+}
+
+#[cfg(not(unix))]
+fn is_script_without_interpreter(_: &io::Error) -> bool {
+    false
+}
+
+/// Explains why the system reports a program as missing although a file with its name exists.
+fn advice_if_present(program: &Path) -> &'static str {
+    let folders = std::env::var_os("PATH").unwrap_or_default();
+    let is_bare_name = program.parent() == Some(Path::new(""));
+    let is_found = match is_bare_name {
+        true => std::env::split_paths(&folders).any(|folder| folder.join(program).is_file()),
+        false => program.is_file(),
+    };
+    match (is_found, program.is_file()) {
+        (true, _) => {
+            "; the file exists, but its interpreter does not: check its `#!` line, which must not end with a Windows line end"
+        }
+        (false, true) => "; for the file in this folder, write ./ before its name",
+        (false, false) => "",
+    }
 }

@@ -44,6 +44,33 @@ fn run_exits_125_when_store_does_not_answer() {
 }
 
 #[test]
+fn run_names_the_cause_whichever_time_limit_ends_it() {
+    let address = test_support::free_address();
+    for limit in ["--wait=2s", "--timeout=2s"] {
+        let ran = run(&["run", "--cluster", &address, "--name", "l", limit, "--", "true"]);
+        ran.fails(125, &[&address]);
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn run_starts_scripts_as_a_shell_does() {
+    use std::os::unix::fs::PermissionsExt;
+    let nodes = Nodes::start();
+    let start = |name: &str, text: &str| {
+        // A child process writes the script. If this process did, another test could inherit the open file,
+        // and the system would refuse to run it.
+        let script = nodes.path(name).display().to_string();
+        let write = ["-c", r#"printf %s "$1" > "$0""#, &script, text];
+        assert!(std::process::Command::new("sh").args(write).status().unwrap().success());
+        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
+        run(&["run", "--cluster", &nodes.cluster, "--name", "l", "--", &script, "a b"])
+    };
+    assert_eq!(start("plain", "echo \"$LOCK_NAME $1\"\n").ok().stdout, b"l a b\n");
+    start("windows", "#!/bin/sh\r\ntrue\r\n").fails(127, &["#!", "Windows line end"]);
+}
+
+#[test]
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_exits_127_or_126_if_command_cannot_start() {
     let nodes = Nodes::start();

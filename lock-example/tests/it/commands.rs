@@ -428,3 +428,11 @@ fn demo_succeeds_as_json() {
         assert!(event["event"].is_string(), "{line}");
     }
 }
+
+#[test]
+fn waiting_run_says_that_another_client_holds_the_lock() {
+    let nodes = Nodes::start();
+    let _holder = nodes.hold("1m");
+    let waiting = nodes.begin(&["--wait", "10m"], "true");
+    waiting.hears(|line| (line == "waiting for lock \"l\": another client holds it").then_some(()));
+}

@@ -4,4 +4,5 @@
 mod evicted;
 mod fenced;
 mod harness;
+mod slow;
 mod versioned;

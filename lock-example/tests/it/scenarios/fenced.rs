@@ -335,27 +335,6 @@ fn fenced_acquire_reports_no_answer_when_isolated() {
     }
 }
 
-/// `try_acquire` must not return `None` here, because that would mean that another client has the
-/// lock. Only the client's own lease has expired.
-#[test]
-fn try_acquire_reports_no_answer_if_own_lease_expires() {
-    play(3, |harness| async move {
-        let client = harness.client(1);
-        // Until the client's first lease has expired, each command takes effect at once, but its
-        // answer is lost.
-        let gate = client.lossy.gate.lock().await;
-        let locks = client.fenced();
-        let ttl = 500 * MS;
-        client.lossy.answers_to_lose.store(usize::MAX, Ordering::SeqCst);
-        let trying = client.spawn(async move { locks.try_acquire("l", ttl, TIME_LIMIT).await });
-        harness.sleep(3 * SECOND).await;
-        client.lossy.answers_to_lose.store(0, Ordering::SeqCst);
-        drop(gate);
-        let tried = trying.await.unwrap();
-        assert!(matches!(tried, Err(AcquireError::NoAnswer)), "{tried:?}");
-    });
-}
-
 #[test]
 fn dropped_guard_releases_lock_at_once() {
     play(3, |harness| async move {

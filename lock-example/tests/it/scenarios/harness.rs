@@ -69,6 +69,13 @@ impl Harness {
 
     /// Creates a client in its own process. Each of its requests ends after `deadline`.
     pub(super) fn client_within(&self, number: u64, deadline: Duration) -> TestClient {
+        let mut options = ClientOptions::default();
+        options.deadline = deadline;
+        options.call_timeout = CALL_TIMEOUT;
+        self.client_with(number, options)
+    }
+
+    pub(super) fn client_with(&self, number: u64, options: ClientOptions) -> TestClient {
         let executor = self.cluster.executor().clone();
         let process = executor.process();
         let random = self.random.fork(&format!("client {number}"));
@@ -81,9 +88,6 @@ impl Harness {
             answers_to_lose: AtomicUsize::new(0),
             gate: futures::lock::Mutex::new(()),
         });
-        let mut options = ClientOptions::default();
-        options.deadline = deadline;
-        options.call_timeout = CALL_TIMEOUT;
         let client = Client::new(Arc::clone(&lossy) as _, Arc::clone(&runtime), options);
         let clerk = Clerk::new(client);
         let harness = self.clone();

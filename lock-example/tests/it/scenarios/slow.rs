@@ -1,0 +1,73 @@
+//! Tests of both locks on a store whose answers take longer than a client waits at first.
+
+use kv_example::clerk::Clerk;
+use kv_example::connect::within;
+use kv_example::store::{Answer, Query};
+use lock_example::{fenced, versioned};
+use raft_sim::network::{Conditions, Delay, Passage};
+
+use super::harness::{Harness, MS, SECOND, TestClient, play};
+
+/// Slows the network down to a round trip of 2.4 s, and returns two clients with the options of the program.
+async fn slow_clients(harness: &Harness) -> [TestClient; 2] {
+    harness.cluster.wait_for_leader().await;
+    let passage = Passage::through(Delay::Uniform(1200 * MS..1201 * MS));
+    let conditions =
+        Conditions { requests: passage.clone(), responses: passage, ..Conditions::reliable() };
+    harness.cluster.network().set_conditions(conditions);
+    [1, 2].map(|number| {
+        let mut client = harness.client_with(number, within(30 * SECOND));
+        client.clerk = Clerk::in_session(client.clerk.client().clone());
+        client
+    })
+}
+
+#[test]
+fn fenced_lock_on_slow_store_is_held_with_one_lease() {
+    play(1, |harness| async move {
+        let [first, second] = slow_clients(&harness).await;
+        let guard =
+            first.fenced().try_acquire("l", 10 * SECOND, 60 * SECOND).await.unwrap().unwrap();
+        let about = first.clerk.client().query(&Query::About).await.unwrap();
+        assert!(matches!(&about, Answer::About(about) if about.holds.leases == 1), "{about:?}");
+        let waited = second.fenced().acquire("l", 10 * SECOND, 60 * SECOND).await;
+        assert!(matches!(waited, Err(fenced::AcquireError::TimedOut)), "{waited:?}");
+        assert!(guard.is_held());
+    });
+}
+
+#[test]
+fn fenced_lock_survives_a_slow_first_request() {
+    play(1, |harness| async move {
+        let [first, _] = slow_clients(&harness).await;
+        let acquired = first.fenced().acquire("l", 7 * SECOND, 19 * SECOND).await;
+        assert!(acquired.is_ok(), "{acquired:?}");
+    });
+}
+
+#[test]
+fn versioned_lock_on_slow_store_reports_its_holder() {
+    play(1, |harness| async move {
+        let [first, second] = slow_clients(&harness).await;
+        first.versioned().acquire(60 * SECOND).await.unwrap();
+        for seconds in 20..23 {
+            let waited = second.versioned().acquire(seconds * SECOND).await;
+            assert!(matches!(waited, Err(versioned::AcquireError::Taken)), "{waited:?}");
+        }
+    });
+}
+
+/// `try_acquire` must not return `None` here, because that would mean that another client has the
+/// lock. Only the client's own lease has expired.
+#[test]
+fn try_acquire_reports_no_answer_if_own_lease_expires() {
+    play(1, |harness| async move {
+        let [client, _] = slow_clients(&harness).await;
+        // The shorter lease ends before the client joins the queue, and the longer one afterwards.
+        for ttl in [2 * SECOND, 3 * SECOND] {
+            let tried = client.fenced().try_acquire("l", ttl, 60 * SECOND).await;
+            assert!(matches!(tried, Err(fenced::AcquireError::NoAnswer)), "{tried:?}");
+            harness.sleep(10 * SECOND).await;
+        }
+    });
+}
