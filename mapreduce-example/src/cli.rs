@@ -17,9 +17,10 @@ use raft_service::{ClientArgs, NodeArgs, OperatorCommand};
 
 use crate::coordinator::{Clerk, Coordinator};
 use crate::dashboard::Server;
+use crate::data::TextOptions;
 use crate::failure::Failure;
 use crate::generate::generate;
-use crate::ground::beside;
+use crate::ground::{TIMEOUT, beside, worker_client_of};
 use crate::job::Registry;
 use crate::process::{self, log_to_stderr};
 use crate::worker::{Ended, HANG_MAX};
@@ -48,7 +49,7 @@ Exit codes:
   1  the job failed or was cancelled, the coordinator refused the request, or a task hangs in this worker
   2  the command line is invalid, or a file, a port or a majority of the coordinator nodes is unavailable";
 
-/// The upper bound on the time limit for one call to one node. A user sets a long `--timeout` so that a
+/// The upper bound on the time limit for one call to one node of a fast cluster. A user sets a long `--timeout` so that a
 /// command survives an outage of the whole coordinator. Even then, the command must soon move on from a
 /// single node that does not answer.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(5);
@@ -113,8 +114,11 @@ impl ClusterArgs {
     fn clerk(&self) -> Result<Clerk, Failure> {
         let options = self.client.connect_options()?.options(|options| {
             options.call_timeout = options.call_timeout.min(CALL_TIMEOUT_MAX);
+            options.call_timeout_max = options.call_timeout_max.min(Some(TIMEOUT));
         });
-        Ok(Clerk::new(options.connect()))
+        let client = options.connect();
+        raft_service::report_waits(&client);
+        Ok(Clerk::new(client))
     }
 }
 
@@ -128,9 +132,11 @@ struct JobArgs {
     #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = argument)]
     arguments: Vec<(String, String)>,
     /// The inputs: files, folders, or patterns with *, ?, [...] and ** for any number of folders.
-    /// Each is a path or a URL; may be repeated
-    #[arg(long, value_name = "PATTERN", required = true)]
+    /// Each is a path or a URL
+    #[arg(long, value_name = "PATTERN", required = true, num_args = 1..)]
     input: Vec<String>,
+    #[command(flatten)]
+    text: TextOptions,
     /// The folder for the results, a path or URL. It must be empty or missing
     #[arg(long, value_name = "FOLDER")]
     output: String,
@@ -197,6 +203,10 @@ struct WorkerArgs {
     /// Some or all nodes of the coordinator: HOST:PORT,HOST:PORT,... or ID=HOST:PORT,...
     #[arg(long, value_name = "CLUSTER")]
     cluster: Addresses,
+    /// Warn after this time without an answer, and then try again. Allow at least 20 round trips
+    /// [default: 30]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    timeout: Option<Duration>,
     /// The number of concurrent tasks [default: one for each core]
     #[arg(long, value_name = "N", value_parser = slots)]
     slots: Option<u32>,
@@ -354,10 +364,12 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
 }
 
 async fn work(args: WorkerArgs, registry: Registry) -> Result<(), Failure> {
-    let WorkerArgs { cluster, slots, hang: HangArgs { seconds }, json, with_parent } = args;
+    let WorkerArgs { cluster, timeout, slots, hang: HangArgs { seconds }, json, with_parent } =
+        args;
     let slots = slots.unwrap_or_else(cores);
     let hang_max = Duration::from_secs(seconds);
-    match process::work_for(cluster, slots, hang_max, registry, with_parent, json).await? {
+    let coordinator = worker_client_of(cluster, timeout.unwrap_or(TIMEOUT));
+    match process::work_for(coordinator, slots, hang_max, registry, with_parent, json).await? {
         Ended::AllDone if with_parent => std::process::exit(process::ALL_IS_DONE.into()),
         Ended::AllDone | Ended::Stopped => Ok(()),
         Ended::Hung(id) => {

@@ -7,13 +7,16 @@
 //! | `data/object.rs` | atomic writes of large objects |
 //! | `data/object_stores.rs` | settings, time limits and retries for buckets; `raft-service` has the same file for its backups |
 //! | `data/patterns.rs` | the search for the files that a pattern or a folder names |
-//! | `data/inputs.rs` | the splits of the inputs, and samples of them |
+//! | `data/inputs.rs` | the splits of the inputs |
+//! | `data/sample.rs` | a sample of the lines of the inputs |
+//! | `data/shares.rs` | the check that a worker sees the same files as `submit` |
 //! | `data/stamp.rs` | the state of an input at the submission, as a part of its URL |
 //! | `data/reader.rs` | reading the bytes of an input, and detecting that it has changed |
 //! | `data/lines.rs` | reading the lines of a part of a file, in bounded pieces |
 //! | `data/whole.rs` | reading a whole file, which may be compressed or in UTF-16 |
 //! | `data/compression.rs` | decompressing gzip, bzip2 and zstd |
-//! | `data/charset.rs` | the character encodings of texts |
+//! | `data/charset.rs` | converting lines that are not UTF-8 |
+//! | `data/guess.rs`, `data/text_options.rs` | guessing the encoding and the line ends of a text; the options that override the guess |
 //! | `data/encode.rs` | the encoding of keys and values |
 //! | `data/run.rs` | the format of a sorted run, which a map task writes and reduce tasks read |
 //! | `data/catalogues.rs` | a cache of the positions of the partitions in the runs |
@@ -35,6 +38,7 @@ mod charset;
 mod compression;
 mod encode;
 mod format;
+mod guess;
 mod inputs;
 mod layout;
 mod lines;
@@ -47,7 +51,10 @@ mod patterns;
 mod publish;
 mod reader;
 mod run;
+mod sample;
+mod shares;
 mod stamp;
+mod text_options;
 mod wait;
 mod whole;
 
@@ -57,17 +64,20 @@ pub(crate) use encode::{
     COMBINED_BYTES_MAX, ENCODED_BYTES_MAX, encoded_bytes, long_key, stable_hash,
 };
 pub(crate) use format::format_key;
+pub(crate) use inputs::stamped_splits;
 pub use inputs::{InputError, SPLIT_BYTES_MAX, SPLITS_MAX, splits};
-pub(crate) use inputs::{sample_lines, stamped_splits};
 pub(crate) use layout::Layout;
 pub(crate) use lines::{Pieces, without_end_mark};
 pub use location::{DataError, Location, Stores};
 pub(crate) use merge::{Merge, Source};
 pub(crate) use object::ObjectWriter;
-pub(crate) use publish::{abandon, publish};
+pub(crate) use publish::{Contents, abandon, contents, publish};
 pub use publish::{clear, is_empty};
 pub(crate) use reader::Reader;
 pub(crate) use run::{Run, RunWriter};
+pub(crate) use sample::sample_lines;
+pub(crate) use shares::{ShareCheck, mark, unmark, with_advice};
 pub(crate) use stamp::Stamp;
+pub(crate) use text_options::TextOptions;
 pub(crate) use wait::wait;
 pub(crate) use whole::Whole;

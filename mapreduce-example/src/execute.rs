@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::data::{Catalogues, Layout, Location, Stores, publish};
+use crate::data::{Catalogues, Layout, Location, ShareCheck, Stores, TextOptions, publish, unmark};
 use crate::job::{Job, Registry, catch_panic};
 use crate::sequential;
 use crate::task::{Counts, Executor, Stop, TaskError, TaskId, Work};
@@ -60,6 +60,7 @@ pub struct DataExecutor {
     stores: Stores,
     limits: Limits,
     catalogues: Arc<Catalogues>,
+    shares: Arc<ShareCheck>,
 }
 
 impl DataExecutor {
@@ -73,7 +74,13 @@ impl DataExecutor {
             read_bytes: read_bytes.max(1),
             fan_in_max: fan_in_max.max(2),
         };
-        DataExecutor { registry, stores, limits, catalogues: Arc::default() }
+        DataExecutor {
+            registry,
+            stores,
+            limits,
+            catalogues: Arc::default(),
+            shares: Arc::default(),
+        }
     }
 
     fn carry_out(&self, work: &Work, stop: &Arc<dyn Stop>) -> Result<Counts, TaskError> {
@@ -84,17 +91,21 @@ impl DataExecutor {
             .map_err(|error| TaskError::Failed(error.to_string()))?;
         let stores = self.stores.with_watchdog(Arc::clone(stop));
         let layout = Layout::new(&stores, spec)?;
+        self.shares.check(&stores, spec, id.task)?;
         if !matches!(id.task, TaskId::Publish) {
             layout.claim()?;
         }
         let limits = self.limits;
         let catalogues = &*self.catalogues;
-        let task = Task { work, stores: &stores, layout, limits, catalogues, stop: &**stop };
+        let text = TextOptions::of(&spec.arguments).map_err(TaskError::Failed)?;
+        let task = Task { work, stores: &stores, layout, limits, text, catalogues, stop: &**stop };
         match id.task {
             TaskId::Map(number) => job.map_task(&task, number),
             TaskId::Reduce(number) => job.reduce_task(&task, number),
             TaskId::Publish => {
-                publish(&task.layout, inputs, || task.check_stop()).map(|()| Counts::default())
+                publish(&task.layout, inputs, || task.check_stop())?;
+                unmark(&stores, spec);
+                Ok(Counts::default())
             }
         }
     }
@@ -120,6 +131,7 @@ pub(crate) struct Task<'a> {
     stores: &'a Stores,
     layout: Layout,
     limits: Limits,
+    text: TextOptions,
     catalogues: &'a Catalogues,
     stop: &'a dyn Stop,
 }

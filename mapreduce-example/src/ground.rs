@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::{Addresses, Client, Cluster, Runtime};
+use raft_rsm::{Addresses, Client, Cluster, ConnectOptions, Runtime};
 use raft_service::tls::client_options;
 
 use crate::coordinator::{Clerk, Coordinator};
 use crate::data::{self, Stores};
 use crate::failure::Failure;
 use crate::task::JobSpec;
+
+/// The default time limit of a worker's request.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit for the removal of the intermediate files of a job.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,20 +25,29 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns an error if the caller is not on a tokio runtime.
 pub fn clerk(cluster: &Cluster, deadline: Duration) -> Result<Clerk, Failure> {
     let runtime = tokio::runtime::Handle::try_current().map_err(Failure::environment)?;
-    Ok(Clerk::new(client_options(cluster).tokio(runtime).deadline(deadline).connect()))
+    Ok(Clerk::new(options(cluster.into(), deadline).tokio(runtime).connect()))
 }
 
 /// Creates a client for a worker, on threads of its own. Computation in the worker therefore does
 /// not block the client.
 #[must_use]
 pub fn worker_client(cluster: &Cluster) -> (Arc<dyn Runtime>, Client<Coordinator>) {
-    worker_client_of(cluster.into())
+    worker_client_of(cluster.into(), TIMEOUT)
 }
 
-pub(crate) fn worker_client_of(list: Addresses) -> (Arc<dyn Runtime>, Client<Coordinator>) {
+pub(crate) fn worker_client_of(
+    list: Addresses,
+    timeout: Duration,
+) -> (Arc<dyn Runtime>, Client<Coordinator>) {
     let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
-    let client = client_options(list).runtime(Arc::clone(&runtime)).connect();
+    let client = options(list, timeout).runtime(Arc::clone(&runtime)).connect();
     (runtime, client)
+}
+
+/// Returns the options of a client whose time limit for one call follows the speed of the cluster.
+fn options(list: Addresses, deadline: Duration) -> ConnectOptions {
+    let options = client_options(list).deadline(deadline);
+    options.options(|options| options.call_timeout_max = Some(deadline / 2))
 }
 
 /// Runs blocking `work`, such as reading data, on a new thread, and returns its result.

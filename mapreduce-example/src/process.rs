@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{Addresses, Begin, Cluster, Raft, ServeOptions, StopReason, with_causes};
+use raft_rsm::{Begin, Client, Cluster, Raft, Runtime, ServeOptions, StopReason, with_causes};
 use raft_service::{NodeProcess, NodeSettings};
 use serde_json::json;
 #[cfg(unix)]
@@ -21,7 +21,7 @@ use crate::dashboard::{Dashboard, server};
 use crate::data::{self, Stores};
 use crate::execute::{DataExecutor, Limits};
 use crate::failure::Failure;
-use crate::ground::{cloud_context, worker_client_of};
+use crate::ground::{cloud_context, worker_client};
 use crate::job::Registry;
 use crate::stdio;
 use crate::task::{Counts, Executor, Stop, TaskError, Work};
@@ -165,13 +165,13 @@ pub struct WorkOptions {
 /// Returns an error if the process cannot listen for signals.
 pub async fn work(options: WorkOptions) -> Result<Ended, Failure> {
     let WorkOptions { cluster, slots, hang_max, registry, with_parent } = options;
-    work_for(cluster.into(), slots, hang_max, registry, with_parent, false).await
+    work_for(worker_client(&cluster), slots, hang_max, registry, with_parent, false).await
 }
 
-/// Like [`work`], but takes the coordinator's addresses as a `list` in which node ids are optional. If `json`
-/// is set, the worker prints its "ready" line as JSON.
+/// Like [`work`], but takes a client of the coordinator. If `json` is set, the worker prints its "ready" line
+/// as JSON.
 pub(crate) async fn work_for(
-    list: Addresses,
+    (runtime, client): (Arc<dyn Runtime>, Client<Coordinator>),
     slots: u32,
     hang_max: Duration,
     registry: Registry,
@@ -184,7 +184,6 @@ pub(crate) async fn work_for(
         Some(handle) => Arc::new(InContext { executor, handle }),
         None => Arc::new(executor),
     };
-    let (runtime, client) = worker_client_of(list);
     let worker_options = WorkerOptions { slots, ground: Ground::Threads, hang_max };
     let (worker, handle) = Worker::new(runtime, client, executor, worker_options);
     let id = worker.id().to_string();

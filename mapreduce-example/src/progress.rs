@@ -1,16 +1,18 @@
 //! Shows the progress of a job: a bar for each phase if stderr is a terminal, and occasional lines otherwise.
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
-use std::time::Duration;
+use std::mem;
+use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use object_store::path::Path;
 use url::{Position, Url};
 
-use crate::coordinator::{Clerk, ClerkError, JobState, JobView, Phase, Progress};
+use crate::coordinator::{Clerk, ClerkError, JobState, JobView, Phase, Progress, WorkerId};
 use crate::data::Stores;
 use crate::failure::Failure;
-use crate::stdio::tell;
+use crate::stdio::{one_line, tell};
 use crate::task::JobId;
 
 /// The interval between two updates.
@@ -19,6 +21,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Without a terminal, a line is printed each time that a phase advances by this percentage of its tasks.
 const LINE_EACH_PERCENT: u32 = 25;
 
+/// The time without a running task after which the user is told that the job needs a worker.
+const IDLE_WARN_AFTER: Duration = Duration::from_secs(5);
+
+/// The explanation of an unfinished job without a running task.
+pub(crate) const WAITS_FOR_WORKER: &str = "waiting for a worker to take a task; start one with `worker`, unless all are busy with other jobs";
+
 /// Shows the progress of a job until the job has ended. Returns the final state.
 ///
 /// # Errors
@@ -26,6 +34,8 @@ const LINE_EACH_PERCENT: u32 = 25;
 /// might still be running.
 pub async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
     let mut shown = Shown::new(job);
+    let mut warnings = Warnings::default();
+    let begun = Instant::now();
     loop {
         let state = clerk.done(job, POLL_INTERVAL).await?;
         let view = match state {
@@ -34,10 +44,52 @@ pub async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
         };
         let Some(view) = view else { return Err(ClerkError::NoJob.into()) };
         shown.show(&view);
+        for warning in warnings.about(&view, begun.elapsed()) {
+            shown.warn(&format!("job {job}: {warning}"));
+        }
         match &view.state {
             JobState::Unfinished => {}
             JobState::Succeeded | JobState::Failed(_) | JobState::Cancelled => return Ok(view),
         }
+    }
+}
+
+/// Why a job does not advance, for a user who waits for it.
+#[derive(Default)]
+struct Warnings {
+    /// Since when no task has run or finished, and the number of finished tasks.
+    idle: Option<(Duration, u32)>,
+    has_told_of_wait: bool,
+    /// The workers of the failures that were last seen.
+    failed: BTreeSet<WorkerId>,
+}
+
+impl Warnings {
+    /// Returns the new warnings: one for a lasting lack of workers, and one for each worker that fails.
+    fn about(&mut self, view: &JobView, now: Duration) -> Vec<String> {
+        let mut warnings = Vec::new();
+        // The error of a failed job already names its last failure.
+        if view.state != JobState::Unfinished {
+            return warnings;
+        }
+        for failure in &view.failures {
+            if self.failed.insert(failure.worker) {
+                let text = one_line(&readable(&failure.text));
+                warnings
+                    .push(format!("an attempt has failed at worker {}: {text}", failure.worker));
+            }
+        }
+        self.failed.retain(|worker| view.failures.iter().any(|it| it.worker == *worker));
+        let done = view.summary.maps.done.saturating_add(view.summary.reduces.done);
+        if view.summary.running > 0 || self.idle.is_some_and(|(_, before)| before != done) {
+            self.idle = None;
+            self.has_told_of_wait = false;
+        } else if now >= self.idle.get_or_insert((now, done)).0 + IDLE_WARN_AFTER
+            && !mem::replace(&mut self.has_told_of_wait, true)
+        {
+            warnings.push(WAITS_FOR_WORKER.to_owned());
+        }
+        warnings
     }
 }
 
@@ -82,6 +134,13 @@ impl Shown {
         }
         if let (Some(bars), false) = (&self.bars, matches!(view.state, JobState::Unfinished)) {
             bars.iter().for_each(ProgressBar::finish_and_clear);
+        }
+    }
+
+    fn warn(&self, line: &str) {
+        match &self.bars {
+            Some([bar, _]) => bar.println(line),
+            None => tell(line),
         }
     }
 
@@ -163,6 +222,44 @@ pub fn seconds(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::coordinator::{self, JobSummary};
+    use crate::task::{Attempt, TaskId};
+
+    #[test]
+    fn lack_of_workers_and_each_failing_worker_are_told_once() {
+        let summary = JobSummary {
+            id: JobId(1),
+            job: "sort".to_owned(),
+            state: JobState::Unfinished,
+            phase: Phase::Map,
+            maps: Progress::default(),
+            reduces: Progress::default(),
+            running: 0,
+        };
+        let mut view = JobView {
+            summary,
+            output: String::new(),
+            state: JobState::Unfinished,
+            age: Duration::ZERO,
+            running: Vec::new(),
+            failures: Vec::new(),
+        };
+        let mut warnings = Warnings::default();
+        let mut at = |view: &JobView, seconds| warnings.about(view, Duration::from_secs(seconds));
+        assert_eq!([0, 4, 5, 60].map(|seconds| at(&view, seconds).len()), [0, 0, 1, 0]);
+        view.summary.maps.done = 1;
+        assert_eq!([61, 62, 66, 67].map(|seconds| at(&view, seconds).len()), [0, 0, 0, 1]);
+        let text = "no share".to_owned();
+        let failure = coordinator::Failure {
+            task: TaskId::Map(0),
+            attempt: Attempt(1),
+            worker: WorkerId(7),
+            text,
+        };
+        view.failures = vec![failure; 2];
+        assert_eq!(at(&view, 68), ["an attempt has failed at worker 0000000000000007: no share"]);
+        assert_eq!(at(&view, 69), [""; 0]);
+    }
 
     #[test]
     fn readable_decodes_only_urls_of_files() {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::data::{Reader, Stamp, Stores, Whole, utf8_parts, without_end_mark};
+use crate::data::{Reader, Stamp, Stores, TextOptions, Whole, utf8_parts, without_end_mark};
 use crate::execute::write_failed;
 use crate::job::{Arguments, Emitter, Job, Pair, Piece, Registry};
 use crate::task::{JobSpec, TaskError};
@@ -37,6 +37,7 @@ pub fn run_spec(
     spec: &JobSpec,
     stores: &Stores,
 ) -> Result<Vec<u8>, TaskError> {
+    let options = TextOptions::of(&spec.arguments).map_err(TaskError::Failed)?;
     let mut seen = BTreeSet::new();
     let mut inputs = Vec::new();
     for split in &spec.inputs {
@@ -45,7 +46,7 @@ pub fn run_spec(
             let name = input.name();
             let mut contents = Vec::new();
             if split.has_whole_files() {
-                let mut text = Whole::open(Reader::open(input)?, READ_BYTES)?;
+                let mut text = Whole::open(Reader::open(input)?, READ_BYTES, options)?;
                 while let Some((_, lines)) = text.next()? {
                     contents.extend_from_slice(&lines);
                 }

@@ -58,6 +58,9 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 /// client's own retries.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// The time after which the worker logs why a command has no answer yet.
+const WARN_AFTER: Duration = Duration::from_secs(8);
+
 /// The time limit for each step of a worker's shutdown: telling the coordinator, waiting for the attempts to
 /// stop, and closing the session. If the coordinator does not answer, the task leases and the client session
 /// expire by themselves.
@@ -236,7 +239,7 @@ impl Worker {
             slots: u32::try_from(free).unwrap_or(u32::MAX),
         };
         self.is_unsettled = true;
-        let mut told = pin!(self.tell(command));
+        let mut told = pin!(self.tell_and_warn(command));
         let answered = match self.meanwhile(&mut told, Until::Stop).await {
             Some(answered) => answered,
             // The worker must end, but the coordinator may have assigned attempts in its answer to
@@ -269,6 +272,27 @@ impl Worker {
                 self.is_in_session = !self.is_in_session;
                 None
             }
+        }
+    }
+
+    /// Like `tell`, but logs why the answer is late.
+    fn tell_and_warn(
+        &self,
+        command: Command,
+    ) -> impl Future<Output = Result<Response, ClientError>> + Send + use<> {
+        let told = self.tell(command);
+        let late = self.runtime.sleep(WARN_AFTER);
+        let client = self.client.clone();
+        let has_warned = self.is_cut_off;
+        async move {
+            let told = match select(Box::pin(told), late).await {
+                Either::Left((answer, _)) => return answer,
+                Either::Right(((), told)) => told,
+            };
+            if let Some(failure) = client.last_failure().filter(|_| !has_warned) {
+                tracing::warn!("waiting for the coordinator: {failure}");
+            }
+            told.await
         }
     }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{ClusterArgs, OneJobArgs, print_line};
 use crate::coordinator::{ClerkError, JobState, JobSummary, JobView, Progress, RunningView};
 use crate::failure::Failure;
-use crate::progress::{bytes, place, readable, seconds};
+use crate::progress::{WAITS_FOR_WORKER, bytes, place, readable, seconds};
 use crate::stdio::one_line;
 use crate::task::JobId;
 
@@ -110,6 +110,9 @@ fn view_text(view: &JobView) -> String {
     row("map", &summary.maps);
     row("reduce", &summary.reduces);
     text += &format!("\n  output  {}", place(output));
+    if running.is_empty() && *state == JobState::Unfinished {
+        text += &format!("\n  {WAITS_FOR_WORKER}");
+    }
     if !running.is_empty() {
         let plural = if workers.len() == 1 { "" } else { "s" };
         text += &format!("\n  {} running, at {} worker{plural}:", running.len(), workers.len());

@@ -7,12 +7,13 @@ use std::path::Path;
 use serde_json::json;
 
 use super::{JobArgs, SubmitArgs, print_line};
-use crate::coordinator::{JobState, limits};
-use crate::data::{self, Location, Stamp, Stores};
+use crate::coordinator::{ClerkError, JobState, limits};
+use crate::data::{self, Contents, Layout, Location, Stamp, Stores, TextOptions};
 use crate::failure::Failure;
 use crate::ground::{abandon, beside, clear, token};
 use crate::job::Registry;
 use crate::progress;
+use crate::stdio::quoted;
 use crate::task::{JobSpec, Split};
 
 /// The default number of reducers, for jobs that support more than one.
@@ -32,25 +33,30 @@ pub(super) async fn prepare(args: JobArgs, registry: Registry) -> Result<Prepare
 }
 
 fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure> {
-    let JobArgs { job, arguments, input, output, force, reducers, split_bytes, failures } = args;
+    let JobArgs { job, arguments, input, text, output, force, reducers, split_bytes, failures } =
+        args;
     let stores = Stores::new();
-    let arguments = arguments.into_iter().collect();
+    let mut arguments = arguments.into_iter().collect();
+    text.add_to(&mut arguments);
+    let text = TextOptions::of(&arguments).map_err(Failure::environment)?;
     registry.check(&job, &arguments).map_err(Failure::environment)?;
     let most = registry.kinds().find(|kind| kind.name() == job);
     let most = most.map_or(REDUCERS, |kind| kind.reducers_max().min(REDUCERS));
     let reducers = reducers.map_or(most, |reducers| reducers.get());
     let name = output;
     let output = stores.locate(&name).map_err(Failure::environment)?;
-    let is_to_be_cleared = !data::is_empty(&stores, output.url()).map_err(Failure::environment)?;
-    if is_to_be_cleared && !force {
+    let contents = data::contents(&stores, output.url()).map_err(Failure::environment)?;
+    let advice = advice_for(contents);
+    let is_to_be_cleared = advice.is_some();
+    if let Some(advice) = advice.filter(|_| !force) {
         return Err(Failure::environment(format!(
-            "the output folder {name} is not empty; --force deletes its contents"
+            "the output folder {name} is not empty: {advice}"
         )));
     }
     // A job with more than `maps_max` map tasks is refused below. Pass this limit to `stamped_splits`, so
     // that it does not read a huge file to compute stamps (checksums of the inputs) for such a job.
     let maps_max = (limits::JOB_TASKS_MAX as u64).saturating_sub(reducers.into());
-    let inputs = data::stamped_splits(&stores, &input, split_bytes, maps_max)
+    let inputs = data::stamped_splits(&stores, &input, split_bytes, maps_max, text)
         .map_err(Failure::environment)?;
     let url = output.url().to_owned();
     let files = inputs.iter().flat_map(Split::files).map(|file| Stamp::split_off(file).0);
@@ -98,6 +104,21 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
     Ok(Prepared { spec, is_to_be_cleared })
 }
 
+/// Says what to do about an output folder that is not empty. The advice must not destroy a person's files.
+fn advice_for(contents: Contents) -> Option<String> {
+    Some(match contents {
+        Contents::Nothing => return None,
+        Contents::Results => "it has the results of a job; choose another folder, or let --force delete them".to_owned(),
+        Contents::Unfinished => {
+            "a job has not finished there; choose another folder, or let --force delete its files if it has ended".to_owned()
+        }
+        Contents::Foreign(name) => format!(
+            "it has files that no job has written, such as {}; choose a new folder",
+            quoted(&name)
+        ),
+    })
+}
+
 /// Finds an input that would be deleted with the contents of the output folder.
 fn input_within(
     spec: &JobSpec,
@@ -142,13 +163,18 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
     if is_to_be_cleared {
         clear(spec.output.clone()).await?;
     }
+    let spec = beside(move || marked(spec)).await?;
     let maps = spec.inputs.len();
     let reducers = spec.reducers;
     let output = spec.output.clone();
     // If the job fails, the specification is needed to delete the intermediate files, so keep a copy. The
     // copy omits the list of inputs, which may be long and is not needed for the deletion.
     let left = JobSpec { inputs: Vec::new(), ..spec.clone() };
-    let id = clerk.submit(spec.token, spec).await?;
+    let id = clerk.submit(spec.token, spec).await.inspect_err(|error| {
+        if !matches!(error, ClerkError::Client(error) if error.may_take_effect()) {
+            data::unmark(&Stores::new(), &left);
+        }
+    })?;
     let submitted = |failure: Failure| failure.after(&format!("job {id} was submitted"));
     if json && !wait {
         let text = json!({ "job": id.0, "maps": maps, "reducers": reducers, "output": output });
@@ -180,9 +206,33 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
         abandon(left).await;
         return Err(Failure::refused(failure));
     }
+    beside(move || check_results(&left)).await?;
     let text = match json {
         true => super::jobs::view_json(&view).to_string(),
         false => format!("job {id} is done: the results are in {}", progress::place(&output)),
     };
     print_line(&text).map_err(|failure| failure.after(&format!("job {id} is done")))
+}
+
+/// Lets the workers check that they share the job's files.
+fn marked(mut spec: JobSpec) -> JobSpec {
+    if let Err(error) = data::mark(&Stores::new(), &mut spec) {
+        let output = progress::place(&spec.output);
+        tracing::warn!(
+            "cannot check that the workers share {output}, because this command cannot write there: {error}"
+        );
+    }
+    spec
+}
+
+/// Warns if the results of a successful job are not here. A worker of an earlier release makes no check.
+fn check_results(spec: &JobSpec) {
+    let stores = Stores::new();
+    data::unmark(&stores, spec);
+    if Layout::new(&stores, spec).and_then(|layout| layout.is_published()) == Ok(false) {
+        let output = progress::place(&spec.output);
+        tracing::warn!(
+            "the results are not in {output} on this machine: the workers may not share this folder"
+        );
+    }
 }

@@ -99,7 +99,14 @@ fn submit(content: &[u8]) -> (TempDir, PathBuf, Harness) {
     let mut spec = JobSpec {
         job: "sort".to_owned(),
         arguments: Arguments::default(),
-        inputs: stamped_splits(&stores, &[path.display().to_string()], 250, u64::MAX).unwrap(),
+        inputs: stamped_splits(
+            &stores,
+            &[path.display().to_string()],
+            250,
+            u64::MAX,
+            Default::default(),
+        )
+        .unwrap(),
         output: "memory:///out".to_owned(),
         reducers: 1,
         failures_max: 1,

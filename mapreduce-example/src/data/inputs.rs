@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
 use tokio::runtime::Handle;
 
 use super::location::{DataError, Location, Stores};
 use super::patterns::matching;
 use super::reader::{Reader, ranges};
+use super::text_options::TextOptions;
 use super::whole::Whole;
 use crate::ground::cloud_context;
 use crate::task::Split;
@@ -23,9 +23,8 @@ pub const SPLIT_BYTES_MAX: u64 = 16 << 20;
 /// job contains all the splits.
 pub const SPLITS_MAX: usize = 100_000;
 
-/// The number of samples that are taken of the inputs, and the size of each one in bytes.
-const SAMPLES: u64 = 512;
-const SAMPLE_BYTES: u64 = 4 << 10;
+/// The number of warnings about uncertain guesses that are logged in full.
+const DOUBTS_SHOWN_MAX: u64 = 5;
 
 /// Why the inputs could not be listed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,7 +76,7 @@ pub fn splits(
     inputs: &[String],
     split_bytes_max: u64,
 ) -> Result<Vec<Split>, InputError> {
-    stamped_splits(stores, inputs, split_bytes_max, 0)
+    stamped_splits(stores, inputs, split_bytes_max, 0, TextOptions::default())
 }
 
 /// Like [`splits`], but adds a stamp (a checksum and an end offset) to each URL, so that a task fails if its
@@ -88,6 +87,7 @@ pub(crate) fn stamped_splits(
     inputs: &[String],
     split_bytes_max: u64,
     file_stamps_max: u64,
+    options: TextOptions,
 ) -> Result<Vec<Split>, InputError> {
     let mut seen = BTreeSet::new();
     let mut files = Vec::new();
@@ -110,9 +110,14 @@ pub(crate) fn stamped_splits(
         split_bytes_max,
         shared_cost_max: split_bytes_max.min(cost / SPLITS_WANTED),
         file_stamps_max,
+        options,
         parts: AtomicU64::new(0),
+        doubts: AtomicU64::new(0),
     };
     let mut splits = plan.combine(plan.examine_all(&files)?);
+    if let more @ 1.. = plan.doubts.into_inner().saturating_sub(DOUBTS_SHOWN_MAX) {
+        tracing::warn!("{more} further guesses about the encoding or the line ends are uncertain");
+    }
     if splits.len() > SPLITS_MAX {
         return Err(InputError::TooMany);
     }
@@ -150,6 +155,9 @@ struct Plan {
     file_stamps_max: u64,
     /// The number of parts of all divided files so far.
     parts: AtomicU64,
+    options: TextOptions,
+    /// The number of uncertain guesses about all files so far.
+    doubts: AtomicU64,
 }
 
 impl Plan {
@@ -177,7 +185,13 @@ impl Plan {
     /// file's size again, because the file may have been replaced since it was listed.
     fn examine(&self, file: &Location) -> Result<Division, InputError> {
         let reader = Reader::open(file.clone())?;
-        let text = Whole::open(reader.clone(), SAMPLE_BYTES)?;
+        // Only the beginning of the text is read, so the size of further reads does not matter.
+        let text = Whole::open(reader.clone(), 0, self.options)?;
+        for doubt in text.doubts() {
+            if self.doubts.fetch_add(1, Ordering::Relaxed) < DOUBTS_SHOWN_MAX {
+                tracing::warn!("{doubt}");
+            }
+        }
         let bytes = reader.end();
         // Convert a small file as a whole, because the encoding is easier to detect in a whole text
         // than in a single line.
@@ -232,58 +246,4 @@ impl Plan {
         splits.extend(shared.map(|(split, _)| split));
         splits
     }
-}
-
-/// Reads sample lines at equal distances throughout the inputs, so that a sorted input is sampled evenly. In
-/// a split that consists of whole files, the samples come from the beginnings of the files. The last line of
-/// a sample may be incomplete. Lines that are longer than a sample may be missing.
-pub(crate) fn sample_lines(stores: &Stores, splits: &[Split]) -> Result<Vec<Bytes>, DataError> {
-    let total: u64 = splits.iter().map(|split| split.len).sum();
-    let distance = total.div_ceil(SAMPLES).max(SAMPLE_BYTES);
-    let mut lines = Vec::new();
-    // The offset of the next sample in the current split.
-    let mut at = 0;
-    for split in splits {
-        if split.has_whole_files() {
-            let samples = split.len.saturating_sub(at).div_ceil(distance);
-            sample_whole_files(stores, split, samples, &mut lines)?;
-            at += samples * distance;
-        }
-        while at < split.len {
-            let input = stores.locate(&split.input)?;
-            let begin = split.offset + at;
-            let end = (begin + SAMPLE_BYTES).min(split.offset + split.len);
-            let bytes = input.read_range(begin..end)?;
-            // Drop the sample's first line, which may be incomplete, unless the sample starts the file.
-            add_lines(&bytes, usize::from(begin > 0), &mut lines);
-            at += distance;
-        }
-        at -= split.len;
-    }
-    Ok(lines)
-}
-
-fn sample_whole_files(
-    stores: &Stores,
-    split: &Split,
-    samples: u64,
-    lines: &mut Vec<Bytes>,
-) -> Result<(), DataError> {
-    let files = split.files().count() as u64;
-    let sampled = usize::try_from(samples.min(files)).unwrap_or(usize::MAX);
-    for file in split.files().take(sampled) {
-        let mut text = Whole::open(Reader::open(stores.locate(file)?)?, SAMPLE_BYTES)?;
-        for _ in 0..samples / files.min(samples) {
-            let Some((_, piece)) = text.next()? else { break };
-            add_lines(&piece, 0, lines);
-        }
-    }
-    Ok(())
-}
-
-/// Adds the non-empty lines of a sample to `lines`, after skipping the first `skipped` lines.
-fn add_lines(sample: &Bytes, skipped: usize, lines: &mut Vec<Bytes>) {
-    let found = sample.split(|byte| *byte == b'\n').skip(skipped);
-    let found = found.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-    lines.extend(found.filter(|line| !line.is_empty()).map(|line| sample.slice_ref(line)));
 }

@@ -10,6 +10,7 @@
 //! OUTPUT/_mapreduce/JOB/map-00012-1-SPILL-0         an earlier run, if the pairs did not fit into one
 //! OUTPUT/_mapreduce/JOB/reduce-00003-1              the output of attempt 1 at reduce task 3
 //! OUTPUT/_mapreduce/JOB/reduce-00003-1-SPILL-0      a temporary run from a merge pass of this attempt
+//! .mapreduce-JOB                                    in OUTPUT or above it, from `submit`: see `shares.rs`
 //! ```
 //!
 //! JOB is the job's token, a random number that is unique across all coordinators. A *run* is a
@@ -32,13 +33,15 @@ use crate::task::{Attempt, AttemptId, JobSpec, TaskError, TaskId};
 /// The file that contains the name of the job that owns the output folder.
 const OWNER: &str = "owner";
 /// The folder for intermediate files.
-const INTERMEDIATE: &str = "_mapreduce";
+pub(super) const INTERMEDIATE: &str = "_mapreduce";
 /// The prefix of the result files.
-const PART: &str = "part-";
+pub(super) const PART: &str = "part-";
 /// The file with all results.
 pub(super) const MERGED: &str = "merged";
 /// The file that marks the results as complete.
 pub(super) const SUCCESS: &str = "_SUCCESS";
+/// The beginning of the text in `_SUCCESS`. The name of the job follows.
+pub(super) const SUCCESS_PREFIX: &str = "job ";
 
 /// The names of the files of one job.
 #[derive(Clone, Debug)]
@@ -92,6 +95,15 @@ impl Layout {
     /// Whether this job owns the folder.
     pub(crate) fn is_owned(&self) -> Result<bool, DataError> {
         Ok(self.read_owner()?.is_some_and(|name| name == self.job()))
+    }
+
+    /// Whether the folder holds the complete results of this job.
+    pub(crate) fn is_published(&self) -> Result<bool, DataError> {
+        match self.success().read() {
+            Ok(text) => Ok(text.starts_with(format!("{SUCCESS_PREFIX}{},", self.job()).as_bytes())),
+            Err(DataError::Missing { .. }) => Ok(false),
+            Err(error @ (DataError::Failed { .. } | DataError::Damaged { .. })) => Err(error),
+        }
     }
 
     /// The error for a job that does not own its output folder any more.

@@ -3,8 +3,9 @@
 use std::fs;
 use std::io::ErrorKind;
 
-use super::layout::{Layout, SUCCESS};
+use super::layout::{INTERMEDIATE, Layout, MERGED, PART, SUCCESS, SUCCESS_PREFIX};
 use super::location::{DataError, Location, Stores};
+use super::shares::{is_marker, unmark};
 use crate::task::{Attempt, JobSpec, TaskError, TaskId};
 
 /// Publishes the results of a job. It copies the outputs of `attempts`, one for each reduce task in
@@ -22,7 +23,7 @@ pub(crate) fn publish(
     check_stop: impl Fn() -> Result<(), TaskError>,
 ) -> Result<(), TaskError> {
     let success = layout.success();
-    let mut text = format!("job {}, attempts", layout.job());
+    let mut text = format!("{SUCCESS_PREFIX}{}, attempts", layout.job());
     for Attempt(attempt) in attempts {
         text += &format!(" {attempt}");
     }
@@ -72,6 +73,7 @@ pub(crate) fn publish(
 ///
 /// An attempt that still runs may write more files afterwards. These files stay.
 pub(crate) fn abandon(stores: &Stores, spec: &JobSpec) {
+    unmark(stores, spec);
     match Layout::new(stores, spec) {
         Ok(layout) => remove_intermediate(&layout),
         Err(error) => tracing::warn!(%error, "cannot find the output folder"),
@@ -92,18 +94,56 @@ fn remove_intermediate(layout: &Layout) {
 /// # Errors
 /// The folder cannot be listed.
 pub fn is_empty(stores: &Stores, output: &str) -> Result<bool, DataError> {
+    Ok(contents(stores, output)? == Contents::Nothing)
+}
+
+/// What an output folder holds before a job begins.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Contents {
+    Nothing,
+    /// Only the results of jobs.
+    Results,
+    /// Only files of jobs, of which one has not finished.
+    Unfinished,
+    /// The entry with this name, which no job has written, and perhaps others.
+    Foreign(String),
+}
+
+pub(crate) fn contents(stores: &Stores, output: &str) -> Result<Contents, DataError> {
     let folder = stores.locate(output)?;
-    if let Some(path) = folder.local_path() {
-        // This also finds entries that `Location::list` omits, such as empty folders and unfinished
-        // files.
-        return match fs::read_dir(&path) {
-            Ok(mut entries) => Ok(entries.next().is_none()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
-            Err(error) => Err(failed(&folder, &error)),
-        };
+    let mut names = names_in(&folder)?;
+    names.retain(|name| !is_marker(name));
+    let Some(first) = names.first() else { return Ok(Contents::Nothing) };
+    // The local store appends `#` and a number to the name of an unfinished file.
+    let is_of_job = |name: &str| {
+        let name = name.split_once('#').map_or(name, |(name, _)| name);
+        let is_part = name.strip_prefix(PART).is_some_and(|number| number.parse::<u32>().is_ok());
+        is_part || [SUCCESS, MERGED, INTERMEDIATE].contains(&name)
+    };
+    if let Some(name) = names.iter().find(|name| !is_of_job(name)) {
+        return Ok(Contents::Foreign(name.clone()));
     }
-    let list = folder.list()?;
-    Ok(list.objects.is_empty() && list.common_prefixes.is_empty())
+    // Hadoop and Spark use the same names, but leave `_SUCCESS` empty.
+    let success = folder.join(SUCCESS).read();
+    if success.is_ok_and(|text| text.starts_with(SUCCESS_PREFIX.as_bytes())) {
+        return Ok(Contents::Results);
+    }
+    let has_intermediate = names.iter().any(|name| name == INTERMEDIATE);
+    Ok(if has_intermediate { Contents::Unfinished } else { Contents::Foreign(first.clone()) })
+}
+
+fn names_in(folder: &Location) -> Result<Vec<String>, DataError> {
+    let Some(path) = folder.local_path() else {
+        let list = folder.list()?;
+        let paths = list.objects.iter().map(|it| &it.location).chain(&list.common_prefixes);
+        return Ok(paths.map(|path| path.filename().unwrap_or_default().to_owned()).collect());
+    };
+    // This also finds entries that `Location::list` omits, such as empty folders and unfinished files.
+    let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    match fs::read_dir(path).and_then(|entries| entries.map(|it| it.map(name)).collect()) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        names => names.map_err(|error| failed(folder, &error)),
+    }
 }
 
 /// Deletes the content of the folder.
@@ -162,6 +202,33 @@ fn failed(folder: &Location, error: &std::io::Error) -> DataError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_files_of_jobs_count_as_results() {
+        let foreign = |name: &str| Contents::Foreign(name.to_owned());
+        for (files, expected) in [
+            (&[(".mapreduce-7", "")][..], Contents::Nothing),
+            (&[("_SUCCESS", "job 7"), ("part-00000", ""), ("merged", "")], Contents::Results),
+            (&[("_mapreduce/owner", "7"), ("part-00000", "")], Contents::Unfinished),
+            (&[("_SUCCESS", "job 7"), (".git/HEAD", "")], foreign(".git")),
+            (&[("_SUCCESS", "job 7"), ("part-list.txt", "")], foreign("part-list.txt")),
+            (&[("_SUCCESS", "")], foreign("_SUCCESS")),
+            (&[("merged", "my own")], foreign("merged")),
+        ] {
+            let stores = Stores::new();
+            let dir = tempfile::tempdir().unwrap();
+            for output in [dir.path().to_str().unwrap(), "memory:///out"] {
+                for (name, text) in files {
+                    stores
+                        .locate(&format!("{output}/{name}"))
+                        .unwrap()
+                        .put((*text).into())
+                        .unwrap();
+                }
+                assert_eq!(contents(&stores, output).unwrap(), expected, "{files:?}");
+            }
+        }
+    }
 
     #[test]
     fn abandon_removes_the_claim_of_a_killed_worker() {

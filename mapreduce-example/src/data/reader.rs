@@ -168,7 +168,7 @@ impl Reader {
 
     fn changed(&self) -> DataError {
         let reason = "it has changed since the job was submitted: submit the job again, \
-             with an input that does not change";
+             with an input that does not change, and that is the same file for all workers";
         DataError::Failed { place: self.name(), reason: reason.to_owned() }
     }
 }

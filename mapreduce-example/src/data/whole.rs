@@ -6,14 +6,15 @@ use std::io::{self, Cursor, Read};
 use std::mem;
 
 use bytes::Bytes;
-use encoding_rs::{Encoding, WINDOWS_1252};
+use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
-use super::charset::{legacy, utf16};
 use super::compression::Compression;
+use super::guess::{self, Guess};
 use super::lines::{LINE_BYTES_MAX, without_end_mark};
 use super::location::{DataError, innermost};
 use super::reader::Reader;
+use super::text_options::{LineEnds, TextOptions};
 
 /// The number of bytes that are read to detect the encoding and the line ends of a text.
 const HEAD_BYTES: u64 = 64 << 10;
@@ -25,7 +26,10 @@ pub(crate) struct Whole {
     compression: Option<Compression>,
     /// The encoding, if it is not UTF-8.
     encoding: Option<&'static Encoding>,
+    /// Whether the user has named the encoding.
+    is_encoding_given: bool,
     has_return_ends: bool,
+    doubts: Vec<String>,
     text: Box<dyn Read>,
     read_bytes: u64,
     /// Text that has been read, but not returned.
@@ -35,11 +39,16 @@ pub(crate) struct Whole {
 }
 
 impl Whole {
-    /// Opens a file, and detects its compression, its encoding and its line ends.
+    /// Opens a file, and detects its compression. Guesses its encoding and line ends, unless `options` has
+    /// them.
     ///
     /// # Errors
     /// The file cannot be read, or it is not text.
-    pub(crate) fn open(input: Reader, read_bytes: u64) -> Result<Whole, DataError> {
+    pub(crate) fn open(
+        input: Reader,
+        read_bytes: u64,
+        options: TextOptions,
+    ) -> Result<Whole, DataError> {
         let name = input.name();
         let input_bytes = input.end();
         let stored = Stored {
@@ -53,7 +62,9 @@ impl Whole {
             input_bytes,
             compression: None,
             encoding: None,
+            is_encoding_given: options.encoding.is_some(),
             has_return_ends: false,
+            doubts: Vec::new(),
             text: Box::new(stored),
             read_bytes,
             held: Vec::new(),
@@ -66,30 +77,42 @@ impl Whole {
             head = whole.peek()?;
         }
         let refused = |reason| DataError::Failed { place: whole.name.clone(), reason };
-        let encoding = utf16(&head)
-            .map_err(|what| refused(format!("it is no plain text: it seems to be {what}")))?;
-        let encoding = match encoding {
-            Some(encoding) => Some(encoding),
-            None => legacy(&head).map_err(refused)?,
+        let is_whole = |head: &[u8]| (head.len() as u64) < HEAD_BYTES;
+        let encoding = match options.encoding {
+            Some(given) => {
+                let encoding = Encoding::for_bom(&head).map_or(given, |(marked, _)| marked);
+                Guess::sure(Some(encoding).filter(|encoding| *encoding != UTF_8))
+            }
+            None => guess::encoding(&head, is_whole(&head)).map_err(refused)?,
         };
-        if let Some(encoding) = encoding {
+        whole.doubts.extend(encoding.doubt);
+        if let Some(encoding) = encoding.value {
             whole.encoding = Some(encoding);
             let mut decoder = DecodeReaderBytesBuilder::new();
             decoder.encoding(Some(encoding));
             whole.replace_text(|text| Box::new(decoder.build(text)));
             head = whole.peek()?;
         }
-        whole.has_return_ends = head.contains(&b'\r') && !head.contains(&b'\n');
+        let guessed = || guess::line_ends(&head, is_whole(&head));
+        let line_ends = options.line_ends.map_or_else(guessed, Guess::sure);
+        whole.doubts.extend(line_ends.doubt);
+        whole.has_return_ends = line_ends.value == LineEnds::Cr;
         Ok(whole)
+    }
+
+    /// Returns a warning for each uncertain guess about the text.
+    pub(super) fn doubts(&self) -> impl Iterator<Item = String> {
+        self.doubts.iter().map(|doubt| format!("{}: {doubt}", self.name))
     }
 
     /// Whether a task can start to read in the middle of the file. This is possible for uncompressed text in
     /// UTF-8 or Windows-1252 whose lines end with a line feed. Windows-1252 qualifies because each line can
-    /// be converted separately.
+    /// be converted separately. That conversion keeps a line that is valid UTF-8, so it does not suit a text
+    /// for which the user has named Windows-1252.
     pub(crate) fn is_divisible(&self) -> bool {
         self.compression.is_none()
             && !self.has_return_ends
-            && self.encoding.is_none_or(|encoding| encoding == WINDOWS_1252)
+            && self.encoding.is_none_or(|it| it == WINDOWS_1252 && !self.is_encoding_given)
     }
 
     /// Whether the text is converted from another encoding than UTF-8.

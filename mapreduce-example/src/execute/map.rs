@@ -6,6 +6,7 @@ use super::errors::{try_job, with_place};
 use super::{Leftovers, Task};
 use crate::data::{
     DataError, Location, Pieces, Reader, Run, RunWriter, Stamp, Whole, format_key, utf8_parts,
+    with_advice,
 };
 use crate::job::{Emitter, Job, Pair, Piece, catch_panic};
 use crate::task::{Counts, Split, TaskError};
@@ -30,7 +31,7 @@ pub(super) fn map<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Count
     let mut emitter =
         Emitter::new(job, task.limits.table_bytes_max, &mut spill).with_watchdog(task.stop);
     for file in split.files() {
-        let input = open(task, file, split)?;
+        let input = open(task, file, split).map_err(|error| with_advice(&error))?;
         let mapped = map_file(job, task, split, input.clone(), &mut emitter, &mut counts);
         // Verify the input even if mapping failed, because a changed input may have caused the failure.
         if mapped != Err(TaskError::Stopped) {
@@ -62,7 +63,9 @@ fn open(task: &Task<'_>, file: &str, split: &Split) -> Result<Reader, DataError>
     // such a file, so detect this case and fail the task.
     let input = Reader::open(location)?;
     let is_first_part = !split.has_whole_files() && split.offset == 0 && split.len > 0;
-    if is_first_part && !Whole::open(input.clone(), task.limits.read_bytes)?.is_divisible() {
+    if is_first_part
+        && !Whole::open(input.clone(), task.limits.read_bytes, task.text)?.is_divisible()
+    {
         let reason = "it is packed or not in UTF-8, so it cannot be divided: submit the job again";
         return Err(DataError::Failed { place: input.name(), reason: reason.to_owned() });
     }
@@ -80,7 +83,7 @@ fn map_file<J: Job>(
 ) -> Result<(), TaskError> {
     let name = input.name();
     let place = || place(&name, split);
-    let mut text = Text::open(input, split, task.limits.read_bytes)?;
+    let mut text = Text::open(input, split, task)?;
     while let Some((offset, contents)) = text.next()? {
         task.check_stop()?;
         counts.records += lines(&contents);
@@ -114,9 +117,10 @@ enum Text {
 }
 
 impl Text {
-    fn open(input: Reader, split: &Split, read_bytes: u64) -> Result<Text, DataError> {
+    fn open(input: Reader, split: &Split, task: &Task<'_>) -> Result<Text, DataError> {
+        let read_bytes = task.limits.read_bytes;
         if split.has_whole_files() {
-            return Ok(Text::Whole(Whole::open(input, read_bytes)?));
+            return Ok(Text::Whole(Whole::open(input, read_bytes, task.text)?));
         }
         Ok(Text::Part(Box::new(Pieces::open(input, split, read_bytes)?)))
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_service::stdio::quoted;
 
 use super::Job;
-use crate::data::{DataError, Stores, sample_lines};
+use crate::data::{DataError, Stores, TextOptions, sample_lines};
 use crate::execute::AnyJob;
 use crate::jobs;
 use crate::task::JobSpec;
@@ -195,7 +195,9 @@ impl Kind {
     }
 
     fn build(&self, arguments: &Arguments) -> Result<Arc<dyn AnyJob>, JobError> {
-        let known = |name: &str| self.arguments.iter().any(|argument| argument.name == name);
+        let known = |name: &str| {
+            TextOptions::is_argument(name) || self.arguments.iter().any(|it| it.name == name)
+        };
         if let Some(name) = arguments.keys().find(|name| !known(name)) {
             let names: Vec<&str> = self.arguments.iter().map(|argument| argument.name).collect();
             let known = match &names[..] {
@@ -269,7 +271,8 @@ impl Registry {
             return Err(PrepareError::Reducers { job, max, reducers });
         }
         if let Some(prepare) = &kind.prepare {
-            let sample = Sample { lines: sample_lines(stores, &spec.inputs)?, reducers };
+            let options = TextOptions::of(&spec.arguments).map_err(|reason| kind.bad(reason))?;
+            let sample = Sample { lines: sample_lines(stores, &spec.inputs, options)?, reducers };
             let more = prepare(&sample, &spec.arguments).map_err(|reason| kind.bad(reason))?;
             let mut arguments = spec.arguments.clone();
             arguments.extend(more);

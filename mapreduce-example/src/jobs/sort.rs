@@ -1,6 +1,7 @@
 //! Sorts all lines.
 
 use std::io::{self, Write};
+use std::iter::zip;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -15,9 +16,9 @@ pub struct Sort {
     boundaries: Arc<[Bytes]>,
 }
 
-/// The maximum length of a partition boundary that is taken from a sample line, in bytes. A longer line is
-/// truncated, because a prefix is enough to separate two partitions.
-const BOUNDARY_BYTES_MAX: usize = 32;
+/// The maximum length of all boundaries together, in bytes. They are part of the job's specification, whose size
+/// is limited.
+const BOUNDARIES_BYTES_MAX: usize = 1 << 20;
 const BOUNDARIES: &str = "boundaries";
 
 impl Sort {
@@ -75,12 +76,20 @@ fn prepare(sample: &Sample, arguments: &Arguments) -> Arguments {
     lines.sort();
     let reducers = sample.reducers as usize;
     let mut boundaries: Vec<String> = (1..reducers)
-        .filter_map(|at| lines.get(at * lines.len() / reducers))
-        .map(|line| to_hex(&line[..line.len().min(BOUNDARY_BYTES_MAX)]))
+        .filter_map(|at| boundary(&lines, at * lines.len() / reducers))
+        .map(|prefix| to_hex(&prefix[..prefix.len().min(BOUNDARIES_BYTES_MAX / reducers)]))
         .collect();
     // Equal boundaries would leave the partition between them empty.
     boundaries.dedup();
     Arguments::from([(BOUNDARIES.to_owned(), boundaries.join(","))])
+}
+
+/// Returns the shortest prefix of line `at` that is greater than all smaller lines. `lines` must be sorted.
+fn boundary(lines: &[Bytes], at: usize) -> Option<&[u8]> {
+    let line = lines.get(at)?;
+    let before = lines[..lines.partition_point(|other| other < line)].last();
+    let shared = before.map_or(0, |before| zip(before, line).take_while(|(a, b)| a == b).count());
+    line.get(..=shared)
 }
 
 impl Job for Sort {

@@ -1,5 +1,6 @@
 //! Tests of data processing. They run the tasks of a job one by one, without a coordinator.
 
+mod balance;
 mod compressed;
 mod damage;
 mod equality;

@@ -4,7 +4,9 @@
 use std::fs;
 use std::io::Write;
 
-use encoding_rs::{Encoding, SHIFT_JIS, WINDOWS_1250, WINDOWS_1251, WINDOWS_1252};
+use encoding_rs::{
+    Encoding, ISO_2022_JP, MACINTOSH, SHIFT_JIS, WINDOWS_1250, WINDOWS_1251, WINDOWS_1252,
+};
 use flate2::Compression;
 use mapreduce_example::data::{Stores, splits};
 use mapreduce_example::execute::Limits;
@@ -16,6 +18,11 @@ use super::harness::{Harness, JobRequest, TINY};
 
 const TEXT: &str =
     "Zürich hat viele Cafés – das stimmt.\n\nDie Größe des Cafés\nist “groß”\nzebra\n\n";
+
+const GERMAN: &str = "Zürich;Köln;Märkte;Grüne;schön;früh;spät;Tür;Bär;böse;müde;Käse;Löwe\r";
+
+const SLOVENE: &str = "Naša šola, moje življenje in češnje. Včeraj zvečer je deček večkrat počasi \
+    srečal učitelja, črno mačko in čudno račko, ki teče čez mestece.\n";
 
 /// Runs a job on a file with this content. Returns the results, and the number of splits. The file
 /// always has the same name.
@@ -214,20 +221,18 @@ fn unreadable_content_is_refused_by_name() {
                 .concat(),
             "mix of UTF-16",
         ),
-        (b"El ni\xA4o comi\xA2 jam\xA2n ma\xA4ana\n", "CP850"),
+        (b"ni\xA4o jam\xA2n ma\xA4ana a\xA4o se\xA4or d\xA1a r\xA1o caf\x82s Per\xA3s pa\xA1s ba\xA4o sue\xA4o\n", "CP850"),
         (b"PK\x03\x04\x14\0", "ZIP archive"),
         (b"\xFD7zXZ\0\0\x04", "packed with xz"),
         (&gzip(&tar), "tar archive"),
         (&gzip(&gzip(b"text")), "packed twice"),
         (&gzip(TEXT.as_bytes())[..30], "packed with gzip, and cannot be unpacked"),
         (&russian, "windows-1251"),
-        (&encoded("こんにちは世界\n", SHIFT_JIS), "Shift_JIS"),
+        (&encoded("こんにちは世界、さようなら\n", SHIFT_JIS), "Shift_JIS"),
         (&encoded("型番,商品\nA1,デジタルカメラ\nB2,ケーブル\n", SHIFT_JIS), "Shift_JIS"),
-        (&encoded("Naša šola, moje življenje in češnje.\n", WINDOWS_1250), "windows-1250"),
-        // The same words in the encodings that a spreadsheet uses for DOS and for old Macs.
-        (b"Z\x81rich;K\x94ln;Gro\xE1e M\x84rkte\r\n", "old Macs"),
-        (b"Z\x9Frich;K\x9Aln;Gro\xA7e M\x8Arkte\r", "old Macs"),
-        (b"\x1B$B$3$s\x1B(B\n", "ISO-2022-JP"),
+        (&encoded(SLOVENE, WINDOWS_1250), "windows-1250"),
+        (&encoded(GERMAN, MACINTOSH), "old Macs"),
+        (&encoded("こんにちは世界\n", ISO_2022_JP), "ISO-2022-JP"),
     ] {
         fs::write(&path, content).unwrap();
         let refused = splits(&Stores::new(), &[path.display().to_string()], 1 << 20).unwrap_err();

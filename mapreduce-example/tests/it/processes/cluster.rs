@@ -324,3 +324,20 @@ fn job_error_names_deleted_input() {
     cluster.submit(&another, &["--wait"]).ok();
     another.assert_is_done("word-count", &[]);
 }
+
+#[test]
+fn job_fails_and_names_a_folder_that_its_worker_lacks() {
+    let cluster = Cluster::start();
+    let folder = Folder::of_the_book(1, 1);
+    let job = job_of(&cluster.submit(&folder, &["--json", "--failures", "1"]).ok());
+    assert!(cluster.run("status", &[&job]).ok().text().contains("waiting for a worker"));
+    // The worker finds another folder under the same path, as it would on another machine.
+    let elsewhere = tempfile::tempdir().unwrap();
+    std::fs::rename(folder.dir.path(), elsewhere.path().join("moved")).unwrap();
+    let _worker = cluster.worker("1");
+    let error = cluster.end_of(&job)["error"].to_string();
+    for words in ["does not share the output folder", "and the input"] {
+        assert!(error.contains(words), "{error}");
+    }
+    assert!(!folder.dir.path().exists(), "the worker has written nothing");
+}

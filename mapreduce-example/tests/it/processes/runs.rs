@@ -112,11 +112,31 @@ fn run_clears_output_folder_only_with_force() {
     std::fs::create_dir(&output).unwrap();
     std::fs::write(format!("{output}/old"), "old").unwrap();
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
-    run(&args).fails_last(2, &[&output, "not empty", "--force"]);
+    let refused = run(&args);
+    assert!(!refused.stderr.contains("--force"), "{refused:?}");
+    refused.fails_last(2, &[&output, "not empty", "\"old\"", "new folder"]);
     assert!(std::fs::exists(format!("{output}/old")).unwrap());
     run(&[&args[..], &["--force"]].concat()).ok();
     folder.assert_is_done("word-count", &[]);
     assert!(!std::fs::exists(format!("{output}/old")).unwrap());
+    run(&args).fails_last(2, &[&output, "results of a job", "--force"]);
+}
+
+#[test]
+fn run_takes_several_inputs_and_options_for_their_text() {
+    let folder = Folder::of_the_book(2, 1);
+    let inputs = [0, 1].map(|number| folder.input(number).display().to_string());
+    std::fs::write(&inputs[0], b"\xA3\xF3d\x9F\rb\n").unwrap();
+    std::fs::write(&inputs[1], "\u{FEFF}Å\n").unwrap();
+    let output = folder.output();
+    let args =
+        ["run", "--job", "sort", "--force", "--input", &inputs[0], &inputs[1], "--output", &output];
+    let guessed = run(&args).ok();
+    assert!(guessed.stderr.contains("--encoding"), "{guessed:?}");
+    assert_eq!(folder.results(), ["£ódŸ\rb", "Å"]);
+    let told = run(&[&args[..], &["--encoding", "cp1250", "--line-ends", "cr"]].concat()).ok();
+    assert!(!told.stderr.contains("--encoding"), "{told:?}");
+    assert_eq!(folder.results(), ["b", "Å", "Łódź"]);
 }
 
 /// `run --force` must find these errors before it deletes anything: an input is in the output
