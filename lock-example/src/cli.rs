@@ -83,7 +83,7 @@ impl LockArgs {
     }
 
     fn connect(&self) -> Result<FencedLock, Failure> {
-        locks(self.cluster.clone(), self.timeout(), self.ttl)
+        locks(self.cluster.clone(), self.timeout())
     }
 }
 
@@ -217,17 +217,10 @@ async fn hold_lock(args: HoldArgs) -> Result<(), Failure> {
     hold::run(&args.lock.connect()?, name, *ttl, *wait, &FencedFile::new(&args.file)).await
 }
 
-/// Connects to the locks of a cluster. `timeout` limits each request, and `ttl` is the lease time of the locks.
-pub(crate) fn locks(
-    cluster: Addresses,
-    timeout: Duration,
-    ttl: Duration,
-) -> Result<FencedLock, Failure> {
+/// Connects to the locks of a cluster. `timeout` limits each request.
+pub(crate) fn locks(cluster: Addresses, timeout: Duration) -> Result<FencedLock, Failure> {
     let runtime = TokioRuntime::current().map_err(Failure::environment)?;
-    let mut options = within(timeout);
-    // If a node hangs, a renewal needs time to reach another one before the lease ends.
-    options.call_timeout_max = options.call_timeout_max.min(Some(ttl / 2));
-    let client = connect_to(cluster, options)?;
+    let client = connect_to(cluster, within(timeout))?;
     Ok(FencedLock::new(Clerk::in_session(client), Arc::new(runtime)))
 }
 

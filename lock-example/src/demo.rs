@@ -66,7 +66,7 @@ impl Stage {
         let path = dir.join("fenced.txt");
         Ok(Stage {
             json,
-            locks: locks(nodes.cluster().into(), TIME_LIMIT, TIME_LIMIT)?,
+            locks: locks(nodes.cluster().into(), TIME_LIMIT)?,
             cluster: nodes.cluster().to_string(),
             file: FencedFile::new(&path),
             path,

@@ -4,6 +4,7 @@ pub(crate) mod jobs;
 mod submit;
 
 use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -112,12 +113,19 @@ struct ClusterArgs {
 
 impl ClusterArgs {
     fn clerk(&self) -> Result<Clerk, Failure> {
+        self.clerk_reporting(std::io::stderr().is_terminal())
+    }
+
+    /// With `reports_waits`, the clerk says on stderr why the coordinator does not answer.
+    fn clerk_reporting(&self, reports_waits: bool) -> Result<Clerk, Failure> {
         let options = self.client.connect_options()?.options(|options| {
             options.call_timeout = options.call_timeout.min(CALL_TIMEOUT_MAX);
             options.call_timeout_max = options.call_timeout_max.min(Some(TIMEOUT));
         });
         let client = options.connect();
-        raft_service::report_waits(&client);
+        if reports_waits {
+            raft_service::report_waits(&client);
+        }
         Ok(Clerk::new(client))
     }
 }
@@ -203,7 +211,7 @@ struct WorkerArgs {
     /// Some or all nodes of the coordinator: HOST:PORT,HOST:PORT,... or ID=HOST:PORT,...
     #[arg(long, value_name = "CLUSTER")]
     cluster: Addresses,
-    /// Warn after this time without an answer, and then try again. Allow at least 20 round trips
+    /// Give up a request after this time without an answer, and send a new one. Allow at least 20 round trips
     /// [default: 30]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     timeout: Option<Duration>,

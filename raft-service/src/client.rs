@@ -176,8 +176,8 @@ pub(crate) fn for_command(options: ConnectOptions, timeout: Duration) -> Connect
     options.deadline(timeout).call_timeout(call_timeout(timeout))
 }
 
-/// If stderr is a terminal, tells the user there why the requests of `client` keep failing. The report runs on
-/// the caller's tokio runtime until that ends, so use it only for the client of a command.
+/// Tells the user on stderr why the requests of `client` keep failing, after 3 s and then every 30 s. The report
+/// runs on the caller's tokio runtime until that ends, so use it only for the client of a command.
 pub fn report_waits<M: StateMachine>(client: &Client<M>) {
     const FIRST_SECOND: u64 = 3;
     const EACH_SECONDS: u64 = 30;
@@ -193,9 +193,7 @@ pub fn report_waits<M: StateMachine>(client: &Client<M>) {
             }
         }
     };
-    if let Ok(runtime) = tokio::runtime::Handle::try_current()
-        && io::stderr().is_terminal()
-    {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(report);
     }
 }

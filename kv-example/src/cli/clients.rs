@@ -44,7 +44,12 @@ pub(super) fn clerk_in_session(args: &ClientArgs) -> Result<Clerk, Failure> {
 }
 
 fn client(args: &ClientArgs) -> Result<Client<Store>, Failure> {
-    args.connect().inspect(raft_service::report_waits)
+    let client = args.connect()?;
+    // A script gets the same cause in the error, after --timeout.
+    if io::stderr().is_terminal() {
+        raft_service::report_waits(&client);
+    }
+    Ok(client)
 }
 
 /// Prints the result of a command: `object` with `--json`, and otherwise `text`.

@@ -67,16 +67,16 @@ pub(super) async fn lease(args: LeaseArgs) -> Result<(), Failure> {
     match args.action {
         LeaseAction::Grant(GrantArgs { cluster, ttl, json }) => {
             let clerk = clerk_in_session(&cluster)?;
-            let granted = clerk.grant(ttl).await;
-            close(&clerk).await;
-            match granted {
+            let printed = match clerk.grant(ttl).await {
                 Ok(lease) => print_result(
                     json,
                     &json!({ "lease": lease.0, "ttl_seconds": ttl.as_secs_f64() }),
                     lease,
                 ),
                 Err(error) => Err(failure("the lease was not granted", error)),
-            }
+            };
+            close(&clerk).await;
+            printed
         }
         LeaseAction::KeepAlive(OneArgs { cluster, lease, json }) => {
             match clerk(&cluster)?.keep_alive(LeaseId(lease)).await {

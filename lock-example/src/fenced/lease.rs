@@ -10,9 +10,10 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, Shared, join, select};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use kv_example::clerk::{Clerk, LeaseError};
 use kv_example::store::{LeaseId, Revision};
 use raft_rsm::{ClientError, Runtime};
@@ -31,6 +32,10 @@ const CLOCK_DRIFT_PART: u32 = 100;
 /// After a failed renewal or revocation, the keeper waits before it tries again. The wait is the
 /// lease time divided by this number.
 const PAUSE_PART: u32 = 20;
+
+/// While a renewal has no answer, the keeper sends another one after the lease time divided by this number, or
+/// later if the store is slow.
+const REPEAT_PART: u32 = 10;
 
 /// The interval at which the keeper reads the clock. The keeper cannot rely on one long timer:
 /// while the machine is suspended, timers may stand still, but the clock keeps running.
@@ -223,6 +228,9 @@ struct Keeper {
     life: Arc<Life>,
 }
 
+/// The lease's new time to live, and whether its queue entry is intact.
+type Renewal = (Result<Duration, LeaseError>, Result<bool, ClientError>);
+
 /// Why a keeper stops.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Over {
@@ -311,23 +319,44 @@ impl Keeper {
     }
 
     async fn prolong(&self) -> Option<Over> {
-        let begun = self.runtime.now();
-        let Some(left) = self.life.left(begun) else { return Some(self.end_of_time()) };
-        let renewal = join(self.clerk.keep_alive(self.id), self.is_entry_intact());
-        match within(&*self.runtime, left, renewal).await {
-            Some((Ok(ttl), Ok(true))) => {
+        let Some(left) = self.life.left(self.runtime.now()) else {
+            return Some(self.end_of_time());
+        };
+        let Some((begun, renewal)) = within(&*self.runtime, left, self.first_answer()).await else {
+            return Some(Over::TimeIsUp);
+        };
+        match renewal {
+            (Ok(ttl), Ok(true)) => {
                 (!self.life.prolong(begun, self.runtime.now(), ttl)).then(|| self.end_of_time())
             }
-            Some((Err(LeaseError::NoLease), _)) => Some(Over::Ended),
-            Some((_, Ok(false))) => Some(Over::EntryLost),
-            Some((Err(_), _) | (_, Err(_))) => {
+            (Err(LeaseError::NoLease), _) => Some(Over::Ended),
+            (_, Ok(false)) => Some(Over::EntryLost),
+            (Err(_), _) | (_, Err(_)) => {
                 // Pause before the next attempt, but not beyond the lease's expiry, so that `lost`
                 // completes on time.
                 let left = self.life.left(self.runtime.now()).unwrap_or_default();
                 self.runtime.sleep(left.min(self.ttl / PAUSE_PART)).await;
                 None
             }
-            None => Some(Over::TimeIsUp),
+        }
+    }
+
+    /// Sends renewals until one has a result. Returns when that one was sent, and its result.
+    ///
+    /// A renewal without an answer may wait for a slow leader, or for one that hangs and is being replaced. The
+    /// keeper cannot tell which. So it keeps waiting, and also sends another renewal, which finds a new leader.
+    async fn first_answer(&self) -> (Duration, Renewal) {
+        let interval = (self.ttl / REPEAT_PART).max(2 * self.life.lock().answer_time);
+        let renew = || async {
+            let begun = self.runtime.now();
+            (begun, join(self.clerk.keep_alive(self.id), self.is_entry_intact()).await)
+        };
+        let mut renewals = FuturesUnordered::new();
+        loop {
+            renewals.push(renew());
+            if let Some(Some(answer)) = within(&*self.runtime, interval, renewals.next()).await {
+                return answer;
+            }
         }
     }
 

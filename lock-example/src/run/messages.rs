@@ -36,7 +36,10 @@ async fn reason_of_wait(locks: &FencedLock, name: &str) -> Option<String> {
     match timeout(REPORT_AFTER, locks.in_line(name)).await.ok()?.ok()? {
         0 | 1 => None,
         2 => Some("another client holds it".to_owned()),
-        clients => Some(format!("another client holds it, and {} wait for it", clients - 1)),
+        clients => Some(format!(
+            "another client holds it, and {} clients wait, including this one",
+            clients - 1
+        )),
     }
 }
 

@@ -153,7 +153,7 @@ fn input_within(
 
 pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), Failure> {
     let SubmitArgs { cluster, job, wait } = args;
-    let clerk = cluster.clerk()?;
+    let clerk = if wait { cluster.clerk_reporting(true)? } else { cluster.clerk()? };
     let json = cluster.json;
     let prepared = prepare(job, registry).await?;
     // Ask first whether the coordinator has room for the job. Otherwise old results could be

@@ -45,6 +45,17 @@ const OTHERS: [(usize, &[u8], &str); 13] = [
     (0, b"\0\0\xFE\xFF", "text in UTF-32"),
 ];
 
+/// Refuses a file that has the signature of another format.
+pub(super) fn check_signature(head: &[u8]) -> Result<(), String> {
+    let has = |at: usize, bytes| head.get(at..).is_some_and(|rest| rest.starts_with(bytes));
+    let found = OTHERS.into_iter().find(|(at, bytes, _)| has(*at, bytes));
+    found.map_or(Ok(()), |(_, _, name)| Err(no_text(name)))
+}
+
+fn no_text(what: &str) -> String {
+    format!("it is no plain text: it seems to be {what}")
+}
+
 /// Guesses the encoding of a text. The value is `None` for UTF-8, and for a mix of UTF-8 and Windows-1252,
 /// whose lines are converted one by one. `is_whole` says whether `head` is the whole text.
 ///
@@ -54,8 +65,7 @@ pub(super) fn encoding(
     head: &[u8],
     is_whole: bool,
 ) -> Result<Guess<Option<&'static Encoding>>, String> {
-    let found =
-        utf16(head).map_err(|what| format!("it is no plain text: it seems to be {what}"))?;
+    let found = utf16(head).map_err(no_text)?;
     if found.is_some() { Ok(Guess::sure(found)) } else { legacy(head, is_whole) }
 }
 
@@ -91,11 +101,6 @@ pub(super) fn line_ends(head: &[u8], is_whole: bool) -> Guess<LineEnds> {
 /// # Errors
 /// The content is not text in a supported encoding. The error names the content's probable format.
 fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static str> {
-    for (at, bytes, name) in OTHERS {
-        if head.get(at..).is_some_and(|rest| rest.starts_with(bytes)) {
-            return Err(name);
-        }
-    }
     match head {
         [0xFF, 0xFE, ..] => return Ok(Some(UTF_16LE)),
         [0xFE, 0xFF, ..] => return Ok(Some(UTF_16BE)),
@@ -155,16 +160,16 @@ fn legacy(head: &[u8], is_whole: bool) -> Result<Guess<Option<&'static Encoding>
     if from_utf8(head).is_ok() || (!is_whole && is_utf8(head)) {
         return Ok(Guess::sure(None));
     }
-    let mut invalid = 0;
-    let mut valid_chars = 0;
-    for chunk in head.utf8_chunks() {
-        invalid += chunk.invalid().len();
-        valid_chars += chunk.valid().chars().filter(|c| !c.is_ascii()).count();
-    }
+    let invalid: usize = head.utf8_chunks().map(|chunk| chunk.invalid().len()).sum();
+    // The last line may be cut off, so it does not count as evidence of UTF-8.
+    let lines = memchr::memrchr(b'\n', head).map_or(head, |end| &head[..end]);
+    let valid = lines.utf8_chunks().flat_map(|chunk| chunk.valid().chars());
+    let valid_chars = valid.filter(|c| !c.is_ascii()).count();
     let value = (valid_chars == 0).then_some(WINDOWS_1252);
     let doubt =
         "its bytes that are not UTF-8 are read as Windows-1252; if that is wrong, use --encoding";
-    let doubtful = Guess { value, doubt: Some(doubt.to_owned()) };
+    // The rest of the text may be UTF-8, which a few bytes in its beginning must not garble.
+    let doubtful = Guess { value: value.filter(|_| is_whole), doubt: Some(doubt.to_owned()) };
     if invalid <= valid_chars {
         return Ok(doubtful);
     }
@@ -270,8 +275,9 @@ mod tests {
         let lines = "an ordinary line\n".repeat(100);
         let mustard = format!("{}mustard\n", " ".repeat(256));
         for text in [&[lines.as_bytes(), b"caf\xE9 \0\n"].concat(), mustard.as_bytes()] {
-            assert_eq!(utf16(text), Ok(None));
+            assert_eq!((check_signature(text), utf16(text)), (Ok(()), Ok(None)));
         }
+        assert_eq!(encoding(b"\xA35, and UTF-8 may follow\n", false).unwrap().value, None);
         let wide: Vec<u8> = (lines + "一").encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(utf16(&wide), Ok(Some(UTF_16LE)));
     }

@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 
+use super::charset::utf8_parts;
 use super::lines::LINE_BYTES_MAX;
 use super::location::{DataError, Location, Stores};
 use super::reader::Reader;
 use super::text_options::TextOptions;
 use super::whole::Whole;
+use crate::job::Piece;
 use crate::task::Split;
 
 /// The number of places at which the inputs are sampled, and the bytes that are read at each one.
@@ -17,9 +19,14 @@ const SAMPLE_BYTES: u64 = 4 << 10;
 /// bounds the size of the whole sample.
 const LONG_SAMPLE_BYTES: u64 = 64 << 10;
 
-/// A file that cannot be read from the middle is read to its end if it has this share of the input. Otherwise
-/// its beginning has to do, because decompressing all inputs would delay the job.
-const READ_THROUGH_PART: u64 = 16;
+/// A file that one task reads as a whole, such as a compressed one, is read from its beginning. At most this
+/// many bytes of its text are read for each place in it, so that a large input does not delay the job for long.
+const READ_BYTES_PER_PLACE: u64 = 8 << 20;
+
+/// The number of positions at which the first place in a file can lie, and the step from one file's position to
+/// the next. Their ratio is near the golden ratio, which spreads even a few files evenly.
+const PHASES: u64 = 34;
+const PHASE_STEP: u64 = 21;
 
 /// Reads whole lines at equal distances throughout the inputs, so that a sorted input is sampled evenly.
 pub(crate) fn sample_lines(
@@ -29,17 +36,15 @@ pub(crate) fn sample_lines(
 ) -> Result<Vec<Bytes>, DataError> {
     let total: u64 = splits.iter().map(|split| split.len).sum();
     let distance = total.div_ceil(SAMPLES).max(SAMPLE_BYTES);
-    let mut sample = Sample { stores, options, lines: Vec::new() };
+    let mut sample = Sample { stores, options, files: 0, lines: Vec::new() };
     // The offset of the next place in the current split.
     let mut at = 0;
     for split in splits {
         if split.has_whole_files() {
             let places = split.len.saturating_sub(at).div_ceil(distance);
-            if split.files().count() == 1 && split.len > total / READ_THROUGH_PART {
-                sample.read_through(split, SAMPLES / total.div_ceil(split.len.max(1)).max(1))?;
-            } else {
-                sample.read_beginnings(split, places)?;
-            }
+            // In a small input, a compressed file has more text than its size suggests.
+            let by_share = split.len.saturating_mul(SAMPLES) / total.max(1);
+            sample.read_files(split, places.max(by_share))?;
             at += places * distance;
         }
         while at < split.len {
@@ -54,6 +59,8 @@ pub(crate) fn sample_lines(
 struct Sample<'a> {
     stores: &'a Stores,
     options: TextOptions,
+    /// The number of whole files that were sampled.
+    files: u64,
     lines: Vec<Bytes>,
 }
 
@@ -67,7 +74,7 @@ impl Sample<'_> {
             let mut ends = memchr::memchr_iter(b'\n', &bytes).map(|end| end + 1);
             let first = if begin == 0 { Some(0) } else { ends.next() };
             if let (Some(first), Some(last)) = (first, ends.next_back()) {
-                self.add(&bytes.slice(first..last));
+                self.add(&bytes[first..last]);
                 return Ok(len);
             }
             if len >= (split.len - at).min(2 * LINE_BYTES_MAX as u64) {
@@ -77,54 +84,61 @@ impl Sample<'_> {
         }
     }
 
-    /// Samples the beginnings of the whole files of a split.
-    fn read_beginnings(&mut self, split: &Split, places: u64) -> Result<(), DataError> {
+    /// Samples the whole files of a split.
+    fn read_files(&mut self, split: &Split, places: u64) -> Result<(), DataError> {
         let files: Vec<&str> = split.files().collect();
         let sampled = places.min(files.len() as u64);
-        let step = files.len().div_ceil(usize::try_from(sampled.max(1)).unwrap_or(1)).max(1);
-        for file in files.into_iter().step_by(step).filter(|_| sampled > 0) {
-            let mut text = self.open(file)?;
-            for _ in 0..places / sampled {
-                let Some((_, piece)) = text.next()? else { break };
-                self.add(&piece);
-            }
+        for file in spread(&files, sampled, 0) {
+            self.read_file(file, places / sampled)?;
         }
         Ok(())
     }
 
-    /// Samples a whole file at `places` to twice as many places.
-    fn read_through(&mut self, split: &Split, places: u64) -> Result<(), DataError> {
-        let Some(file) = split.files().next() else { return Ok(()) };
-        let mut text = self.open(file)?;
+    fn read_file(&mut self, file: &str, places: u64) -> Result<(), DataError> {
+        let input = Reader::open(self.stores.locate(file)?)?;
+        let mut text = Whole::open(input, SAMPLE_BYTES, self.options)?;
         // The length of the text is unknown, so every second piece is dropped whenever there are too many.
+        let kept_max = 2 * places.max(PHASES);
         let mut kept: Vec<Bytes> = Vec::new();
         let mut kept_bytes = 0;
         let mut step = 1;
         let mut number = 0_u64;
-        while let Some((_, piece)) = text.next()? {
+        while let Some((offset, piece)) = text.next()?
+            && offset < places * READ_BYTES_PER_PLACE
+        {
             if number.is_multiple_of(step) {
                 kept_bytes += piece.len() as u64;
                 kept.push(piece);
             }
             number += 1;
-            if kept.len() as u64 >= 2 * places || kept_bytes > places * LONG_SAMPLE_BYTES {
+            if kept.len() as u64 >= kept_max || kept_bytes > kept_max * LONG_SAMPLE_BYTES {
                 kept = kept.into_iter().step_by(2).collect();
                 kept_bytes = kept.iter().map(|piece| piece.len() as u64).sum();
                 step = step.saturating_mul(2);
             }
         }
-        kept.iter().for_each(|piece| self.add(piece));
+        // Each file gets another phase. Otherwise logs of one period would all be sampled at the same time.
+        self.files += 1;
+        for piece in spread(&kept, places, self.files * PHASE_STEP % PHASES) {
+            self.add(piece);
+        }
         Ok(())
     }
 
-    fn open(&self, file: &str) -> Result<Whole, DataError> {
-        Whole::open(Reader::open(self.stores.locate(file)?)?, SAMPLE_BYTES, self.options)
+    /// Adds the lines that are not empty, in UTF-8 as a job gets them.
+    fn add(&mut self, text: &[u8]) {
+        for (offset, contents) in utf8_parts(0, text) {
+            let lines = Piece { name: "", offset, contents: &contents }.lines();
+            let lines = lines.map(|(_, line)| line).filter(|line| !line.is_empty());
+            self.lines.extend(lines.map(Bytes::copy_from_slice));
+        }
     }
+}
 
-    /// Adds the lines that are not empty.
-    fn add(&mut self, lines: &Bytes) {
-        let found = lines.split(|byte| *byte == b'\n');
-        let found = found.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-        self.lines.extend(found.filter(|line| !line.is_empty()).map(|line| lines.slice_ref(line)));
-    }
+/// Returns up to `count` items at equal distances. The first lies `phase / PHASES` of a distance from the start.
+fn spread<T>(items: &[T], count: u64, phase: u64) -> impl Iterator<Item = &T> {
+    let len = items.len() as u64;
+    let count = count.min(len);
+    let places = (0..count).map(move |number| (number * PHASES + phase) * len / (count * PHASES));
+    places.filter_map(|place| items.get(usize::try_from(place).ok()?))
 }

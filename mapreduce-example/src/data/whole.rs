@@ -77,6 +77,7 @@ impl Whole {
             head = whole.peek()?;
         }
         let refused = |reason| DataError::Failed { place: whole.name.clone(), reason };
+        guess::check_signature(&head).map_err(refused)?;
         let is_whole = |head: &[u8]| (head.len() as u64) < HEAD_BYTES;
         let encoding = match options.encoding {
             Some(given) => {

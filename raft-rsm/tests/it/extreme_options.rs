@@ -140,7 +140,8 @@ const KNOBS: &[Knob] = knobs! {
     limits.idle_max, limits.reconnect_min, limits.reconnect_max, limits.forget_after,
     limits.place_held, limits.shutdown_timeout,
 
-    client.deadline, client.call_timeout, client.backoff_min, client.backoff_max,
+    client.deadline, client.call_timeout, client.call_timeout_max, client.backoff_min,
+    client.backoff_max,
 
     client_limits.frame_bytes_max, client_limits.queue_packets_max, client_limits.queue_bytes_max,
     client_limits.connections_max, client_limits.handshakes_max,

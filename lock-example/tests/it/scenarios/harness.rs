@@ -20,7 +20,7 @@ use raft_rsm::wire::{Outcome, Request, read_answer, read_request};
 use raft_rsm::{Client, ClientOptions, Runtime};
 use raft_sim::executor::ProcessId;
 use raft_sim::runtime::{Clock, ProcessRuntime};
-use raft_sim::{Cluster, Random, Simulation};
+use raft_sim::{Cluster, NodeSetup, Random, Simulation};
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -47,16 +47,24 @@ pub(super) fn play<F: Future<Output = ()> + Send + 'static>(
     servers: usize,
     scenario: impl Fn(Harness) -> F,
 ) {
+    play_with(servers, |_| (), scenario);
+}
+
+/// Like [`play`], with changed settings of the nodes.
+pub(super) fn play_with<F: Future<Output = ()> + Send + 'static>(
+    servers: usize,
+    set_up: fn(&mut NodeSetup),
+    scenario: impl Fn(Harness) -> F,
+) {
     for seed in SEEDS {
         // The output is shown only if the test fails.
         println!("seed {seed}");
         Simulation::new(seed)
             .nodes(servers)
             .machine(Store::default)
-            .scenario(
-                |_| (),
-                |cluster| scenario(Harness { cluster, random: Random::new(seed).fork("scenario") }),
-            )
+            .scenario(set_up, |cluster| {
+                scenario(Harness { cluster, random: Random::new(seed).fork("scenario") })
+            })
             .unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

@@ -4,9 +4,10 @@ use kv_example::clerk::Clerk;
 use kv_example::connect::within;
 use kv_example::store::{Answer, Query};
 use lock_example::{fenced, versioned};
+use raft_sim::NodeSetup;
 use raft_sim::network::{Conditions, Delay, Passage};
 
-use super::harness::{Harness, MS, SECOND, TestClient, play};
+use super::harness::{Harness, MS, SECOND, TestClient, play, play_with};
 
 /// Slows the network down to a round trip of 2.4 s, and returns two clients with the options of the program.
 async fn slow_clients(harness: &Harness) -> [TestClient; 2] {
@@ -69,5 +70,27 @@ fn try_acquire_reports_no_answer_if_own_lease_expires() {
             assert!(matches!(tried, Err(fenced::AcquireError::NoAnswer)), "{tried:?}");
             harness.sleep(10 * SECOND).await;
         }
+    });
+}
+
+/// While the leader hangs, the client's time limit for a call grows as it would on a slow store. The holder
+/// must still find the next leader soon.
+#[test]
+fn holder_keeps_lock_while_a_hanging_leader_is_replaced() {
+    let set_up = |setup: &mut NodeSetup| setup.options.core.election_timeout = 2500 * MS;
+    play_with(3, set_up, |harness| async move {
+        let leader = harness.cluster.wait_for_leader().await;
+        let mut guards = Vec::new();
+        // The renewals of the holders begin at different times.
+        for number in 1..=8 {
+            let locks = harness.client_with(number, within(30 * SECOND)).fenced();
+            guards
+                .push(locks.acquire(&number.to_string(), 10 * SECOND, 60 * SECOND).await.unwrap());
+            harness.sleep(400 * MS).await;
+        }
+        harness.cluster.pause(leader);
+        harness.sleep(15 * SECOND).await;
+        assert!(guards.iter().all(fenced::Guard::is_held));
+        harness.cluster.resume(leader);
     });
 }

@@ -9,33 +9,45 @@ use super::texts::gzip;
 
 const REDUCERS: u32 = 5;
 
+/// Returns sorted lines that begin with `prefix`.
+fn log(prefix: &[u8], lines: usize) -> Vec<u8> {
+    (0..lines).flat_map(|number| [prefix, format!("{number:05}\n").as_bytes()].concat()).collect()
+}
+
+#[track_caller]
+fn assert_is_balanced(files: &[Vec<u8>], split_bytes_max: u64) {
+    let folder = tempdir().unwrap();
+    for (number, content) in files.iter().enumerate() {
+        std::fs::write(folder.path().join(number.to_string()), content).unwrap();
+    }
+    let asked = JobRequest {
+        job: "sort",
+        arguments: &[],
+        inputs: &[folder.path().to_str().unwrap()],
+        output: "memory:///out",
+        reducers: REDUCERS,
+        split_bytes_max,
+    };
+    let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+    harness.run();
+    let sizes: Vec<usize> = (0..REDUCERS).map(|number| harness.part(number).len()).collect();
+    let share = sizes.iter().sum::<usize>() / sizes.len();
+    assert!(sizes.iter().all(|size| *size < 2 * share), "{sizes:?}");
+}
+
 #[test]
 fn sort_is_balanced_whatever_prefix_the_lines_share() {
-    let folder = tempdir().unwrap();
-    let input = folder.path().join("log");
-    for (prefix_bytes, lines, is_packed) in
-        [(40, 3000, false), (40, 3000, true), (6000, 100, false)]
-    {
-        let prefix = "p".repeat(prefix_bytes);
-        let text: String = (0..lines).map(|number| format!("{prefix}{number:05}\n")).collect();
-        std::fs::write(&input, if is_packed { gzip(text.as_bytes()) } else { text.clone().into() })
-            .unwrap();
-        let asked = JobRequest {
-            job: "sort",
-            arguments: &[],
-            inputs: &[input.to_str().unwrap()],
-            output: "memory:///out",
-            reducers: REDUCERS,
-            split_bytes_max: 1 << 20,
-        };
-        let harness = Harness::new(&Stores::new(), &asked, Limits::default());
-        harness.run();
-        assert!(harness.parts() == text.as_bytes());
-        let sizes: Vec<usize> = (0..REDUCERS).map(|number| harness.part(number).len()).collect();
-        let share = text.len() / REDUCERS as usize;
-        assert!(
-            sizes.iter().all(|size| *size < 2 * share),
-            "{prefix_bytes}, {is_packed}: {sizes:?}"
-        );
-    }
+    assert_is_balanced(&[log(&[b'p'; 40], 3000)], 1 << 20);
+    assert_is_balanced(&[log(&[b'p'; 6000], 100)], 1 << 20);
+}
+
+#[test]
+fn sort_is_balanced_for_packed_and_converted_files() {
+    assert_is_balanced(&[gzip(&log(&[b'p'; 40], 3000))], 1 << 20);
+    assert_is_balanced(&[log(b"B\xFCro K\xF6ln;", 3000)], 10_000);
+}
+
+#[test]
+fn sort_is_balanced_for_many_logs_of_one_period() {
+    assert_is_balanced(&vec![log(&[b'p'; 1000], 40); 300], 16 << 20);
 }

@@ -25,16 +25,16 @@ pub(crate) struct SurveyArgs {
     #[command(flatten)]
     pub(crate) target: Target,
     /// Treat a node as unreachable after this time without an answer [default: 3, or longer if
-    /// the first answer is slow]
+    /// a node answers slowly]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     timeout: Option<Duration>,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// By default, the nodes get at least this multiple of the time that the first answer took, because a status
-/// needs further round trips.
-const FIRST_ANSWER_FACTOR: u32 = 4;
+/// By default, the nodes get at least this multiple of the time that the slowest node took to say its id,
+/// because a status needs further round trips.
+const SLOWEST_ANSWER_FACTOR: u32 = 4;
 
 /// The answers of the listed nodes, and of the members that they name.
 pub(crate) struct Survey {
@@ -70,7 +70,7 @@ impl Survey {
             let listed =
                 list.cluster().and_then(|list| list.addresses().find(|(_, at)| *at == address));
             let answer = connector.identify(&address, timeout).await;
-            (listed.map(|(id, _)| id), address, answer)
+            (listed.map(|(id, _)| id), address, answer, began_at.elapsed())
         };
         let mut asked: FuturesUnordered<_> = list.iter().map(str::to_owned).map(identify).collect();
         let mut answers = Vec::new();
@@ -79,10 +79,6 @@ impl Survey {
             let has_answered = answer.2.is_ok();
             answers.push(answer);
             if has_answered {
-                let needed = began_at.elapsed() * FIRST_ANSWER_FACTOR;
-                if given.is_none() && needed > timeout {
-                    return Box::pin(Survey::within(target, Some(needed))).await;
-                }
                 // Fetch the statuses as soon as one node has answered, concurrently with the remaining
                 // `identify` calls. Waiting for all these calls first would let one silent address delay
                 // the statuses.
@@ -92,10 +88,15 @@ impl Survey {
                 break;
             }
         }
+        let slowest = answers.iter().filter(|answer| answer.2.is_ok()).map(|answer| answer.3).max();
+        let needed = slowest.unwrap_or_default() * SLOWEST_ANSWER_FACTOR;
+        if given.is_none() && needed > timeout {
+            return Box::pin(Survey::within(target, Some(needed))).await;
+        }
         let mut found = Vec::new();
         let mut silent = Vec::new();
         let mut failed = Statuses::new();
-        for (id, address, answer) in answers {
+        for (id, address, answer, _) in answers {
             match (answer, id) {
                 (Ok(node), _) => found.push((id.unwrap_or(node.node), address, node)),
                 (Err(error), id) => {
