@@ -41,8 +41,8 @@ fn fenced_lock_on_slow_store_is_held_with_one_lease() {
 fn fenced_lock_survives_a_slow_first_request() {
     play(1, |harness| async move {
         let [first, _] = slow_clients(&harness).await;
-        let acquired = first.fenced().acquire("l", 7 * SECOND, 19 * SECOND).await;
-        assert!(acquired.is_ok(), "{acquired:?}");
+        let tried = first.fenced().try_acquire("l", 7 * SECOND, 60 * SECOND).await;
+        assert!(matches!(tried, Ok(Some(_))), "{tried:?}");
     });
 }
 
