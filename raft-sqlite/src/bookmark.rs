@@ -30,9 +30,36 @@ impl CommitId {
         let id = |row: &rusqlite::Row<'_>| Ok(CommitId::of(row.get(0)?, frame_in(row, 1)?));
         Ok(connection.query_row(last, [], id).optional()?)
     }
+
+    /// Returns the rowid for a save that follows this commit. A save deletes all rows, so only this rowid shows
+    /// after a crash which commit came before it. The rowid looks random, and is below 2^62.
+    pub(crate) fn row_of_next_save(self) -> i64 {
+        (self.0.rotate_left(32).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 2).cast_signed()
+    }
 }
 
-/// Returns a random rowid for the first row after a save, so that commit ids do not repeat. It is below 2^62,
+/// Returns the number of commits after `commit`, or `None` if the bookmark does not show that commit.
+pub(crate) fn commits_since(
+    connection: &Connection,
+    commit: CommitId,
+) -> Result<Option<usize>, SqlError> {
+    let mut select = connection.prepare("SELECT rowid, frame FROM _raft_bookmark ORDER BY rowid DESC")?;
+    let mut rows = select.raw_query();
+    let mut later = 0;
+    while let Some(row) = rows.next()? {
+        let rowid = row.get(0)?;
+        if CommitId::of(rowid, frame_in(row, 1)?) == commit {
+            return Ok(Some(later));
+        }
+        later += 1;
+        if rowid == commit.row_of_next_save() {
+            return Ok(Some(later));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns a random rowid for the first row of a new or restored file, so that commit ids do not repeat. It is below 2^62,
 /// which leaves room for all later rows.
 pub(crate) fn random_row() -> i64 {
     (RandomState::new().hash_one(()) >> 2).cast_signed()

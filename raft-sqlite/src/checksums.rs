@@ -2,9 +2,9 @@
 //!
 //! This file must never make an intact database look damaged, because the node would delete that database.
 //! But the file is written after a commit and never synced, so after a crash it can describe an older or a
-//! newer commit than the database contains. Therefore each record holds the id of its database commit, and is
-//! used only if the database is at exactly that commit. If no record matches, the node computes all checksums
-//! anew. Numbers are little-endian.
+//! newer commit than the database contains. Therefore each record holds the id of its database commit. The node
+//! uses the record of the database's commit, or else brings the last record up to date from SQLite's
+//! write-ahead log: see `pages.rs`. Numbers are little-endian.
 //!
 //! ```text
 //! file    = record*
@@ -18,6 +18,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::bookmark::CommitId;
+use crate::damage::Damage;
 
 pub(crate) const CHECKSUMS: &str = "checksums";
 const TEMPORARY: &str = "checksums.tmp";
@@ -54,6 +55,14 @@ impl Checksums {
     }
 }
 
+/// The checksums after one record of the file.
+pub(crate) struct Stored {
+    pub(crate) commit: CommitId,
+    pub(crate) checksums: Checksums,
+    /// The offset at which the record ends.
+    pub(crate) bytes: usize,
+}
+
 pub(crate) fn is_page_size(bytes: usize) -> bool {
     bytes.is_power_of_two() && (512..=65536).contains(&bytes)
 }
@@ -72,23 +81,27 @@ impl ChecksumFile {
         ChecksumFile { path: folder.join(CHECKSUMS), bytes: None }
     }
 
-    /// Returns the checksums at `commit`, and the offset at which the record of that commit ends. If `commit`
-    /// is `None`, returns the checksums after the last intact record, and the length of the file.
-    pub(crate) fn read(&self, commit: Option<CommitId>) -> io::Result<Option<(Checksums, usize)>> {
+    pub(crate) fn exists(&self) -> bool {
+        self.path.exists()
+    }
+
+    /// Returns the checksums at the commit `wanted`, or else those after the last intact record.
+    pub(crate) fn read(&self, wanted: Option<CommitId>) -> io::Result<Option<Stored>> {
         let content = match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if Damage::is_lost_data(&error) => return Ok(None),
             content => content?,
         };
         let mut rest = &content[..];
-        let mut found: Option<Checksums> = None;
-        while let Some((id, words)) = take_record(&mut rest) {
-            let Some(checksums) = apply(found, &words) else { return Ok(None) };
-            if commit == Some(id) {
-                return Ok(Some((checksums, content.len() - rest.len())));
+        let mut found: Option<Stored> = None;
+        while let Some((commit, words)) = take_record(&mut rest) {
+            let Some(checksums) = apply(found.map(|it| it.checksums), &words) else { return Ok(None) };
+            found = Some(Stored { commit, checksums, bytes: content.len() - rest.len() });
+            if wanted == Some(commit) {
+                break;
             }
-            found = Some(checksums);
         }
-        Ok(found.filter(|_| commit.is_none()).map(|checksums| (checksums, content.len())))
+        Ok(found)
     }
 
     /// Truncates the file to the length `bytes`, so that the next record is appended there. The records that

@@ -53,6 +53,7 @@ impl SqlError {
 
     pub(crate) fn is_damage(&self) -> bool {
         [ffi::SQLITE_CORRUPT, ffi::SQLITE_NOTADB].contains(&self.primary_code())
+            || self.code == ffi::SQLITE_IOERR_CORRUPTFS
     }
 
     pub(crate) fn is_full(&self) -> bool {

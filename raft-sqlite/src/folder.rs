@@ -23,9 +23,10 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::bookmark::{self, CommitId};
 use crate::checksums::CHECKSUMS;
+use crate::damage::Damage;
 use crate::error::{to_io, wait_for_descriptors};
 use crate::image::Size;
-use crate::pages::{Damage, Found, Pages};
+use crate::pages::{Found, Pages};
 use crate::writer::Writer;
 use crate::{AddFunctions, SqlError};
 
@@ -79,8 +80,12 @@ impl Folder {
         if !had_wal {
             self.sync()?;
         }
-        let pages = Pages::open(&self.path.join(DATABASE), wal, &found)?;
-        Ok((writer, pages))
+        let pages = Pages::open(&self.path.join(DATABASE), wal, &found, &writer.connection);
+        // Closing the connection overwrites the old pages, so the next start would not find this damage again.
+        if let Some(damage) = pages.as_ref().err().filter(|error| Damage::is_cause_of(error)) {
+            self.mark_damaged(&damage.to_string());
+        }
+        Ok((writer, pages?))
     }
 
     /// Fails with the error of the operating system if the database cannot be opened, for example because a
@@ -164,7 +169,7 @@ impl Folder {
             };
         match differences.as_deref() {
             Some([]) => io::Error::other(format!("{error}; all pages match their checksums")),
-            Some([page]) => Damage::at(*page),
+            Some([page]) => Damage::Page(*page).into(),
             // Several differing pages do not prove that the database is damaged, because the checksums may
             // belong to another database file.
             Some(_) | None => error.into_io(),

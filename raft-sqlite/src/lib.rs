@@ -59,7 +59,7 @@
 // | `image.rs` | the formats of a snapshot |
 // | `folder.rs` | the files in the node's folder |
 // | `checkpoints.rs` | moves the write-ahead log into the database, beside the commands |
-// | `pages.rs`, `checksums.rs` | checks the pages against their checksums, and stores these |
+// | `pages.rs`, `checksums.rs`, `damage.rs` | checks the pages against their checksums, and stores these |
 // | `wal.rs`, `raw.rs` | reads SQLite's files directly |
 // | `upkeep.rs` | the thread that scans the pages, and closes idle databases |
 // | `plain.rs` | imports and exports a plain SQLite file |
@@ -67,6 +67,7 @@
 mod bookmark;
 mod checkpoints;
 mod checksums;
+mod damage;
 mod error;
 mod folder;
 mod functions;

@@ -6,7 +6,8 @@
 //!
 //! A new checksum must never be computed from damaged data. Suppose that a command adds a row to a damaged
 //! page. The new version of the page then has the damage too, and would get a matching checksum. So the old
-//! version is checked whenever a commit writes a page.
+//! version is checked whenever a commit writes a page. If a crash comes between a commit and that check, the
+//! next start makes up for the check, and keeps the checksums of all other pages.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -15,32 +16,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::bookmark::CommitId;
-use crate::checksums::{ChecksumFile, Checksums};
-use crate::lock;
+use rusqlite::Connection;
+
+use crate::bookmark::{self, CommitId};
+use crate::checksums::{ChecksumFile, Checksums, Stored};
+use crate::damage::Damage;
 use crate::raw::{open_shared, prepare_buffer, read_at};
+use crate::schema::check_tables;
 use crate::wal::{Salt, Wal};
+use crate::{SqlError, lock};
 
 /// The most bytes that are read at once.
 const BLOCK_BYTES: usize = 256 * 1024;
 
 /// SQLite never uses the page at this offset, and Windows refuses to read it.
 const LOCKED_OFFSET: usize = 1 << 30;
-
-/// A page is damaged. This is the only error for which a node gives up its database.
-#[derive(Debug, thiserror::Error)]
-#[error("page {} of state.db does not match its checksum, so it has changed on this disk", .0 + 1)]
-pub(crate) struct Damage(usize);
-
-impl Damage {
-    pub(crate) fn is_cause_of(error: &io::Error) -> bool {
-        error.get_ref().is_some_and(|cause| cause.is::<Damage>())
-    }
-
-    pub(crate) fn at(page: usize) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, Damage(page))
-    }
-}
 
 /// The pages of a database at one commit.
 #[derive(Clone)]
@@ -89,24 +79,39 @@ pub(crate) struct Found {
 }
 
 impl Pages {
-    /// Reads the checksums of the open `database`, or else computes them.
-    pub(crate) fn open(database: &Path, wal: File, found: &Found) -> io::Result<Pages> {
+    /// Reads the checksums of `database`, which `connection` has open, or else computes them.
+    pub(crate) fn open(
+        database: &Path,
+        wal: File,
+        found: &Found,
+        connection: &Connection,
+    ) -> io::Result<Pages> {
         let mut file = ChecksumFile::new(database.parent().unwrap_or(database));
-        let stored = file.read(Some(found.commit))?;
-        let are_new = stored.is_none();
-        let (checksums, bytes) = stored.unzip();
-        if let Some(bytes) = bytes {
+        let wal = Wal { file: wal, page_bytes: found.page_bytes };
+        let frames = found.frames.map_or_else(|| wal.committed_frames(), Ok)?;
+        if let Some(Stored { commit, checksums, bytes }) = file.read(Some(found.commit))?
+            && let Some(recorded) = frames_until(commit, found, (&wal, frames), connection)?
+        {
             file.continue_at(bytes);
+            let pages = Pages::with(database, wal.file, checksums, (commit, Some(recorded)), file)?;
+            if commit != found.commit {
+                pages.record(&mut lock(&pages.latest), found.commit, frames)?;
+            }
+            return Ok(pages);
         }
-        let checksums = checksums.unwrap_or_else(|| Checksums::new(found.page_bytes));
-        let pages = Pages {
-            are_new,
-            ..Pages::with(database, wal, checksums, (found.commit, found.frames), file)?
-        };
-        if are_new {
-            pages.compute_all(found.pages)?;
+        if file.exists() {
+            tracing::warn!(
+                database = %database.display(),
+                "the checksums do not reach the latest commit, so SQLite checks the tables; it cannot notice a changed value"
+            );
+            if let Some(problem) = check_tables(connection).map_err(SqlError::into_io)? {
+                return Err(Damage::Unchecked(problem).into());
+            }
         }
-        Ok(pages)
+        let checksums = Checksums::new(found.page_bytes);
+        let pages = Pages::with(database, wal.file, checksums, (found.commit, Some(frames)), file)?;
+        pages.compute_all(found.pages)?;
+        Ok(Pages { are_new: true, ..pages })
     }
 
     fn with(
@@ -132,7 +137,7 @@ impl Pages {
     /// is for a database that SQLite cannot open.
     pub(crate) fn differences(database: &Path, wal: File) -> io::Result<Option<Vec<usize>>> {
         let file = ChecksumFile::new(database.parent().unwrap_or(database));
-        let Some((stored, _)) = file.read(None)? else { return Ok(None) };
+        let Some(Stored { checksums: stored, .. }) = file.read(None)? else { return Ok(None) };
         let pages = Pages::with(database, wal, stored.clone(), (CommitId(0), None), file)?;
         let found = pages.compute(&pages.layout(), stored.of_pages.len())?;
         Ok(Some((0..found.len()).filter(|page| found[*page] != stored.of_pages[*page]).collect()))
@@ -191,10 +196,15 @@ impl Pages {
             Ok(committed) => committed,
             Err(error) => return Ok(Err(error)),
         };
+        self.record(latest, id, frame_count).map(Ok)
+    }
+
+    /// Checks and records the commits up to `id`, which ends the WAL at `frame_count` frames.
+    fn record(&self, latest: &mut Latest, id: CommitId, frame_count: u32) -> io::Result<()> {
         let changes = self.take_frames(&mut latest.layout, frame_count)?;
         latest.commit = id;
         latest.file.append(id, latest.layout.pages(), &changes);
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Runs `checkpoint`, which returns how many frames of the WAL are in the database file by now. SQLite
@@ -257,30 +267,32 @@ impl Pages {
         let mut content = vec![0; self.wal.page_bytes];
         for (page, old_frame, versions) in replaced {
             let Some(frame) = old_frame else {
-                self.check_old(page, versions, &mut content)?;
+                // After a crash, the frames can hold several commits, and so several new versions of a page.
+                let is_known = |sum| versions.contains(&sum) || changes.contains(&(page, sum));
+                self.check_old(page, is_known, &mut content)?;
                 continue;
             };
             self.wal.read_page(frame, &mut content)?;
             let [old_checksum, _] = versions;
             if crc32fast::hash(&content) != old_checksum {
-                return Err(Damage::at(page));
+                return Err(Damage::Page(page).into());
             }
         }
         Ok(changes)
     }
 
-    /// Checks a page in the database file. `versions` has its old and its new checksum. Either one is
-    /// accepted, because a checkpoint may be replacing the page right now. A read that overlaps the
-    /// checkpoint's write may match neither checksum, so a mismatch counts only after several attempts.
-    fn check_old(&self, page: usize, versions: [u32; 2], content: &mut [u8]) -> io::Result<()> {
+    /// Checks a page in the database file. `is_known` accepts its old and its new checksum, because a
+    /// checkpoint may be replacing the page right now. A read that overlaps the checkpoint's write may match
+    /// neither checksum, so a mismatch counts only after several attempts.
+    fn check_old(&self, page: usize, is_known: impl Fn(u32) -> bool, content: &mut [u8]) -> io::Result<()> {
         for pause_millis in [1, 10, 100, 1000] {
             self.read_database(page, content)?;
-            if versions.contains(&crc32fast::hash(content)) {
+            if is_known(crc32fast::hash(content)) {
                 return Ok(());
             }
             thread::sleep(Duration::from_millis(pause_millis));
         }
-        Err(Damage::at(page))
+        Err(Damage::Page(page).into())
     }
 
     /// Passes all pages of `layout` to `take`, in blocks. The caller must hold a read transaction meanwhile,
@@ -340,7 +352,7 @@ impl Pages {
                 self.read_database(page, content)?;
             }
             if crc32fast::hash(content) != *checksum {
-                return Err(Damage::at(page));
+                return Err(Damage::Page(page).into());
             }
         }
         Ok(())
@@ -361,4 +373,25 @@ impl Pages {
         read_at(&self.database, offset, before)?;
         read_at(&self.database, (LOCKED_OFFSET + page_bytes) as u64, after)
     }
+}
+
+/// Returns the length of the WAL at `commit`, in frames. `frames` is its length now. Returns `None` if the
+/// database does not descend from that commit, or if the WAL lacks one of the later commits.
+fn frames_until(
+    commit: CommitId,
+    found: &Found,
+    (wal, frames): (&Wal, u32),
+    connection: &Connection,
+) -> io::Result<Option<u32>> {
+    if commit == found.commit {
+        return Ok(Some(frames));
+    }
+    let later = bookmark::commits_since(connection, commit).map_err(SqlError::into_io)?;
+    let Some(later) = later else { return Ok(None) };
+    let mut lengths = vec![0];
+    wal.visit(0, frames, |frame| {
+        lengths.extend(frame.database_pages.map(|_| frame.index + 1));
+        true
+    })?;
+    Ok(lengths.into_iter().nth_back(later))
 }

@@ -10,6 +10,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::damage::Damage;
+
 /// Opens the file of a database. The result must outlive the caller's connections to it.
 #[cfg(unix)]
 pub(crate) fn open_shared(path: &Path) -> io::Result<Arc<File>> {
@@ -61,6 +63,7 @@ pub(crate) fn read_at(file: &File, mut offset: u64, mut buffer: &mut [u8]) -> io
                 offset += bytes as u64;
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if Damage::is_lost_data(&error) => return Err(Damage::Unreadable(error).into()),
             Err(error) => return Err(error),
         }
     }

@@ -1,7 +1,7 @@
 //! The database of one state machine. On a host, it closes its files while it is idle, and opens them again
 //! when it is used.
 //!
-//! A node may give up its database only if a page fails its checksum: see `Store::failure`. Suppose that a
+//! A node may give up its database only if a page fails its checksum or cannot be read: see `Store::failure`. Suppose that a
 //! replicated command leaves data that SQLite reports as damaged. Every node would get that report, and if
 //! each one deleted its database, no copy would be left.
 
@@ -17,10 +17,10 @@ use rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
 use crate::bookmark::{self, CommitId};
 use crate::checkpoints::Checkpoints;
 use crate::checksums::CHECKSUMS;
+use crate::damage::Damage;
 use crate::error::{to_io, wait_for_descriptors, wait_for_descriptors_while, wait_while};
 use crate::folder::Folder;
 use crate::image::{self, Head, statements};
-use crate::pages::Damage;
 use crate::views::{NoView, OpenFile, View};
 use crate::writer::{Change, Writer};
 use crate::{AddFunctions, SqlError, lock, upkeep};
@@ -209,15 +209,13 @@ impl Store {
         self.wake_patiently(&mut state)?;
         self.mark_used();
         self.wants_commit.store(false, Ordering::Relaxed);
-        // An in-memory database gets a fixed rowid, because it may run in a simulation, which must be
-        // deterministic. A random rowid is needed only for the page checksums, and such a database has none.
-        let first_row = is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
         // Once SQLite has committed, no error may have the kind `StorageFull`. That kind tells the node that
         // the commit has not happened, and that it can try again.
         let after_commit = |error| io::Error::other(self.failure(error));
         match &mut *state {
             State::Open(open) => {
                 let Open { checkpoints, writer, file } = &mut **open;
+                let first_row = is_save.then(|| file.pages.position().0.row_of_next_save());
                 let commit =
                     || writer.commit(frame, first_row).map(|id| (id, file.wal_length.pages()));
                 let committed = file.pages.committed(commit).map_err(after_commit)?;
@@ -229,6 +227,9 @@ impl Store {
                 checkpoints.committed(&writer.connection).map_err(after_commit)
             }
             State::Detached(writer) => {
+                // An in-memory database gets a fixed rowid, because it may run in a simulation, which must be
+                // deterministic. A random rowid is needed only for the page checksums, which it does not have.
+                let first_row = is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
                 writer.commit(frame, first_row).map_err(SqlError::into_io)?;
                 let Some(folder) = &self.folder else { return Ok(()) };
                 self.close(&mut state);

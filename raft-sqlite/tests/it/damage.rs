@@ -130,6 +130,69 @@ fn changed_byte_enters_no_snapshot_and_no_later_page() {
     assert_eq!(open(&dir).unwrap_err().kind(), ErrorKind::InvalidData);
 }
 
+/// Leaves the files as a crash does that comes before the last `commits` have their checksums. Each commit runs
+/// `sql`, and is a save if its item is `true`. If `is_damaged`, a byte of the table `words` has changed before.
+fn crashed_before_records(sql: &str, commits: &[bool], is_damaged: bool) -> TempDir {
+    let (mut machine, dir) = filled();
+    apply(&mut machine, "CREATE TABLE words AS SELECT 'lonely'").unwrap();
+    machine.commit(b"frame").unwrap();
+    machine.open(Some(dir.path())).unwrap();
+    let checksums = fs::read(dir.path().join("checksums")).unwrap();
+    let database = fs::read(dir.path().join("state.db")).unwrap();
+    for is_save in commits {
+        apply(&mut machine, sql).unwrap();
+        if *is_save { machine.save(b"saved") } else { machine.commit(b"frame") }.unwrap();
+    }
+    let copy = copy_of(dir.path());
+    fs::write(copy.path().join("checksums"), checksums).unwrap();
+    if is_damaged {
+        let at = database.windows(6).rposition(|it| it == b"lonely").unwrap();
+        change_byte(&copy.path().join("state.db"), |_| at);
+    }
+    copy
+}
+
+#[test]
+fn crash_before_a_record_neither_hides_nor_invents_damage() {
+    let elsewhere = "INSERT INTO notes (text) VALUES (NULL)";
+    for (sql, commits) in [
+        (elsewhere, &[false][..]),
+        (elsewhere, &[true]),
+        (elsewhere, &[true, false, false]),
+        ("INSERT INTO words VALUES ('in the damaged page')", &[false]),
+    ] {
+        let intact = crashed_before_records(sql, commits, false);
+        open(&intact).unwrap().0.verify().unwrap();
+        let damaged = crashed_before_records(sql, commits, true);
+        for start in 1..=2 {
+            let kind = open(&damaged).map(drop).map_err(|error| error.kind());
+            assert_eq!(kind, Err(ErrorKind::InvalidData), "{sql}, {commits:?}, start {start}");
+        }
+    }
+}
+
+#[test]
+fn unrecorded_commits_may_have_reached_the_database_file() {
+    let dir = crashed_before_records("INSERT INTO words VALUES ('more')", &[false; 3], false);
+    let checkpointed = copy_of(dir.path());
+    drop(open(&checkpointed).unwrap());
+    fs::copy(checkpointed.path().join("state.db"), dir.path().join("state.db")).unwrap();
+    assert_eq!(query(&open(&dir).unwrap().0, "SELECT count(*) FROM words"), "4");
+}
+
+#[test]
+fn database_with_lost_checksums_is_checked_by_sqlite() {
+    let (machine, dir) = filled();
+    drop(machine);
+    fs::write(dir.path().join("checksums"), "").unwrap();
+    // The text is in the table and in its index, which then differ.
+    change_byte(&dir.path().join("state.db"), |bytes| {
+        bytes.windows(7).rposition(|it| it == b"note 00").unwrap()
+    });
+    let error = open(&dir).unwrap_err();
+    assert!(error.kind() == ErrorKind::InvalidData && error.to_string().contains("notes"), "{error}");
+}
+
 #[test]
 fn nodes_repair_changed_bytes_one_at_a_time() {
     let nodes = Nodes::new(3);
