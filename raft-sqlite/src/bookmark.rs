@@ -43,7 +43,8 @@ pub(crate) fn commits_since(
     connection: &Connection,
     commit: CommitId,
 ) -> Result<Option<usize>, SqlError> {
-    let mut select = connection.prepare("SELECT rowid, frame FROM _raft_bookmark ORDER BY rowid DESC")?;
+    let mut select =
+        connection.prepare("SELECT rowid, frame FROM _raft_bookmark ORDER BY rowid DESC")?;
     let mut rows = select.raw_query();
     let mut later = 0;
     while let Some(row) = rows.next()? {

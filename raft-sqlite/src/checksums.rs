@@ -95,7 +95,9 @@ impl ChecksumFile {
         let mut rest = &content[..];
         let mut found: Option<Stored> = None;
         while let Some((commit, words)) = take_record(&mut rest) {
-            let Some(checksums) = apply(found.map(|it| it.checksums), &words) else { return Ok(None) };
+            let Some(checksums) = apply(found.map(|it| it.checksums), &words) else {
+                return Ok(None);
+            };
             found = Some(Stored { commit, checksums, bytes: content.len() - rest.len() });
             if wanted == Some(commit) {
                 break;

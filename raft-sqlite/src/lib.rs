@@ -54,6 +54,7 @@
 // | `functions.rs` | replaces the SQL functions that differ between nodes |
 // | `schema.rs`, `shadows.rs`, `tokens.rs` | what these rules need to know about the schema |
 // | `migrations.rs` | runs the migrations, and checks them at the start |
+// | `mistakes.rs` | finds the mistakes in a migration that an empty database hides |
 // | `bookmark.rs` | the table in which the node stores its bookmark |
 // | `views.rs` | the connections that read |
 // | `image.rs` | the formats of a snapshot |
@@ -63,6 +64,7 @@
 // | `wal.rs`, `raw.rs` | reads SQLite's files directly |
 // | `upkeep.rs` | the thread that scans the pages, and closes idle databases |
 // | `plain.rs` | imports and exports a plain SQLite file |
+// | `plain_version.rs`, `outline.rs` | finds the version of such a file |
 
 mod bookmark;
 mod checkpoints;
@@ -76,8 +78,11 @@ mod image;
 mod machine;
 mod merges;
 mod migrations;
+mod mistakes;
+mod outline;
 mod pages;
 mod plain;
+mod plain_version;
 mod raw;
 mod schema;
 mod shadows;
@@ -98,6 +103,7 @@ use serde::de::DeserializeOwned;
 
 pub use crate::error::SqlError;
 pub use crate::machine::Sqlite;
+pub use crate::mistakes::check_migrations;
 pub use crate::plain::{export, import};
 
 /// The schema, the commands and the queries of a service. [`Sqlite`] makes a
@@ -123,7 +129,7 @@ pub trait SqlMachine: 'static {
     ///
     /// A node does not start if a migration fails on an empty database, or calls a function that differs
     /// between nodes. If a migration fails on the real data, all nodes stop. Then correct the migration, and
-    /// start them again.
+    /// start them again. [`check_migrations`] finds many such mistakes in a unit test.
     const MIGRATIONS: &'static [&'static str];
 
     /// Returns the SQL of the migration to `version`. This crate's tests override the method to return

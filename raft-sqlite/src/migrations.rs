@@ -11,9 +11,9 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::{Batch, Connection};
 
 use crate::guard::Clock;
-use crate::tokens::{self, tokens};
+use crate::tokens::{self, Token, tokens};
 use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, functions, lock};
+use crate::{SqlError, SqlMachine, functions, lock, mistakes};
 
 /// This file has one line for each migration: the checksum of its SQL at the time when it ran on this node.
 const RECORD: &str = "migrations";
@@ -25,7 +25,9 @@ const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPO
 pub(crate) struct Findings {
     /// The function calls that would be refused once the database has rows, such as `random()`. Each item has
     /// the migration's version and the error message.
-    refused: Vec<(u32, String)>,
+    pub(crate) refused: Vec<(u32, String)>,
+    /// The other mistakes that rows would reveal, each with its version: see `mistakes.rs`.
+    pub(crate) mistakes: Vec<(u32, String)>,
     /// The versions whose migrations may need an entry's date. Version 1 is never listed, because the first
     /// migration can be postponed until an entry has a date. If it needs a date, version 2 is listed in its
     /// place, because the second migration cannot run before the first.
@@ -69,6 +71,7 @@ pub(crate) fn try_all<M: SqlMachine>(
     let findings = Arc::<Mutex<Findings>>::default();
     for version in 1..=latest::<M>() {
         let found = Arc::clone(&findings);
+        let old_tables = mistakes::tables(&writer.connection)?;
         let run = move |connection: &Connection| {
             let sql = M::migration(version);
             let mut batch = Batch::new(connection, &sql);
@@ -78,6 +81,7 @@ pub(crate) fn try_all<M: SqlMachine>(
                     connection,
                     &statement.expanded_sql().unwrap_or_default(),
                     version,
+                    &old_tables,
                     &mut lock(&found),
                 );
                 statement.raw_query().next()?;
@@ -89,6 +93,12 @@ pub(crate) fn try_all<M: SqlMachine>(
         if has_asked_date {
             lock(&findings).dated.insert(version.max(2));
         }
+        // The search only adds warnings, so its own failure must not keep a node from starting.
+        let mut mistakes = mistakes::in_foreign_keys(&writer.connection).unwrap_or_default();
+        if version == latest::<M>() && mistakes.is_empty() {
+            mistakes = mistakes::in_writes(&writer.connection).unwrap_or_default();
+        }
+        lock(&findings).mistakes.extend(mistakes.into_iter().map(|it| (version, it)));
         after(version, &writer.connection)?;
     }
     Ok(lock(&findings).clone())
@@ -99,7 +109,13 @@ pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
     // migrations.
     static TRIED: Mutex<BTreeMap<TypeId, Findings>> = Mutex::new(BTreeMap::new());
     let known = lock(&TRIED).get(&TypeId::of::<M>()).cloned();
-    let findings = known.map_or_else(|| try_all::<M>(|_, _| Ok(())), Ok)?;
+    if let Some(findings) = known {
+        return Ok(findings);
+    }
+    let findings = try_all::<M>(|_, _| Ok(()))?;
+    for (version, problem) in &findings.mistakes {
+        tracing::warn!(version, "a migration has a mistake that rows will reveal: {problem}");
+    }
     lock(&TRIED).insert(TypeId::of::<M>(), findings.clone());
     Ok(findings)
 }
@@ -128,32 +144,16 @@ fn examine(
     connection: &Connection,
     statement: &str,
     version: u32,
+    old_tables: &[String],
     found: &mut Findings,
 ) -> rusqlite::Result<()> {
-    let mut explain = connection.prepare(&format!("EXPLAIN {statement}"))?;
-    let steps = explain
-        .raw_query()
-        .mapped(|row| Ok((row.get("opcode")?, row.get("p4").unwrap_or_default())));
-    let steps: Vec<(String, String)> = steps.collect::<Result<_, _>>()?;
-    let has_text =
-        |text| steps.iter().any(|(code, it)| code == "String8" && it.eq_ignore_ascii_case(text));
+    let steps = program(connection, statement)?;
+    let has_text = |text| has_text(&steps, text);
     let words = Vec::from_iter(tokens(statement));
-    // Looks for a conversion between time zones. The output of `EXPLAIN` shows the statement's string
-    // constants, but not which call gets them. For `localtime`, any such constant counts. But `UTC` is also a
-    // common value in rows, so `converts_to_utc` examines the statement's text instead.
-    let is_with_zone = has_text("localtime") || functions::converts_to_utc(&words);
-    let calls = steps.iter().filter(|(code, _)| ["Function", "PureFunc"].contains(&code.as_str()));
-    let mut names = Vec::from_iter(calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)));
-    // The program of an added column does not show the calls in its default or in its constraint.
-    if words.first().is_some_and(|it| it.is_keyword("ALTER")) {
-        names.extend(
-            tokens::calls(&words)
-                .filter_map(|(name, _)| name.word())
-                .filter(|it| functions::always_differs(it)),
-        );
-    }
-    let refusals = names.iter().filter_map(|name| functions::refusal(name, is_with_zone));
-    found.refused.extend(refusals.map(|problem| (version, problem)));
+    let names = called(&steps, &words);
+    found.refused.extend(refusals(&steps, &words).into_iter().map(|problem| (version, problem)));
+    let mistake = mistakes::in_added_column(&words, &steps, old_tables);
+    found.mistakes.extend(mistake.map(|problem| (version, problem)));
     let has_present = || {
         has_text("now")
             || has_text("subsec")
@@ -164,6 +164,47 @@ fn examine(
         found.dated.insert(version);
     }
     Ok(())
+}
+
+/// Returns the bytecode of a statement: each operation, and its operand `p4`.
+pub(crate) fn program(
+    connection: &Connection,
+    statement: &str,
+) -> rusqlite::Result<Vec<(String, String)>> {
+    let mut explain = connection.prepare(&format!("EXPLAIN {statement}"))?;
+    let steps = explain
+        .raw_query()
+        .mapped(|row| Ok((row.get("opcode")?, row.get("p4").unwrap_or_default())));
+    steps.collect()
+}
+
+fn has_text(steps: &[(String, String)], text: &str) -> bool {
+    steps.iter().any(|(code, it)| code == "String8" && it.eq_ignore_ascii_case(text))
+}
+
+/// Returns the names of the functions that a statement with this program and these tokens calls.
+fn called<'a>(steps: &'a [(String, String)], words: &[Token<'a>]) -> Vec<&'a str> {
+    let calls = steps.iter().filter(|(code, _)| ["Function", "PureFunc"].contains(&code.as_str()));
+    let mut names = Vec::from_iter(calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)));
+    // The program of an added column does not show the calls in its default or in its constraint.
+    if words.first().is_some_and(|it| it.is_keyword("ALTER")) {
+        names.extend(
+            tokens::calls(words)
+                .filter_map(|(name, _)| name.word())
+                .filter(|it| functions::always_differs(it)),
+        );
+    }
+    names
+}
+
+/// Returns an error message for each call of a refused function.
+pub(crate) fn refusals(steps: &[(String, String)], words: &[Token<'_>]) -> Vec<String> {
+    // Looks for a conversion between time zones. The output of `EXPLAIN` shows the statement's string
+    // constants, but not which call gets them. For `localtime`, any such constant counts. But `UTC` is also a
+    // common value in rows, so `converts_to_utc` examines the statement's text instead.
+    let is_with_zone = has_text(steps, "localtime") || functions::converts_to_utc(words);
+    let names = called(steps, words).into_iter();
+    names.filter_map(|name| functions::refusal(name, is_with_zone)).collect()
 }
 
 /// Returns whether a default, a view or a trigger has a call without a time value, such as `unixepoch()`. The

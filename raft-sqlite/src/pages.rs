@@ -284,7 +284,12 @@ impl Pages {
     /// Checks a page in the database file. `is_known` accepts its old and its new checksum, because a
     /// checkpoint may be replacing the page right now. A read that overlaps the checkpoint's write may match
     /// neither checksum, so a mismatch counts only after several attempts.
-    fn check_old(&self, page: usize, is_known: impl Fn(u32) -> bool, content: &mut [u8]) -> io::Result<()> {
+    fn check_old(
+        &self,
+        page: usize,
+        is_known: impl Fn(u32) -> bool,
+        content: &mut [u8],
+    ) -> io::Result<()> {
         for pause_millis in [1, 10, 100, 1000] {
             self.read_database(page, content)?;
             if is_known(crc32fast::hash(content)) {

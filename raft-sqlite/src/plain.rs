@@ -1,11 +1,10 @@
 //! Moves a database into a cluster, and out of one.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
@@ -13,31 +12,28 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions, Inspection, Recovery};
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Cluster, NodeId, Options, Raft, block_on, with_causes};
 use rusqlite::backup::{Backup, StepResult};
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::functions::FunctionFlags;
+use rusqlite::{Connection, OpenFlags, ffi};
 use tempfile::TempDir;
 
-use crate::guard::LAST_ROWID;
+use crate::guard::{Clock, LAST_ROWID};
 use crate::image::Size;
+use crate::plain_version::version_of;
 use crate::schema::{Schema, check_tables};
-use crate::writer::{check_foreign_keys, deferred_key};
+use crate::writer::{Writer, check_foreign_keys, deferred_key};
 use crate::{SqlError, SqlMachine, Sqlite, migrations, quoted};
 
 /// The timeout for an export's temporary node. It is a week, so that even a very large database can finish.
 const WAIT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The tables with their columns, and the names of all other objects.
-const OUTLINE: &str = r"
-    SELECT own.type || ' ' || lower(own.name) || coalesce(' with the column ' || lower(info.name), '')
-    FROM sqlite_schema AS own LEFT JOIN pragma_table_xinfo(iif(own.type = 'table', own.name, NULL)) AS info
-    WHERE own.name NOT LIKE 'sqlite\_%' ESCAPE '\' AND own.name <> '_raft_bookmark'";
-
 /// Writes a backup with the content of the SQLite database `file` to the empty or absent directory `backup`.
 /// The command `restore` starts a cluster from that backup, and `group restore` a group. A program of
 /// `raft_service::run` also takes the file itself for `restore --from`.
 ///
-/// The file must fit some version N of `M`: it must have all tables, columns, indexes, views and triggers
-/// that exist after the first N migrations. It may have further objects. The cluster runs only the later
-/// migrations. If the file fits several versions equally well, its `user_version` must be one of them.
+/// The file must fit some version N of `M`: it must have all tables, columns, unique keys, indexes, views and
+/// triggers that exist after the first N migrations. It may have further objects. The cluster runs only the
+/// later migrations. If the file fits several versions, its `user_version` decides, unless the later migrations
+/// fail on the file. Otherwise the version with the most similar schema is taken.
 ///
 /// The call does not change the file, and other programs may use it meanwhile. The call needs free space for
 /// four copies of the database in the parent directory of `backup`.
@@ -59,10 +55,10 @@ pub fn import<M: SqlMachine>(file: &Path, backup: &Path) -> io::Result<()> {
 
 /// Copies `file` to `to`. Returns the version of the service whose schema the copy has, and the copy's size.
 fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size), SqlError> {
-    let source =
-        Connection::open_with_flags(Path::new(".").join(file), OpenFlags::SQLITE_OPEN_READ_ONLY)?;
-    let copy = copy_of(&source, &to.with_extension("first"))?;
-    M::add_functions(&copy)?;
+    let first = to.with_extension("first");
+    let copy = copy_of(file, &first)?;
+    add_functions::<M>(&copy)?;
+    copy.execute_batch("PRAGMA journal_mode = DELETE")?;
     if let Some(problem) = check_tables(&copy)? {
         return Err(SqlError::new(format!("it is damaged: {problem}")));
     }
@@ -81,7 +77,8 @@ fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size),
     // read them again. The nodes would then choose different query plans, and return rows in different
     // orders.
     drop_tables(&copy, r"name LIKE 'sqlite\_stat%' ESCAPE '\'")?;
-    let version = version_of::<M>(&copy)?;
+    let version = version_of::<M>(&copy, |version| can_migrate::<M>(&first, version))?;
+    drop_tables(&copy, "name = '_raft_bookmark'")?;
     copy.pragma_update(None, "user_version", version)?;
     // Turns `auto_vacuum` off, because the page checksums rely on a database file that never shrinks.
     copy.execute_batch("PRAGMA auto_vacuum = NONE")?;
@@ -89,42 +86,15 @@ fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size),
     Ok((version, Size::of(&Connection::open(Path::new(".").join(to))?)?))
 }
 
-/// Returns the version of the service whose schema the file has.
-fn version_of<M: SqlMachine>(file: &Connection) -> Result<u32, SqlError> {
-    let outline = |connection: &Connection| -> Result<BTreeSet<String>, SqlError> {
-        Ok(connection
-            .prepare(OUTLINE)?
-            .query_map([], |row| row.get(0))?
-            .collect::<Result<_, _>>()?)
-    };
-    let own = outline(file)?;
-    let mut fitting = Vec::new();
-    let mut missing = Vec::new();
-    migrations::try_all::<M>(|version, trial| {
-        let wanted = outline(trial)?;
-        missing = Vec::from_iter(wanted.difference(&own).cloned());
-        // Several versions can fit, for example if a migration only drops a table. `further` counts the
-        // objects that the file has beyond this version's schema. The version with the fewest fits best.
-        let further = own.difference(&wanted).count();
-        if missing.is_empty() {
-            fitting.push((further, version));
-        }
-        Ok(())
-    })?;
-    let named: i64 = file.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    let fewest = fitting.iter().map(|(further, _)| *further).min();
-    let best = Vec::from_iter(
-        fitting.iter().filter(|(further, _)| Some(*further) == fewest).map(|(_, it)| *it),
-    );
-    let lacked = missing.first().map_or("", String::as_str);
-    match (&best[..], best.iter().find(|version| i64::from(**version) == named)) {
-        ([version], _) | (_, Some(version)) => Ok(*version),
-        ([], None) => Err(SqlError::new(format!(
-            "it has the schema of no version of this service; for the latest one, it lacks the {lacked}"
-        ))),
-        (_, None) => Err(SqlError::new(format!(
-            "its schema fits the versions {best:?}; set `PRAGMA user_version` to the number of migrations that it has had"
-        ))),
+/// Returns whether the migrations after `version` succeed on the database `file`, which stays unchanged.
+fn can_migrate<M: SqlMachine>(file: &Path, version: u32) -> Result<bool, SqlError> {
+    let mut writer = Writer::new(Connection::open(Path::new(".").join(file))?, M::add_functions)?;
+    writer.set_up()?;
+    let clock = Clock { log_time: Duration::ZERO, date: Some(SystemTime::now()) };
+    let mut later = version + 1..=migrations::latest::<M>();
+    match later.try_for_each(|to| migrations::run::<M>(&mut writer, clock, to).map(drop)) {
+        Err(error) if error.is_local() => Err(error),
+        result => Ok(result.is_ok()),
     }
 }
 
@@ -156,7 +126,7 @@ pub fn export<M: SqlMachine>(backup: &Path, file: &Path) -> io::Result<()> {
     })?;
     let write = || {
         let source = Connection::open(Path::new(".").join(&node).join("state/state.db"))?;
-        M::add_functions(&source)?;
+        add_functions::<M>(&source)?;
         drop_tables(&source, "name = '_raft_bookmark'")?;
         write_compacted(&source, &copy)
     };
@@ -200,15 +170,52 @@ async fn apply_and_save<M: SqlMachine>(raft: &Raft<Sqlite<M>>) -> io::Result<()>
     raft.snapshot().await.map(drop).map_err(failure)
 }
 
-/// Copies a database to a new file. The copy uses no write-ahead log, and has no bookmark table.
-fn copy_of(source: &Connection, to: &Path) -> Result<Connection, SqlError> {
-    let mut copy = Connection::open(Path::new(".").join(to))?;
-    if Backup::new(source, &mut copy)?.step(-1)? != StepResult::Done {
-        return Err(SqlError::new("another program has locked the database; try again"));
+/// Copies a database to a new file, and opens the copy.
+fn copy_of(file: &Path, to: &Path) -> Result<Connection, SqlError> {
+    let open = |path: &Path, flags| Connection::open_with_flags(Path::new(".").join(path), flags);
+    let back_up = || {
+        let source = open(file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+        let mut copy = open(to, OpenFlags::default())?;
+        if Backup::new(&source, &mut copy)?.step(-1)? != StepResult::Done {
+            return Err(SqlError::new("another program has locked the database; try again"));
+        }
+        Ok(copy)
+    };
+    match back_up() {
+        // Before it reads, SQLite must roll back a leftover journal, or create an index for a write-ahead log.
+        // Both need write access, and show that no program is writing. So SQLite does that on copies.
+        Err(error)
+            if [ffi::SQLITE_READONLY, ffi::SQLITE_CANTOPEN].contains(&error.primary_code()) =>
+        {
+            copy_files(file, to).map_err(|error| SqlError::new(error.to_string()))?;
+            Ok(open(to, OpenFlags::default())?)
+        }
+        copied => copied,
     }
-    copy.execute_batch("PRAGMA journal_mode = DELETE")?;
-    drop_tables(&copy, "name = '_raft_bookmark'")?;
-    Ok(copy)
+}
+
+/// Copies the file of a database, and its journal or write-ahead log, without their permissions.
+fn copy_files(file: &Path, to: &Path) -> io::Result<()> {
+    let file = file.canonicalize()?;
+    for suffix in ["", "-journal", "-wal"] {
+        let [from, to] = [&file, to].map(|path| {
+            let mut name = path.as_os_str().to_owned();
+            name.push(suffix);
+            name
+        });
+        match File::open(from) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            source => _ = io::copy(&mut source?, &mut File::create(to)?)?,
+        }
+    }
+    Ok(())
+}
+
+/// Adds the functions that a schema can use on a node.
+fn add_functions<M: SqlMachine>(connection: &Connection) -> rusqlite::Result<()> {
+    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
+    connection.create_scalar_function("log_time", 0, flags, |_| Ok(0))?;
+    M::add_functions(connection)
 }
 
 /// Writes a copy of the database. The copy has no free pages, because these may still hold deleted rows.

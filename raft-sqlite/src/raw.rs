@@ -63,7 +63,9 @@ pub(crate) fn read_at(file: &File, mut offset: u64, mut buffer: &mut [u8]) -> io
                 offset += bytes as u64;
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if Damage::is_lost_data(&error) => return Err(Damage::Unreadable(error).into()),
+            Err(error) if Damage::is_lost_data(&error) => {
+                return Err(Damage::Unreadable(error).into());
+            }
             Err(error) => return Err(error),
         }
     }

@@ -229,7 +229,8 @@ impl Store {
             State::Detached(writer) => {
                 // An in-memory database gets a fixed rowid, because it may run in a simulation, which must be
                 // deterministic. A random rowid is needed only for the page checksums, which it does not have.
-                let first_row = is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
+                let first_row =
+                    is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
                 writer.commit(frame, first_row).map_err(SqlError::into_io)?;
                 let Some(folder) = &self.folder else { return Ok(()) };
                 self.close(&mut state);

@@ -190,7 +190,10 @@ fn database_with_lost_checksums_is_checked_by_sqlite() {
         bytes.windows(7).rposition(|it| it == b"note 00").unwrap()
     });
     let error = open(&dir).unwrap_err();
-    assert!(error.kind() == ErrorKind::InvalidData && error.to_string().contains("notes"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::InvalidData && error.to_string().contains("notes"),
+        "{error}"
+    );
 }
 
 #[test]

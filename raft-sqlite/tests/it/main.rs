@@ -9,6 +9,7 @@ mod differential;
 mod full_disk;
 mod hosts;
 mod images;
+mod mistakes;
 mod plain_files;
 mod reads;
 mod sql;
@@ -81,6 +82,31 @@ impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
         Some("SELECT text FROM notes WHERE id = 1".to_owned())
     }
 }
+
+/// Defines a machine that has only migrations.
+macro_rules! schema {
+    ($name:ident: $($migration:expr),+) => {
+        struct $name;
+
+        impl raft_sqlite::SqlMachine for $name {
+            type Command = ();
+            type Response = ();
+            type Query = ();
+            type Answer = ();
+
+            const MIGRATIONS: &[&str] = &[$($migration),+];
+
+            fn apply(_: &Connection, _: &raft_rsm::Context, (): ()) -> Result<(), SqlError> {
+                Ok(())
+            }
+
+            fn query(_: &Connection, (): ()) -> Result<(), SqlError> {
+                Ok(())
+            }
+        }
+    };
+}
+use schema;
 
 fn rows(connection: &Connection, sql: &str) -> Result<String, SqlError> {
     let mut statement = connection.prepare_cached(sql)?;

@@ -8,11 +8,11 @@ use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery};
 use raft_rsm::{Begin, MembershipChange, NodeId, block_on};
 use raft_sqlite::rusqlite::Connection;
-use raft_sqlite::{export, import};
+use raft_sqlite::{SqlError, SqlMachine, export, import};
 use test_support::eventually;
 
 use crate::cluster::{Nodes, stop};
-use crate::{MIGRATIONS, Texts, rows};
+use crate::{MIGRATIONS, Texts, rows, schema};
 
 fn create(file: &Path, sql: &str) {
     Connection::open(file).unwrap().execute_batch(sql).unwrap();
@@ -74,6 +74,10 @@ fn import_names_what_is_wrong_with_a_file() {
             "CREATE TABLE notes (id INTEGER PRIMARY KEY)".to_owned(),
             "lacks the table notes with the column text",
         ),
+        (
+            "CREATE TABLE notes (id INTEGER PRIMARY KEY, text)".to_owned(),
+            "unique key of notes on text",
+        ),
         (format!("{}; {deferred}", MIGRATIONS[0]), "deferred foreign key"),
         (format!("{}; {orphan}", MIGRATIONS[0]), "violates a foreign key"),
     ] {
@@ -84,4 +88,67 @@ fn import_names_what_is_wrong_with_a_file() {
         assert!(error.to_string().contains(words), "{error}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
+}
+
+/// Imports and exports `file`, and returns the rows of `select` on the result.
+fn round_trip<M: SqlMachine>(file: &Path, select: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    import::<M>(file, &dir.path().join("backup")).unwrap();
+    export::<M>(&dir.path().join("backup"), &dir.path().join("out.db")).unwrap();
+    rows(&Connection::open(dir.path().join("out.db")).unwrap(), select).unwrap()
+}
+
+#[test]
+fn version_of_a_file_follows_its_number_and_its_meaning() {
+    const TABLE: &str = "CREATE TABLE prices (item TEXT PRIMARY KEY, cents)";
+    const INDEX: &str = "CREATE INDEX IF NOT EXISTS cheap ON prices (cents)";
+    const COLUMN: &str = "ALTER TABLE prices ADD note";
+    const REBUILD: &str = "DROP INDEX cheap; CREATE INDEX cheap ON prices (cents, item)";
+    schema!(Shop: TABLE, "UPDATE prices SET cents = cents * 100", INDEX, COLUMN, REBUILD);
+    let other_words = "CREATE TABLE [Prices] (\"item\" VARCHAR(9) UNIQUE, cents, note); CREATE INDEX cheap on prices(CENTS)";
+    for (sql, expected) in [
+        (format!("{TABLE}; {INDEX}; PRAGMA user_version = 1"), "1"),
+        // The fourth migration would fail on this file, so its number means something else.
+        (format!("{TABLE}; {INDEX}; {COLUMN}; PRAGMA user_version = 1"), "4"),
+        (format!("{TABLE}; {INDEX}; {COLUMN}; {REBUILD}"), "5"),
+        (other_words.to_owned(), "4"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        create(&dir.path().join("old.db"), &sql);
+        let select = "SELECT *, (SELECT count(*) FROM sqlite_schema WHERE name LIKE '%raft%') FROM pragma_user_version";
+        assert_eq!(
+            round_trip::<Shop>(&dir.path().join("old.db"), select),
+            format!("{expected}|0"),
+            "{sql}"
+        );
+    }
+}
+
+#[test]
+fn import_rolls_back_a_leftover_journal_in_its_own_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    let application = Connection::open(path("live.db")).unwrap();
+    let fill = "INSERT INTO notes VALUES (1, 'committed'); PRAGMA cache_size = 2; BEGIN;
+        INSERT INTO notes VALUES (2, zeroblob(100000)), (3, zeroblob(200000))";
+    application.execute_batch(&format!("{}; {fill}", MIGRATIONS[0])).unwrap();
+    for suffix in ["", "-journal"] {
+        std::fs::copy(path(&format!("live.db{suffix}")), path(&format!("old.db{suffix}"))).unwrap();
+    }
+    assert_eq!(round_trip::<Texts>(&path("old.db"), "SELECT * FROM notes"), "1|committed");
+    assert!(path("old.db-journal").exists());
+}
+
+#[test]
+fn schema_with_the_log_time_is_imported_and_exported() {
+    const TABLE: &str = "CREATE TABLE leases (ends_at CHECK (ends_at > log_time()))";
+    schema!(Leases: TABLE);
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = raft_sqlite::Sqlite::<Leases>::default();
+    raft_rsm::Database::open(&mut machine, Some(dir.path())).unwrap();
+    drop(machine);
+    assert_eq!(
+        round_trip::<Leases>(&dir.path().join("state.db"), "SELECT count(*) FROM leases"),
+        "0"
+    );
 }

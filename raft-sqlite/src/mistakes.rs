@@ -1,0 +1,104 @@
+//! Finds the mistakes in a migration that fail for any row, and that an empty database therefore hides.
+
+use rusqlite::Connection;
+
+use crate::migrations::{self, program, refusals};
+use crate::tokens::Token;
+use crate::{SqlError, SqlMachine, quoted};
+
+/// Checks the migrations of `M` for mistakes that do not depend on your data. Call it in a unit test:
+///
+/// ```
+/// # fn test<MyService: raft_sqlite::SqlMachine>() {
+/// raft_sqlite::check_migrations::<MyService>().unwrap();
+/// # }
+/// ```
+///
+/// The function runs all migrations on an empty database, and also finds these mistakes:
+///
+/// - A statement calls a function that differs between nodes, such as `random()`.
+/// - `ALTER TABLE` adds a column that SQLite accepts only in an empty table, such as one with
+///   `DEFAULT CURRENT_TIMESTAMP`, or with `NOT NULL` and no default.
+/// - A foreign key refers to a missing table or key. That happens if a migration renames a table, creates
+///   a new one with the old name, and drops the renamed table.
+/// - In the latest schema, a trigger or a default calls a refused function, or a trigger uses a missing table.
+///
+/// A node only warns of the last three kinds when it starts, because an earlier migration with such a mistake
+/// may have met an empty table. A migration can still fail on real data, for example at a `UNIQUE` constraint.
+///
+/// # Errors
+/// The message has one line for each mistake, with the version of its migration.
+pub fn check_migrations<M: SqlMachine>() -> Result<(), SqlError> {
+    let findings = migrations::trial::<M>()?;
+    let refused = findings.refused.iter().filter(|(version, _)| *version > 1);
+    let line = |(version, problem): &(u32, String)| format!("version {version}: {problem}");
+    let lines = Vec::from_iter(refused.chain(&findings.mistakes).map(line));
+    if lines.is_empty() { Ok(()) } else { Err(SqlError::new(lines.join("\n"))) }
+}
+
+/// Returns the problem of an `ALTER TABLE` that adds a column, and would fail if its table had a row. `steps`
+/// is the statement's program, which holds the error that SQLite would raise for the first row.
+pub(crate) fn in_added_column(
+    statement: &[Token<'_>],
+    steps: &[(String, String)],
+    old_tables: &[String],
+) -> Option<String> {
+    let table = match statement {
+        [alter, _, _, Token::Mark('.'), name, ..] | [alter, _, name, ..]
+            if alter.is_keyword("ALTER") =>
+        {
+            old_tables.iter().find(|table| name.is_named(table))?
+        }
+        _ => return None,
+    };
+    let mut texts = steps.iter().map(|(_, text)| text.to_ascii_lowercase());
+    let error = texts.find(|text| text.starts_with("cannot add a "))?;
+    Some(format!("SQLite {error} to the table {table} once it has a row; copy the table instead"))
+}
+
+/// Returns the foreign keys that would fail the check at the end of a migration.
+pub(crate) fn in_foreign_keys(connection: &Connection) -> Result<Vec<String>, SqlError> {
+    let select = "
+        SELECT DISTINCT 'a foreign key of ' || own.name || ' refers to the missing table ' || key.\"table\"
+        FROM sqlite_schema AS own, pragma_foreign_key_list(own.name) AS key
+        WHERE own.type = 'table'
+            AND NOT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = key.\"table\" COLLATE NOCASE)";
+    Ok(texts(connection, select)?)
+}
+
+/// Returns why writes to the tables would fail. The program of a write includes its triggers and defaults.
+pub(crate) fn in_writes(connection: &Connection) -> Result<Vec<String>, SqlError> {
+    let mut mistakes = Vec::new();
+    for table in tables(connection)? {
+        let name = quoted(&table);
+        let mut select = connection.prepare("SELECT name FROM pragma_table_info(?)")?;
+        let columns = select.query_map([&table], |row| row.get::<_, String>(0))?;
+        let sets = columns.map(|column| column.map(|it| format!("{0} = {0}", quoted(&it))));
+        let sets = sets.collect::<Result<Vec<_>, _>>()?.join(", ");
+        for (write, sql) in [
+            ("an insert into", format!("INSERT INTO {name} DEFAULT VALUES")),
+            ("an update of", format!("UPDATE {name} SET {sets}")),
+            ("a deletion from", format!("DELETE FROM {name}")),
+        ] {
+            let problem = match program(connection, &sql) {
+                Ok(steps) => refusals(&steps, &[]).into_iter().next(),
+                Err(error) => Some(SqlError::from(error).message),
+            };
+            mistakes.extend(problem.map(|problem| format!("{write} {table} can fail: {problem}")));
+        }
+    }
+    Ok(mistakes)
+}
+
+/// Returns the user's ordinary tables.
+pub(crate) fn tables(connection: &Connection) -> rusqlite::Result<Vec<String>> {
+    let select = r"
+        SELECT name FROM pragma_table_list
+        WHERE schema = 'main' AND type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\' AND name <> '_raft_bookmark'
+        ORDER BY name";
+    texts(connection, select)
+}
+
+fn texts(connection: &Connection, select: &str) -> rusqlite::Result<Vec<String>> {
+    connection.prepare(select)?.query_map([], |row| row.get(0))?.collect()
+}

@@ -1,0 +1,85 @@
+//! Describes a schema by facts that do not depend on how its SQL is written, so that two schemas can be compared.
+
+use std::collections::BTreeSet;
+
+use rusqlite::Connection;
+
+use crate::SqlError;
+use crate::tokens::{Token, calls, tokens};
+
+/// The user's objects, and the columns of their tables.
+const SOURCES: &str = r"
+    WITH objects AS (
+        SELECT type, name, sql FROM sqlite_schema
+        WHERE name NOT LIKE 'sqlite\_%' ESCAPE '\' AND name <> '_raft_bookmark'
+    ), tables AS (
+        SELECT name FROM objects WHERE type = 'table'
+    ), columns AS (
+        SELECT tables.name AS owner, info.* FROM tables, pragma_table_xinfo(tables.name) AS info
+    )";
+
+/// A command can depend on each of these facts. Any unique index on the same columns serves as a key.
+const REQUIRED: &str = "
+    SELECT type || ' ' || name FROM objects WHERE type <> 'table'
+    UNION SELECT 'table ' || owner || ' with the column ' || name FROM columns
+    UNION SELECT 'unique key of ' || owner || ' on ' || group_concat(name, ', ' ORDER BY lower(name))
+        FROM columns WHERE pk GROUP BY owner
+    UNION SELECT 'unique key of ' || tables.name || ' on ' || group_concat(info.name, ', ' ORDER BY lower(info.name))
+        FROM tables, pragma_index_list(tables.name) AS list, pragma_index_info(list.name) AS info
+        WHERE list.\"unique\" AND NOT list.partial GROUP BY list.name HAVING count(info.name) = count(*)";
+
+/// The conditions for the affinity are those of <https://sqlite.org/datatype3.html>.
+const DETAILS: &str = "
+    SELECT 'column ' || name || ' of ' || owner || ' as ' || CASE
+        WHEN type LIKE '%INT%' THEN 'integer'
+        WHEN type LIKE '%CHAR%' OR type LIKE '%CLOB%' OR type LIKE '%TEXT%' THEN 'text'
+        WHEN type LIKE '%BLOB%' OR type = '' THEN 'blob'
+        WHEN type LIKE '%REAL%' OR type LIKE '%FLOA%' OR type LIKE '%DOUB%' THEN 'real'
+        ELSE 'numeric' END FROM columns
+    UNION SELECT 'not null on ' || name || ' of ' || owner FROM columns WHERE \"notnull\" AND NOT pk
+    UNION SELECT 'default ' || dflt_value || ' for ' || name || ' of ' || owner FROM columns WHERE dflt_value NOT NULL
+    UNION SELECT 'foreign key from ' || key.\"from\" || ' of ' || tables.name || ' to ' || key.\"table\"
+        || ', on delete ' || key.on_delete || ', on update ' || key.on_update
+        FROM tables, pragma_foreign_key_list(tables.name) AS key";
+
+/// The facts about one schema, in lower case.
+pub(crate) struct Outline {
+    /// The names of all objects and columns, and the unique keys.
+    pub(crate) required: BTreeSet<String>,
+    /// The types, defaults and other constraints, and the definitions of indexes, views and triggers.
+    pub(crate) details: BTreeSet<String>,
+}
+
+impl Outline {
+    pub(crate) fn of(connection: &Connection) -> Result<Outline, SqlError> {
+        let facts = |select: &str| -> rusqlite::Result<BTreeSet<String>> {
+            let mut select = connection.prepare(&format!("{SOURCES} {select}"))?;
+            let texts = select.query_map([], |row| row.get::<_, String>(0))?;
+            texts.map(|text| Ok(text?.to_ascii_lowercase())).collect()
+        };
+        let mut outline = Outline { required: facts(REQUIRED)?, details: facts(DETAILS)? };
+        let mut select = connection.prepare(&format!("{SOURCES} SELECT * FROM objects"))?;
+        for object in select.query_map([], |row| row.try_into())? {
+            let (kind, name, sql): (String, String, String) = object?;
+            let tokens = Vec::from_iter(tokens(&sql));
+            let name = name.to_ascii_lowercase();
+            if kind != "table" {
+                outline.details.insert(format!("definition {}", normalized(&tokens)));
+                continue;
+            }
+            let checks = calls(&tokens).filter(|(word, _)| word.is_keyword("CHECK"));
+            let checks = checks.map(|(_, check)| format!("check {} of {name}", normalized(check)));
+            outline.details.extend(checks);
+        }
+        Ok(outline)
+    }
+}
+
+/// Returns SQL without its quotes, comments and layout.
+fn normalized(tokens: &[Token<'_>]) -> String {
+    let text = |token: &Token<'_>| match token {
+        Token::Word(text) | Token::Quoted(text) => text.to_ascii_lowercase(),
+        Token::Mark(mark) => mark.to_string(),
+    };
+    Vec::from_iter(tokens.iter().map(text)).join(" ")
+}

@@ -1,0 +1,82 @@
+//! Finds out how many migrations a plain SQLite file has had.
+//!
+//! A version that is too high silently skips a migration. One that is too low runs a migration twice, which
+//! can stop all nodes. So a file is refused if its version remains in doubt.
+
+use rusqlite::Connection;
+
+use crate::outline::Outline;
+use crate::{SqlError, SqlMachine, migrations};
+
+/// A version whose required objects and keys the file has.
+struct Fit {
+    version: u32,
+    /// The details of this version that the file lacks.
+    lacked: Vec<String>,
+    /// The numbers of required facts and of details that the file has beyond those of this version.
+    further: (usize, usize),
+}
+
+impl Fit {
+    fn distance(&self) -> (usize, usize, usize) {
+        (self.further.0, self.lacked.len(), self.further.1)
+    }
+}
+
+/// Returns the version of the service whose schema the file has. `can_migrate_from` tells whether the
+/// migrations after a version succeed on the file.
+pub(crate) fn version_of<M: SqlMachine>(
+    file: &Connection,
+    can_migrate_from: impl FnOnce(u32) -> Result<bool, SqlError>,
+) -> Result<u32, SqlError> {
+    let fits = fits::<M>(&Outline::of(file)?)?;
+    let named: i64 = file.pragma_query_value(None, "user_version", |row| row.get(0))?;
+    let named = fits.iter().find(|fit| i64::from(fit.version) == named);
+    let nearest = fits.iter().map(Fit::distance).min();
+    let best = Vec::from_iter(fits.iter().filter(|fit| Some(fit.distance()) == nearest));
+    // An application may use `user_version` for something else. So that number wins over a nearer version only
+    // if nothing contradicts it.
+    let lacks_more = |fit: &Fit| best.iter().all(|best| best.lacked.len() < fit.lacked.len());
+    let fit = match (named, &best[..]) {
+        (Some(named), _) if Some(named.distance()) == nearest => named,
+        (Some(named), _) if !lacks_more(named) && can_migrate_from(named.version)? => named,
+        (_, [best]) => best,
+        (_, several) => {
+            let versions = Vec::from_iter(several.iter().map(|fit| fit.version));
+            return Err(SqlError::new(format!(
+                "its schema fits the versions {versions:?}; set `PRAGMA user_version` to the number of migrations that it has had"
+            )));
+        }
+    };
+    for detail in &fit.lacked {
+        tracing::warn!(fit.version, "the file is imported, although it lacks the {detail}");
+    }
+    Ok(fit.version)
+}
+
+/// Returns the versions that fit. Fails if there is none.
+fn fits<M: SqlMachine>(own: &Outline) -> Result<Vec<Fit>, SqlError> {
+    let mut fits = Vec::new();
+    // The version that lacks the fewest required facts, and those facts.
+    let mut nearest: Option<(u32, Vec<String>)> = None;
+    migrations::try_all::<M>(|version, trial| {
+        let wanted = Outline::of(trial)?;
+        let missing = Vec::from_iter(wanted.required.difference(&own.required).cloned());
+        if missing.is_empty() {
+            let lacked = Vec::from_iter(wanted.details.difference(&own.details).cloned());
+            let required = own.required.difference(&wanted.required).count();
+            let details = own.details.difference(&wanted.details).count();
+            fits.push(Fit { version, lacked, further: (required, details) });
+        } else if nearest.as_ref().is_none_or(|(_, other)| missing.len() <= other.len()) {
+            nearest = Some((version, missing));
+        }
+        Ok(())
+    })?;
+    match nearest.filter(|_| fits.is_empty()) {
+        None => Ok(fits),
+        Some((version, missing)) => Err(SqlError::new(format!(
+            "it has the schema of no version of this service; for version {version}, it lacks the {}",
+            missing.first().map_or("", String::as_str)
+        ))),
+    }
+}
