@@ -3,10 +3,12 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
-use kv_example::clerk::{Clerk, TransactError, WatchError};
+use kv_example::clerk::{Clerk, TransactError};
 use kv_example::store::{
-    Condition, Cursor, LeaseId, Revision, Transaction, Version, Versioned, Write,
+    Answer, Changes, Condition, Cursor, LeaseId, Query, Revision, Transaction, Version, Versioned,
+    Write,
 };
 use raft_rsm::ClientError;
 
@@ -17,6 +19,11 @@ const PAGE: u32 = 1000;
 
 /// How many keys the first request reads if the client is probably near the front of the queue.
 const SHORT_PAGE: u32 = 16;
+
+/// How long a node may wait for a change before it answers. The first waits are short, so that a lost answer delays
+/// a busy lock only briefly. Later ones are longer, to save requests.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The number of hexadecimal digits of the lease id in a key. All 64 bits are written, so that no key is a
 /// prefix of another key of the same lock.
@@ -117,23 +124,29 @@ impl Queue {
         Ok(self.read(None).await?.0.len())
     }
 
-    /// Waits until `key` is deleted or overwritten, or until the store has discarded the changes since `from`.
+    /// Waits until `key` is deleted or overwritten, or until the node has discarded the changes since `from`.
+    ///
+    /// A `Watch` would ask the other nodes for discarded changes, and wait seconds for one that is down. The lock
+    /// may be free all that time. The caller needs no event, because it reads the queue again.
     pub(super) async fn wait_until_gone(
         &self,
         key: &str,
         from: Revision,
     ) -> Result<(), ClientError> {
-        let mut watch = self.clerk.watch_from(key, Cursor::from(from));
+        let mut from = Cursor::from(from);
+        let mut wait = WAIT_MIN;
         loop {
-            match watch.next().await {
-                Ok(event) if *event.key == *key => return Ok(()),
-                // The watch also reports longer keys that begin with `key`. Such a key belongs to
-                // another lock.
-                Ok(_) => {}
-                Err(WatchError::Compacted { .. }) => return Ok(()),
-                Err(WatchError::Client(error)) => return Err(error),
-                Err(other) => return Err(ClientError::Unreadable { reason: other.to_string() }),
+            let query = Query::Changes { prefix: key.to_owned(), from };
+            match self.clerk.client().query_when_ready(&query, wait).await? {
+                // The answer also has longer keys that begin with `key`. Such a key belongs to another lock.
+                Answer::Changes(Changes::Events { events, next })
+                    if events.iter().all(|event| *event.key != *key) =>
+                {
+                    from = next;
+                }
+                _ => return Ok(()),
             }
+            wait = WAIT_MAX.min(wait * 2);
         }
     }
 

@@ -7,10 +7,11 @@ use futures::FutureExt;
 use futures::future::join_all;
 use lock_example::fence::Fence;
 use lock_example::fenced::AcquireError;
+use raft_sim::NodeSetup;
 use raft_sim::event::{Crash, Site};
 use raft_sim::network::Conditions;
 
-use super::harness::{Harness, MS, SECOND, TIME_LIMIT, assert_growing, play};
+use super::harness::{Harness, MS, SECOND, TIME_LIMIT, assert_growing, play, play_with};
 
 const TTL: Duration = SECOND.saturating_mul(2);
 
@@ -380,5 +381,41 @@ fn acquire_refuses_invalid_name_and_ttl() {
         assert!(matches!(refused, Err(AcquireError::Ttl { .. })), "{refused:?}");
         let refused = locks.acquire("l", Duration::MAX, TIME_LIMIT).await;
         assert!(matches!(refused, Err(AcquireError::Ttl { .. })), "{refused:?}");
+    });
+}
+
+/// A restored node knows which keys have changed, but not how. A waiting client must not wait for a node that is
+/// down to tell it more.
+#[test]
+fn waiter_gets_the_lock_from_nodes_without_its_history() {
+    let set_up = |setup: &mut NodeSetup| {
+        setup.options.snapshot_log_bytes = 1;
+    };
+    play_with(3, set_up, |harness: Harness| async move {
+        let cluster = &harness.cluster;
+        let leader = cluster.wait_for_leader().await;
+        let guard = harness.client(1).fenced().acquire("l", 60 * SECOND, TIME_LIMIT).await.unwrap();
+        let waiter = harness.client(2);
+        let locks = waiter.fenced();
+        let waited = waiter.spawn(async move { locks.acquire("l", 60 * SECOND, TIME_LIMIT).await });
+        harness.sleep(SECOND / 2).await;
+        // The waiter misses the release, and then finds only nodes that have restored it from a snapshot.
+        waiter.pause();
+        for id in cluster.ids() {
+            cluster.crash(id, Crash::Killed);
+        }
+        let running = Vec::from_iter(cluster.ids().into_iter().filter(|id| *id != leader));
+        running.iter().for_each(|id| cluster.start(*id));
+        guard.release().await.unwrap();
+        harness.sleep(SECOND).await;
+        for id in running {
+            cluster.crash(id, Crash::Killed);
+            cluster.start(id);
+        }
+        cluster.wait_for_leader().await;
+        let resumed_at = cluster.now();
+        waiter.resume();
+        waited.await.unwrap().unwrap();
+        assert!(cluster.now() < resumed_at + 3 * SECOND, "{:?}", cluster.now() - resumed_at);
     });
 }
