@@ -69,7 +69,7 @@ impl LeadershipTransfer {
     /// Begins the shutdown. A leader first transfers its leadership to one of `successors`, for at most one
     /// election timeout, and keeps answering callers during this time. A node that has applied entries early
     /// also uses this time to write them to its disk. The only voter answers the commands in its log itself.
-    /// A node with none of these tasks stops at once.
+    /// A former leader answers the commands that it has accepted. A node with none of these tasks stops at once.
     pub(crate) fn shut_down(
         &mut self,
         successors: &[NodeId],
@@ -81,9 +81,10 @@ impl LeadershipTransfer {
         }
         let transfers =
             state.node.transferring().is_some() || begin(successors.iter().copied(), state).is_ok();
+        let owes_answers = !state.leads() && callers.wait_for_entries();
         let wait = if answers_alone(state, callers) {
             state.options.shutdown_timeout
-        } else if transfers || state.is_ahead_of_disk() {
+        } else if transfers || owes_answers || state.is_ahead_of_disk() {
             state.election_timeout()
         } else {
             return Err(StopReason::Shutdown);
@@ -164,6 +165,7 @@ fn has_failed(state: &State) -> bool {
 mod tests {
     use super::*;
     use crate::replica::driver::fixtures::*;
+    use crate::replica::responder::Proposer;
 
     #[test]
     fn transfer_succeeds_only_if_the_chosen_node_leads() {
@@ -183,6 +185,22 @@ mod tests {
         let mut callers = Callers::default();
         leadership.transfer(Some(NodeId(3)), &[NodeId(3)], caller, &mut state, &mut callers);
         assert_eq!(sent(&mut state), [(3, PeerMessage::Chosen)]);
+    }
+
+    /// A host stops a removed leader at once, and an operator stops a leader right after its transfer.
+    #[test]
+    fn former_leader_stops_after_it_has_answered_its_commands() {
+        let (mut state, mut others) = leader_with_followers();
+        let mut callers = Callers::default();
+        let (caller, _receipt) = caller();
+        callers.add_proposal(state.node.last(), Proposer::Command(caller), &state);
+        state.node.transfer_leadership(Some(NodeId(3))).unwrap();
+        exchange(&mut state, &mut others);
+        assert!(!state.leads());
+        let mut leadership = LeadershipTransfer::default();
+        assert_eq!(leadership.shut_down(&[], &mut state, &callers), Ok(()));
+        assert_eq!(leadership.settle(&state, &mut callers), Ok(()));
+        assert_eq!(leadership.settle(&state, &mut Callers::default()), Err(StopReason::Shutdown));
     }
 
     #[test]
