@@ -396,7 +396,7 @@ impl Duties {
             status.impaired = self.health.shown.to_vec();
         }
         status.version_waits_for = self.versions.awaited(state);
-        status.forgetful.clone_from(&self.warnings.ever_forgetful);
+        self.warnings.ever_forgetful().clone_into(&mut status.forgetful);
         self.snapshots.publish(status);
         self.catch_ups.publish(status);
     }

@@ -17,13 +17,23 @@ pub(super) struct Warnings {
     was_member: bool,
     /// Whether the node knows that its removal is committed, and has not been added again.
     pub(super) is_removed: bool,
-    /// The nodes that the core has named as forgetful in the latest round.
-    forgetful: Vec<NodeId>,
-    /// The value of [`crate::Status::forgetful`].
-    pub(super) ever_forgetful: Vec<NodeId>,
+    /// `None` until a member has been forgetful. That is rare, and a host has many replicas.
+    forgetful: Option<Box<Forgetful>>,
+}
+
+/// The nodes that the core has named as forgetful.
+#[derive(Default)]
+struct Forgetful {
+    latest: Vec<NodeId>,
+    ever: Vec<NodeId>,
 }
 
 impl Warnings {
+    /// Returns the value of [`crate::Status::forgetful`].
+    pub(super) fn ever_forgetful(&self) -> &[NodeId] {
+        self.forgetful.as_ref().map_or(&[], |forgetful| &forgetful.ever)
+    }
+
     pub(super) fn run(&mut self, state: &State) -> Duration {
         let node = &state.node;
         let id = state.node.id();
@@ -36,19 +46,20 @@ impl Warnings {
         self.is_removed &= !is_member;
         self.was_member |= is_member;
 
-        if node.forgetful().eq(self.forgetful.iter().copied()) {
+        if node.forgetful().eq(self.forgetful.iter().flat_map(|it| &it.latest).copied()) {
             return NEVER;
         }
-        let before = mem::replace(&mut self.forgetful, node.forgetful().collect());
-        for member in self.forgetful.iter().filter(|member| !before.contains(member)) {
+        let Forgetful { latest, ever } = &mut **self.forgetful.get_or_insert_default();
+        let before = mem::replace(latest, node.forgetful().collect());
+        for member in latest.iter().filter(|member| !before.contains(member)) {
             tracing::error!(
                 node = %id, %member,
                 "a member has forgotten entries that it had acknowledged, probably because it runs \
                  on an old copy of its disk; it does not count or vote until the other voters have \
                  readmitted it"
             );
-            self.ever_forgetful.retain(|id| id != member && state.is_member(*id));
-            self.ever_forgetful.push(*member);
+            ever.retain(|id| id != member && state.is_member(*id));
+            ever.push(*member);
         }
         if before == [id] {
             tracing::info!(node = %id, "readmitted: the node has its entries again");
