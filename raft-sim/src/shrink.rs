@@ -76,7 +76,7 @@ pub(crate) fn shrink_any(
     // fewer operations, the remaining ones would happen at other times.
     exact.pause = Some(plan.pause);
     exact.keep = Some(plan.faults.iter().map(|planned| planned.number).collect());
-    let mut all_faults = exact.keep.clone();
+    let all_faults = exact.keep.clone().unwrap_or_default();
     let checker = violated.violation.checker.clone();
     let best = (exact, violated);
     let began = Instant::now();
@@ -92,7 +92,7 @@ pub(crate) fn shrink_any(
         search.attempt(|bounds| bounds.faults.restores = false);
         search.attempt(|bounds| bounds.faults.automatic_starts = false);
         search.fewer_faults();
-        all_faults.take().into_iter().for_each(|all| search.any_half_of(all));
+        search.any_half_of(all_faults.clone());
         search.fewer_nodes();
         search.fewer_clients();
         search.fewer_operations();
@@ -179,7 +179,8 @@ impl Search<'_> {
 
     /// If more than half of the faults remain, tries random selections of at most half of them. This can
     /// succeed where the removal of single faults has failed: each removal changes the timing of the run, so
-    /// the violation can disappear by chance, and return when more faults are removed.
+    /// the violation can disappear by chance, and return when more faults are removed. For the same reason, a
+    /// selection is worth another try after the run has lost nodes, clients or operations.
     fn any_half_of(&mut self, mut all: Vec<usize>) {
         let half = all.len() / 2;
         let mut random = Random::new(self.seed);

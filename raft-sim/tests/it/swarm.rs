@@ -10,7 +10,7 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, Summary, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 48] = [
+const KINDS: [&str; 53] = [
     "slow leader",
     "slow link",
     "catch-up on a slow link",
@@ -59,6 +59,11 @@ const KINDS: [&str; 48] = [
     "stuck disk",
     "transfer",
     "wiped disk",
+    "departure by removal",
+    "departure by shutdown",
+    "departure by transfer",
+    "refused snapshots",
+    "work beside an impaired voter",
 ];
 
 pub(crate) fn subject() -> Subject<ReadsAndWrites> {
@@ -88,8 +93,12 @@ fn swarm(seeds: Range<u64>) {
     let counts = &summary.counts;
     for kind in KINDS {
         let happened = counts.faults.get(kind).copied().unwrap_or(0);
-        // This fault happens at most once in a run, and only in about one run of ten.
-        let least = if kind == "catch-up on a slow link" { 3 } else { 5 };
+        // These faults happen at most once in a run, and only in about one run of fifteen.
+        let least = match kind {
+            "catch-up on a slow link" => 3,
+            _ if kind.starts_with("departure") => 2,
+            _ => 5,
+        };
         assert!(happened >= least, "{kind}: {happened}");
     }
     assert_eq!(counts.faults.len(), KINDS.len(), "{:?}", counts.faults);

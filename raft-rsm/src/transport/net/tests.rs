@@ -226,6 +226,8 @@ fn node_refuses_second_peer_with_same_id(backend: &Backend) {
 fn new_connection_of_peer_replaces_old_one(backend: &Backend) {
     let node = Node::start(backend, ONE, limits());
     let first = Raw::accepted(&node, PEER);
+    // The node answers a handshake before it records the connection. Until then, the first one could count as newer.
+    wait_until(|| node.counters().accepted == 1);
     let mut second = Raw::accepted(&node, PEER);
     assert_closed(first.stream);
     second.send_packet(&packet(TWO, 5));

@@ -2,6 +2,7 @@
 
 use std::future::ready;
 use std::io::{self, Read};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use futures::StreamExt;
 use raft_rsm::{
     Context, MembershipChange, Options, QueryError, Raft, SnapshotView, StateMachine, block_on,
 };
-use test_support::{eventually, short_or_long};
+use test_support::{eventually, is_long, short_or_long};
 
 use super::site::{Kind, Site, on_both};
 
@@ -47,7 +48,7 @@ impl StateMachine for Count {
 }
 
 /// A busy machine must not cause an election.
-fn patient(options: &mut Options) {
+pub(super) fn patient(options: &mut Options) {
     options.core.election_timeout = Duration::from_secs(3);
     options.request_timeout = Duration::from_secs(60);
 }
@@ -55,10 +56,13 @@ fn patient(options: &mut Options) {
 /// The commands have no names, so the nodes cannot repeat one whose outcome is in doubt.
 fn leaves_nothing_in_doubt(kind: Kind, depart: Departure) {
     // The long form has 100 departures. They overlap, because a new cluster waits seconds for its first election.
-    let count = short_or_long(1, 10);
+    // But the tests take turns: all their clusters together would stall two cores for an election timeout.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = is_long().then(|| TURN.lock());
+    let (clusters, rounds) = short_or_long((1, 1), (20, 5));
     thread::scope(|scope| {
-        for _ in 0..count {
-            scope.spawn(move || (0..count).for_each(|_| depart_once(kind, depart)));
+        for _ in 0..clusters {
+            scope.spawn(move || (0..rounds).for_each(|_| depart_once(kind, depart)));
         }
     });
 }

@@ -7,10 +7,11 @@ use raft_rsm::raft_core::Member;
 use raft_rsm::{Incarnation, MembershipChange, Options, block_on};
 use test_support::eventually;
 
-use super::departures::Count;
+use super::departures::{Count, patient};
 use super::site::{Kind, Site};
 
 fn wait_long(options: &mut Options) {
+    patient(options);
     options.core.catch_up_max = Duration::from_secs(3600);
 }
 
