@@ -137,15 +137,13 @@ impl Queue {
         let mut wait = WAIT_MIN;
         loop {
             let query = Query::Changes { prefix: key.to_owned(), from };
-            match self.clerk.client().query_when_ready(&query, wait).await? {
-                // The answer also has longer keys that begin with `key`. Such a key belongs to another lock.
-                Answer::Changes(Changes::Events { events, next })
-                    if events.iter().all(|event| *event.key != *key) =>
-                {
-                    from = next;
-                }
-                _ => return Ok(()),
+            let answer = self.clerk.client().query_when_ready(&query, wait).await?;
+            let Answer::Changes(Changes::Events { events, next }) = answer else { return Ok(()) };
+            // The answer also has longer keys that begin with `key`. Such a key belongs to another lock.
+            if events.iter().any(|event| *event.key == *key) {
+                return Ok(());
             }
+            from = next;
             wait = WAIT_MAX.min(wait * 2);
         }
     }
