@@ -9,7 +9,7 @@ pub(crate) enum Damage {
     Page(usize),
     #[error("the disk cannot read a part of state.db or of its write-ahead log: {0}")]
     Unreadable(io::Error),
-    /// SQLite has found this problem in a database whose checksums were lost.
+    /// SQLite has found this broken b-tree in a database whose checksums were lost.
     #[error("state.db has lost its checksums in a crash, and is damaged: {0}")]
     Unchecked(String),
 }

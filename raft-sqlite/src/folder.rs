@@ -145,7 +145,8 @@ impl Folder {
         // instead. That checkpoint can fail, so an error is ignored.
         let frames =
             writer.connection.query_one("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1)).ok();
-        Ok((writer, Found { commit, page_bytes, pages, frames }))
+        let is_checkpointed = rusqlite::version_number() < 3_051_000;
+        Ok((writer, Found { commit, page_bytes, pages, frames, is_checkpointed }))
     }
 
     /// Returns the error for a database that does not open. The checksums decide whether the database is

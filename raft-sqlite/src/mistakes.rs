@@ -18,7 +18,8 @@ use crate::{SqlError, SqlMachine, quoted};
 ///
 /// - A statement calls a function that differs between nodes, such as `random()`.
 /// - `ALTER TABLE` adds a column that SQLite accepts only in an empty table, such as one with
-///   `DEFAULT CURRENT_TIMESTAMP`, or with `NOT NULL` and no default.
+///   `DEFAULT CURRENT_TIMESTAMP`, or with `NOT NULL` and no default. The check assumes rows in each table whose
+///   name existed before the migration, so it does not follow a rename within that migration.
 /// - A foreign key refers to a missing table or key. That happens if a migration renames a table, creates
 ///   a new one with the old name, and drops the renamed table.
 /// - In the latest schema, a trigger or a default calls a refused function, or a trigger uses a missing table.

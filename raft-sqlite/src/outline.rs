@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, Row};
 
 use crate::SqlError;
 use crate::tokens::{Token, calls, tokens};
@@ -54,13 +54,14 @@ impl Outline {
     pub(crate) fn of(connection: &Connection) -> Result<Outline, SqlError> {
         let facts = |select: &str| -> rusqlite::Result<BTreeSet<String>> {
             let mut select = connection.prepare(&format!("{SOURCES} {select}"))?;
-            let texts = select.query_map([], |row| row.get::<_, String>(0))?;
+            let texts = select.query_map([], |row| text_at(row, 0))?;
             texts.map(|text| Ok(text?.to_ascii_lowercase())).collect()
         };
         let mut outline = Outline { required: facts(REQUIRED)?, details: facts(DETAILS)? };
         let mut select = connection.prepare(&format!("{SOURCES} SELECT * FROM objects"))?;
-        for object in select.query_map([], |row| row.try_into())? {
-            let (kind, name, sql): (String, String, String) = object?;
+        let read = |row: &Row<'_>| Ok((text_at(row, 0)?, text_at(row, 1)?, text_at(row, 2)?));
+        for object in select.query_map([], read)? {
+            let (kind, name, sql) = object?;
             let tokens = Vec::from_iter(tokens(&sql));
             let name = name.to_ascii_lowercase();
             if kind != "table" {
@@ -73,6 +74,11 @@ impl Outline {
         }
         Ok(outline)
     }
+}
+
+/// SQLite stores the text of a schema as it was given, so an old file may have a comment in another encoding.
+fn text_at(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
+    Ok(String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?).into_owned())
 }
 
 /// Returns SQL without its quotes, comments and layout.

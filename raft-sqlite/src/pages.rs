@@ -7,7 +7,8 @@
 //! A new checksum must never be computed from damaged data. Suppose that a command adds a row to a damaged
 //! page. The new version of the page then has the damage too, and would get a matching checksum. So the old
 //! version is checked whenever a commit writes a page. If a crash comes between a commit and that check, the
-//! next start makes up for the check, and keeps the checksums of all other pages.
+//! next start makes up for the check, and keeps the checksums of all other pages. It does not know which frames
+//! a checkpoint had copied, though. So it checks an old version in the WAL even if SQLite had read the copy.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -48,6 +49,12 @@ impl Layout {
         self.checksums.of_pages.len()
     }
 
+    /// Returns the pages in the WAL, each with its checksum.
+    fn changes(&self) -> Vec<(usize, u32)> {
+        let with_checksum = |page: &usize| Some((*page, *self.checksums.of_pages.get(*page)?));
+        self.frames.keys().filter_map(with_checksum).collect()
+    }
+
     fn block_pages(&self) -> usize {
         BLOCK_BYTES / self.checksums.page_bytes
     }
@@ -76,6 +83,8 @@ pub(crate) struct Found {
     /// frames in the file: after a process was killed, the file may end with a commit that SQLite does not
     /// use.
     pub(crate) frames: Option<u32>,
+    /// Whether the opening may have run a checkpoint, which overwrites the old versions of the pages.
+    pub(crate) is_checkpointed: bool,
 }
 
 impl Pages {
@@ -90,28 +99,44 @@ impl Pages {
         let wal = Wal { file: wal, page_bytes: found.page_bytes };
         let frames = found.frames.map_or_else(|| wal.committed_frames(), Ok)?;
         if let Some(Stored { commit, checksums, bytes }) = file.read(Some(found.commit))?
-            && let Some(recorded) = frames_until(commit, found, (&wal, frames), connection)?
+            && let Some((lost, recorded)) = frames_until(commit, found, (&wal, frames), connection)?
         {
             file.continue_at(bytes);
             let pages = Pages::with(database, wal.file, checksums, (commit, Some(recorded)), file)?;
-            if commit != found.commit {
-                pages.record(&mut lock(&pages.latest), found.commit, frames)?;
+            if lost > 0 {
+                pages.recover(lost, (found, frames), || check_by_sqlite(database, connection))?;
             }
             return Ok(pages);
         }
         if file.exists() {
-            tracing::warn!(
-                database = %database.display(),
-                "the checksums do not reach the latest commit, so SQLite checks the tables; it cannot notice a changed value"
-            );
-            if let Some(problem) = check_tables(connection).map_err(SqlError::into_io)? {
-                return Err(Damage::Unchecked(problem).into());
-            }
+            check_by_sqlite(database, connection)?;
         }
         let checksums = Checksums::new(found.page_bytes);
         let pages = Pages::with(database, wal.file, checksums, (found.commit, Some(frames)), file)?;
         pages.compute_all(found.pages)?;
         Ok(Pages { are_new: true, ..pages })
+    }
+
+    /// Checks and records the `lost` commits whose records a crash has lost. The WAL has `frames` frames.
+    /// `check_otherwise` runs if the old versions of their pages prove nothing.
+    fn recover(
+        &self,
+        lost: usize,
+        (found, frames): (&Found, u32),
+        check_otherwise: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let latest = &mut *lock(&self.latest);
+        match self.take_frames(&mut latest.layout, frames) {
+            Ok(_) if !found.is_checkpointed => {}
+            Ok(_) => check_otherwise()?,
+            // A killed process loses one record at most, so the power has failed. That can tear a page that a
+            // checkpoint writes. SQLite reads such a page from the WAL, so the database may well be intact.
+            Err(error) if lost > 1 && Damage::is_cause_of(&error) => check_otherwise()?,
+            Err(error) => return Err(error),
+        }
+        latest.commit = found.commit;
+        latest.file.append(found.commit, latest.layout.pages(), &latest.layout.changes());
+        Ok(())
     }
 
     fn with(
@@ -196,15 +221,10 @@ impl Pages {
             Ok(committed) => committed,
             Err(error) => return Ok(Err(error)),
         };
-        self.record(latest, id, frame_count).map(Ok)
-    }
-
-    /// Checks and records the commits up to `id`, which ends the WAL at `frame_count` frames.
-    fn record(&self, latest: &mut Latest, id: CommitId, frame_count: u32) -> io::Result<()> {
         let changes = self.take_frames(&mut latest.layout, frame_count)?;
         latest.commit = id;
         latest.file.append(id, latest.layout.pages(), &changes);
-        Ok(())
+        Ok(Ok(()))
     }
 
     /// Runs `checkpoint`, which returns how many frames of the WAL are in the database file by now. SQLite
@@ -380,16 +400,37 @@ impl Pages {
     }
 }
 
-/// Returns the length of the WAL at `commit`, in frames. `frames` is its length now. Returns `None` if the
-/// database does not descend from that commit, or if the WAL lacks one of the later commits.
+/// Lets SQLite check a database whose checksums cannot vouch for it.
+fn check_by_sqlite(database: &Path, connection: &Connection) -> io::Result<()> {
+    tracing::warn!(
+        database = %database.display(),
+        "the checksums do not reach the latest commit, so SQLite checks the tables; it cannot notice a changed value"
+    );
+    match check_tables(connection).map_err(SqlError::into_io)? {
+        None => Ok(()),
+        // SQLite begins its report of a broken b-tree in this way.
+        Some(problem) if problem.starts_with("*** in database") => {
+            Err(Damage::Unchecked(problem).into())
+        }
+        // A changed collation causes such a finding on all nodes, so this one must not delete its database.
+        Some(problem) => Err(io::Error::other(format!(
+            "state.db has lost its checksums in a crash, and SQLite finds: {problem}; if the other nodes are \
+             healthy, wipe this one; to use the database as it is, delete the file `checksums` beside it"
+        ))),
+    }
+}
+
+/// Returns the number of commits after `commit`, and the length of the WAL at `commit`, in frames. `frames` is
+/// its length now. Returns `None` if the database does not descend from that commit, or if the WAL lacks one of
+/// the later commits.
 fn frames_until(
     commit: CommitId,
     found: &Found,
     (wal, frames): (&Wal, u32),
     connection: &Connection,
-) -> io::Result<Option<u32>> {
+) -> io::Result<Option<(usize, u32)>> {
     if commit == found.commit {
-        return Ok(Some(frames));
+        return Ok(Some((0, frames)));
     }
     let later = bookmark::commits_since(connection, commit).map_err(SqlError::into_io)?;
     let Some(later) = later else { return Ok(None) };
@@ -398,5 +439,5 @@ fn frames_until(
         lengths.extend(frame.database_pages.map(|_| frame.index + 1));
         true
     })?;
-    Ok(lengths.into_iter().nth_back(later))
+    Ok(lengths.into_iter().nth_back(later).map(|length| (later, length)))
 }

@@ -86,7 +86,7 @@ fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size),
     Ok((version, Size::of(&Connection::open(Path::new(".").join(to))?)?))
 }
 
-/// Returns whether the migrations after `version` succeed on the database `file`, which stays unchanged.
+/// Returns whether the migrations after `version` succeed on the scratch copy `file`. They are rolled back.
 fn can_migrate<M: SqlMachine>(file: &Path, version: u32) -> Result<bool, SqlError> {
     let mut writer = Writer::new(Connection::open(Path::new(".").join(file))?, M::add_functions)?;
     writer.set_up()?;
@@ -183,7 +183,7 @@ fn copy_of(file: &Path, to: &Path) -> Result<Connection, SqlError> {
     };
     match back_up() {
         // Before it reads, SQLite must roll back a leftover journal, or create an index for a write-ahead log.
-        // Both need write access, and show that no program is writing. So SQLite does that on copies.
+        // Both need write access, so SQLite does that on copies.
         Err(error)
             if [ffi::SQLITE_READONLY, ffi::SQLITE_CANTOPEN].contains(&error.primary_code()) =>
         {
@@ -194,21 +194,29 @@ fn copy_of(file: &Path, to: &Path) -> Result<Connection, SqlError> {
     }
 }
 
-/// Copies the file of a database, and its journal or write-ahead log, without their permissions.
+/// Copies the file of a database, and its journal or write-ahead log, without their permissions. No lock protects
+/// the files, so this fails if one of them changes meanwhile.
 fn copy_files(file: &Path, to: &Path) -> io::Result<()> {
-    let file = file.canonicalize()?;
-    for suffix in ["", "-journal", "-wal"] {
-        let [from, to] = [&file, to].map(|path| {
-            let mut name = path.as_os_str().to_owned();
+    let files = |database: &Path| {
+        ["", "-journal", "-wal"].map(|suffix| {
+            let mut name = database.as_os_str().to_owned();
             name.push(suffix);
             name
-        });
+        })
+    };
+    let sources = files(&file.canonicalize()?);
+    let stamp = |path| std::fs::metadata(path).ok().map(|it| (it.len(), it.modified().ok()));
+    let before = sources.each_ref().map(stamp);
+    for (from, to) in sources.iter().zip(files(to)) {
         match File::open(from) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             source => _ = io::copy(&mut source?, &mut File::create(to)?)?,
         }
     }
-    Ok(())
+    match sources.each_ref().map(stamp) == before {
+        true => Ok(()),
+        false => Err(io::Error::other("another program writes to it; stop that program first")),
+    }
 }
 
 /// Adds the functions that a schema can use on a node.

@@ -27,20 +27,28 @@ impl Fit {
 /// migrations after a version succeed on the file.
 pub(crate) fn version_of<M: SqlMachine>(
     file: &Connection,
-    can_migrate_from: impl FnOnce(u32) -> Result<bool, SqlError>,
+    can_migrate_from: impl Fn(u32) -> Result<bool, SqlError>,
 ) -> Result<u32, SqlError> {
     let fits = fits::<M>(&Outline::of(file)?)?;
     let named: i64 = file.pragma_query_value(None, "user_version", |row| row.get(0))?;
     let named = fits.iter().find(|fit| i64::from(fit.version) == named);
     let nearest = fits.iter().map(Fit::distance).min();
     let best = Vec::from_iter(fits.iter().filter(|fit| Some(fit.distance()) == nearest));
-    // An application may use `user_version` for something else. So that number wins over a nearer version only
-    // if nothing contradicts it.
-    let lacks_more = |fit: &Fit| best.iter().all(|best| best.lacked.len() < fit.lacked.len());
     let fit = match (named, &best[..]) {
         (Some(named), _) if Some(named.distance()) == nearest => named,
-        (Some(named), _) if !lacks_more(named) && can_migrate_from(named.version)? => named,
-        (_, [best]) => best,
+        (Some(named), _) if can_migrate_from(named.version)? => named,
+        // An application may use `user_version` for something else. But a migration that fails from both versions
+        // is no evidence for that.
+        (Some(named), [best]) if !can_migrate_from(best.version)? => named,
+        (Some(named), [best]) => {
+            tracing::warn!(
+                user_version = named.version,
+                best.version,
+                "the migrations after the file's `user_version` fail on it, so its schema decides the version"
+            );
+            best
+        }
+        (None, [best]) => best,
         (_, several) => {
             let versions = Vec::from_iter(several.iter().map(|fit| fit.version));
             return Err(SqlError::new(format!(

@@ -1,9 +1,9 @@
 //! The database of one state machine. On a host, it closes its files while it is idle, and opens them again
 //! when it is used.
 //!
-//! A node may give up its database only if a page fails its checksum or cannot be read: see `Store::failure`. Suppose that a
-//! replicated command leaves data that SQLite reports as damaged. Every node would get that report, and if
-//! each one deleted its database, no copy would be left.
+//! A node may give up its database only for a fault of its own disk, which `Damage` lists: see `Store::failure`.
+//! Suppose that a replicated command leaves data that SQLite reports as damaged. Every node would get that
+//! report, and if each one deleted its database, no copy would be left.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};

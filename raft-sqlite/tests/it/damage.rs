@@ -189,11 +189,28 @@ fn database_with_lost_checksums_is_checked_by_sqlite() {
     change_byte(&dir.path().join("state.db"), |bytes| {
         bytes.windows(7).rposition(|it| it == b"note 00").unwrap()
     });
+    // All nodes may have such an index, so this one keeps its database.
     let error = open(&dir).unwrap_err();
-    assert!(
-        error.kind() == ErrorKind::InvalidData && error.to_string().contains("notes"),
-        "{error}"
-    );
+    assert!(error.kind() == ErrorKind::Other && error.to_string().contains("notes"), "{error}");
+    assert!(!dir.path().join("damaged").exists());
+
+    // Only this disk can have broken a page's count of its fragments.
+    change_byte(&dir.path().join("state.db"), |bytes| {
+        bytes.windows(7).position(|it| it == b"note 00").unwrap() / 4096 * 4096 + 7
+    });
+    assert_eq!(open(&dir).unwrap_err().kind(), ErrorKind::InvalidData);
+}
+
+/// A power failure can tear the page that a checkpoint writes, and lose the records of several commits.
+#[test]
+fn torn_copy_of_a_page_in_the_write_ahead_log_is_no_damage() {
+    let dir = crashed_before_records("INSERT INTO words VALUES ('more')", &[false; 3], false);
+    change_byte(&dir.path().join("state.db"), |bytes| {
+        bytes.windows(6).rposition(|it| it == b"lonely").unwrap()
+    });
+    let (mut machine, _) = open(&dir).unwrap();
+    assert_eq!(query(&machine, "SELECT count(*) FROM words"), "4");
+    machine.verify().unwrap();
 }
 
 #[test]

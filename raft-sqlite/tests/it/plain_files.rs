@@ -125,6 +125,29 @@ fn version_of_a_file_follows_its_number_and_its_meaning() {
 }
 
 #[test]
+fn number_of_a_file_counts_unless_another_version_can_migrate() {
+    const TABLE: &str = "CREATE TABLE prices (cents CHECK (cents >= 0))";
+    const REBUILD: &str =
+        "CREATE TABLE new (cents); INSERT INTO new SELECT cents * 100 FROM prices;
+        DROP TABLE prices; ALTER TABLE new RENAME TO prices";
+    const INDEX: &str = "CREATE INDEX IF NOT EXISTS cheap ON prices (cents)";
+    schema!(Shop: TABLE, REBUILD, INDEX, "CREATE UNIQUE INDEX once ON prices (cents)");
+    for sql in [
+        "CREATE TABLE prices (cents CHECK (0 <= cents))".to_owned(),
+        format!("{TABLE}; {INDEX}; INSERT INTO prices VALUES (3), (3)"),
+        // The comment is in Latin-1.
+        format!(
+            "{TABLE}; PRAGMA writable_schema = ON;
+            UPDATE sqlite_schema SET sql = replace(sql, '(cents C', '(/* ' || CAST(x'f6' AS TEXT) || ' */ cents C')"
+        ),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        create(&dir.path().join("old.db"), &format!("{sql}; PRAGMA user_version = 1"));
+        assert_eq!(round_trip::<Shop>(&dir.path().join("old.db"), "PRAGMA user_version"), "1", "{sql}");
+    }
+}
+
+#[test]
 fn import_rolls_back_a_leftover_journal_in_its_own_copy() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
