@@ -34,8 +34,8 @@ const CLOCK_DRIFT_PART: u32 = 100;
 const PAUSE_PART: u32 = 20;
 
 /// While a renewal has no answer, the keeper sends another one after the lease time divided by this number, or
-/// later if the store is slow.
-const REPEAT_PART: u32 = 10;
+/// later if the store is slow. So a renewal has at most three repetitions, which an overloaded store must apply too.
+const REPEAT_PART: u32 = 5;
 
 /// The interval at which the keeper reads the clock. The keeper cannot rely on one long timer:
 /// while the machine is suspended, timers may stand still, but the clock keeps running.
