@@ -132,6 +132,7 @@ fn log_growth_during_a_snapshot_is_compacted(runtime: On) {
     for n in 1..=200 {
         assert_eq!(cluster.block_on(cluster.raft(leader).propose(Command::Inc)), Ok(n));
     }
+    cluster.eventually("a snapshot", || gate.arrived() > 0);
     assert_eq!(gate.arrived(), 1, "one at a time");
     assert!(cluster.status(leader).log_bytes > 5000);
     gate.open();
