@@ -28,7 +28,8 @@ fn single_node(site: &Site, options: &str) -> Process {
 fn one_command_line_founds_grows_and_shrinks_a_cluster() {
     let site = Site::new(5);
     site.json(&mut site.raftctl(&format!("certs --cluster {} --out certs --json", site.list(5))));
-    let file = "auto = true\ndata = 'node{id}'\ntls = 'certs/node{id}'\njson = true";
+    // A busy machine must not cause an election, which would leave a change of the members in doubt.
+    let file = "auto = true\ndata = 'node{id}'\ntls = 'certs/node{id}'\njson = true\nelection-timeout-ms = 3000";
     fs::write(site.path("node.toml"), file).unwrap();
     let pod = |ordinal: usize, nodes, line: &str| {
         let mut command = site.service(line);
