@@ -1,6 +1,6 @@
 //! Finds out how many migrations a plain SQLite file has had.
 //!
-//! A version that is too high silently skips a migration. One that is too low runs a migration twice, which
+//! If the version is too high, the cluster skips a migration. If it is too low, a migration runs twice, which
 //! can stop all nodes. So a file is refused if its version remains in doubt.
 
 use rusqlite::Connection;

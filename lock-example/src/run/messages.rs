@@ -1,4 +1,4 @@
-//! What `lock-example run` says while it waits for a lock, and when it does not get or keep the lock.
+//! The messages of `lock-example run` about a wait for a lock, a failure to get it, and its loss.
 
 use std::convert::Infallible;
 use std::time::Duration;

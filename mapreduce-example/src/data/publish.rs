@@ -97,7 +97,7 @@ pub fn is_empty(stores: &Stores, output: &str) -> Result<bool, DataError> {
     Ok(contents(stores, output)? == Contents::Nothing)
 }
 
-/// What an output folder holds before a job begins.
+/// The contents of an output folder before a job begins.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Contents {
     Nothing,

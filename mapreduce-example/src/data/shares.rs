@@ -1,7 +1,7 @@
 //! Checks that a worker sees the same local files as the command that has submitted a job.
 //!
 //! On another machine or in a container, the same path can lead to another folder. A worker would write its
-//! results there, and nobody would find them. So `submit` leaves a *marker*, the empty file `.mapreduce-JOB`,
+//! results there, where the user would not find them. So `submit` leaves a *marker*, the empty file `.mapreduce-JOB`,
 //! and each worker looks for it before its first task of the job.
 //!
 //! The marker lies in the output folder, or in the nearest existing folder above it. `submit` creates no folder
