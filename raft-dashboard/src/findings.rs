@@ -118,6 +118,8 @@ kinds! {
     NotAdded = "not-added", Warning;
     Diverged = "diverged", Warning;
     Forgetful = "forgetful", Warning;
+    MigrationFails = "migration-fails", Warning;
+    TriesMigration = "tries-migration", Warning;
     UpgradeWaits = "upgrade-waits", Warning;
     RefusesSnapshots = "refuses-snapshots", Warning;
     SnapshotTooLong = "snapshot-too-long", Warning;

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Context;
+
 /// The embedded database of a state machine, which [`StateMachine::database`] returns. The crate
 /// `raft-sqlite` implements it for SQLite, and [`check_database`] tests an implementation.
 ///
@@ -117,6 +119,24 @@ pub trait Database<Query, Answer> {
     #[doc(hidden)]
     fn dated_versions(&self) -> Vec<u32> {
         Vec::new()
+    }
+
+    /// Returns a checksum of this program's migrations, if the leader must call [`Database::try_migrations`]
+    /// before it raises the version. The version rises only while all members have the same checksum.
+    #[doc(hidden)]
+    fn migrations_checksum(&self) -> Option<u32> {
+        None
+    }
+
+    /// Runs the migrations up to [`Context::version`] on the current state, and undoes them. `is_upgrade` is
+    /// `false` in a new cluster, which has no version in force yet.
+    ///
+    /// # Errors
+    /// Why a migration has failed, as a text for the operator.
+    #[doc(hidden)]
+    fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String> {
+        let (_, _) = (context, is_upgrade);
+        Ok(())
     }
 
     /// A host calls this method before [`Database::open`]. The call tells the database that thousands of

@@ -144,6 +144,21 @@ pub struct Status {
     #[serde(default, with = "crate::Since::<6>")]
     #[doc(alias = "health", alias = "unhealthy")]
     pub impaired: Vec<(NodeId, Impairment)>,
+    /// The trial of a migration that is under way at this node, or that has failed here since the node's start.
+    /// Only `raft-sqlite` has such trials. Releases up to 0.1.3 send `None`.
+    #[serde(default, with = "crate::Since::<6>")]
+    pub migration_trial: Option<Box<MigrationTrial>>,
+}
+
+/// A leader runs the migrations of a new version on its own data, and undoes them, before it puts that version
+/// in force: see [`Status::migration_trial`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MigrationTrial {
+    /// The version of the state machine that is to come into force.
+    pub version: u32,
+    /// The failed statement and its error, as a text for people. `None` while the trial is under way.
+    pub failure: Option<String>,
 }
 
 /// Why a running member cannot serve clients: see [`Status::impaired`]. A leader hands over to such a member

@@ -29,6 +29,8 @@ pub enum Trouble {
     DiskFull,
     /// See [`Status::snapshot_refusal`].
     RefusesSnapshots,
+    /// See [`Status::migration_trial`].
+    MigrationFails,
 }
 
 impl Trouble {
@@ -46,6 +48,11 @@ impl Trouble {
             status.diverged.map(|_| Trouble::Diverged),
             (status.disk_full && !lacks_entries).then_some(Trouble::DiskFull),
             status.snapshot_refusal.as_ref().map(|_| Trouble::RefusesSnapshots),
+            status
+                .migration_trial
+                .as_ref()
+                .and_then(|it| it.failure.as_ref())
+                .map(|_| Trouble::MigrationFails),
         ];
         all.into_iter().flatten()
     }
@@ -62,7 +69,10 @@ impl Trouble {
             Trouble::CannotStore => Some("disk-full"),
             Trouble::MachineHangs => Some("does-not-apply"),
             Trouble::NoLeader => Some("no-leader"),
-            Trouble::Diverged | Trouble::DiskFull | Trouble::RefusesSnapshots => None,
+            Trouble::Diverged
+            | Trouble::DiskFull
+            | Trouble::RefusesSnapshots
+            | Trouble::MigrationFails => None,
         }
     }
 }
@@ -86,6 +96,7 @@ impl fmt::Display for Trouble {
             }
             Trouble::DiskFull => "has a full disk; free some space",
             Trouble::RefusesSnapshots => "refuses its snapshots, so its log keeps growing",
+            Trouble::MigrationFails => "holds a new version back, because its trial has failed",
         })
     }
 }

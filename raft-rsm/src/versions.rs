@@ -26,7 +26,7 @@ pub(crate) const UNKNOWN: u32 = 0;
 
 /// The latest version of this library's own entries, images and rules. Like a version of the state machine,
 /// it comes into force once all members have it. `docs/upgrades.md` lists the versions.
-pub(crate) const LIBRARY: u32 = 2;
+pub(crate) const LIBRARY: u32 = 3;
 
 /// From this version of the library on, an entry may have the fingerprint of its command.
 pub(crate) const LIBRARY_WITH_FINGERPRINTS: u32 = 1;

@@ -55,6 +55,7 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "disk_full": status.disk_full,
         "machine_hangs": status.machine_hangs,
         "snapshot_refusal": status.snapshot_refusal,
+        "migration_trial": status.migration_trial,
         "catching_up": Value::from_iter(status.catching_up.iter().map(catch_up_json)),
         "tls": status.tls,
         "log_bytes": status.log_bytes,

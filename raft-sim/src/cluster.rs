@@ -356,7 +356,9 @@ impl AnyCluster {
         let random = shared.random.fork(&format!("node {id} life {}", node.lives));
         let work_time = work_time(&shared.executor, node, random.fork("work"));
         let in_force = shared.in_force.load(Ordering::Relaxed);
-        node.install(&mut random.fork("program"), in_force, shared.program.version());
+        let is_faulty = shared.databases.get().is_some_and(|it| it.commit)
+            && random.fork("migration").chance(0.3);
+        node.install(&mut random.fork("program"), in_force, shared.program.version(), is_faulty);
         let runtime: Arc<dyn Runtime> = Arc::new(ProcessRuntime::new(
             shared.executor.clone(),
             process,

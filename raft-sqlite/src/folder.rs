@@ -9,7 +9,7 @@
 //! state.db       the database, with state.db-wal and state.db-shm
 //! checksums      the checksums of the database's pages
 //! migrations     the checksums of the migrations that have run
-//! restoring.db   while a snapshot is restored
+//! restoring.db   while a snapshot is restored, or the database shrinks
 //! restored.db    the same file once it is saved, until it has replaced the database
 //! damaged        a page has changed on this disk, so the next start rebuilds the database
 //! ```
@@ -34,6 +34,7 @@ const DATABASE: &str = "state.db";
 const WAL: &str = "state.db-wal";
 const SHARED_MEMORY: &str = "state.db-shm";
 const RESTORING: &str = "restoring.db";
+const RESTORING_JOURNAL: &str = "restoring.db-journal";
 const RESTORED: &str = "restored.db";
 const DAMAGED: &str = "damaged";
 
@@ -54,6 +55,7 @@ impl Folder {
     /// fails if the database is known to be damaged.
     pub(crate) fn recover(&self) -> io::Result<()> {
         self.remove(RESTORING)?;
+        self.remove(RESTORING_JOURNAL)?;
         if self.path.join(RESTORED).try_exists()? {
             [WAL, SHARED_MEMORY, CHECKSUMS, DAMAGED]
                 .into_iter()
@@ -209,6 +211,16 @@ impl Folder {
                 "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384";
             connection.execute_batch(settings).map_err(to_io).map(|()| connection)
         })
+    }
+
+    /// Writes `restoring.db` as a copy without free pages, and returns its size in bytes. A failure leaves no file.
+    pub(crate) fn write_shrunk(&self, writer: &Writer) -> io::Result<u64> {
+        let path = self.path.join(RESTORING);
+        if let Err(error) = writer.write_shrunk(&path) {
+            self.remove(RESTORING)?;
+            return Err(error.into_io());
+        }
+        Ok(path.metadata()?.len())
     }
 
     /// Syncs `restoring.db`, which must be closed, and renames it to `restored.db`. From then on, that file

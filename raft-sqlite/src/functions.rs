@@ -110,7 +110,7 @@ pub(crate) fn has_call_without_time(tokens: &[Token<'_>]) -> bool {
 pub(crate) fn converts_to_utc(tokens: &[Token<'_>]) -> bool {
     let is_conversion = |it: &[Token<'_>]| {
         !it[0].is_named("now")
-            && matches!(it[2], Token::Quoted(word) if word.eq_ignore_ascii_case("utc"))
+            && matches!(it[2], Token::Quoted(word) | Token::Text(word) if word.eq_ignore_ascii_case("utc"))
     };
     calls(tokens).any(|(name, arguments)| {
         DATES.iter().any(|it| name.is_named(it)) && arguments.windows(3).any(is_conversion)

@@ -9,41 +9,29 @@
 //! prepared. The other hooks record in [`Seen`] what the running statements do, and the writer (`writer.rs`)
 //! acts on this record when the user's code has returned.
 
+mod actions;
+
 use std::hash::{BuildHasher, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, SystemTime};
 
-use raft_rsm::ReadScope;
+use raft_rsm::{ReadScope, Rules};
 use rusqlite::functions::FunctionFlags;
-use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
 use rusqlite::{CachedStatement, Connection, InterruptHandle, ffi};
 
+pub(crate) use self::actions::{SHADOW_TRIGGER, TEMPORARY};
+use self::actions::{has_no_effect_in_migration, is_pragma, refusal};
 use crate::functions::{DateFunctions, has_unsteady_call};
 use crate::schema::{Schema, has_deferred_key};
 use crate::tokens::{calls, tokens};
-use crate::{SqlError, lock, shadows};
+use crate::{SqlError, hidden_column, lock, shadows, shrink};
 
 /// The tables and the savepoint of this crate begin with this prefix.
 pub(crate) const PREFIX: &str = "_raft_";
-
-/// The pragmas that change nothing. Virtual tables and `ALTER TABLE` use some of them.
-const PRAGMAS: [&str; 10] = [
-    "foreign_key_check",
-    "foreign_key_list",
-    "index_info",
-    "index_list",
-    "index_xinfo",
-    "integrity_check",
-    "quick_check",
-    "table_info",
-    "table_list",
-    "table_xinfo",
-];
-/// The pragmas that change nothing if they have no argument.
-const READABLE_PRAGMAS: [&str; 3] = ["data_version", "page_size", "user_version"];
 
 /// Runs one of this crate's own statements. The user's code must not get such a statement from the statement
 /// cache, because the authorizer does not check cached statements. So a random comment is added to the SQL,
@@ -73,8 +61,12 @@ const SHADOW_TABLE: &str =
 const LATE_SHADOW_TABLE: &str = "an FTS3 table needs a further shadow table for this statement; run the statement once in a migration";
 const ADDED_CHECK: &str = "SQLite would check the old rows with this node's own clock or random numbers; \
                            leave that function out of the added constraint";
+const EXPLAIN: &str = "EXPLAIN differs between nodes; use it in a query";
+const HIDDEN_COLUMN: &str = "the column with the name of its FTS5 table differs between nodes; \
+                             use it only with MATCH, or in a function such as bm25()";
+const VACUUM: &str = "instead of VACUUM, use PRAGMA incremental_vacuum";
 
-/// The times of an entry.
+/// The times of an entry, and the version of its rules.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Clock {
     pub(crate) log_time: Duration,
@@ -82,6 +74,20 @@ pub(crate) struct Clock {
     /// in force, members may still run release 0.1.2, so a command must have the same result as in that
     /// release. This is why the newer rules of this crate apply only if there is a date.
     pub(crate) date: Option<SystemTime>,
+    /// The version of the library that is in force.
+    pub(crate) library: u32,
+}
+
+impl Clock {
+    /// Returns these times with the version of the library that applies on this thread.
+    pub(crate) fn new(log_time: Duration, date: Option<SystemTime>) -> Clock {
+        Clock { log_time, date, library: Rules::current().library }
+    }
+
+    /// Before version 3 of the library, a command must have the same result as in release 0.1.3.
+    pub(crate) fn has_version_3(self) -> bool {
+        self.library >= 3
+    }
 }
 
 /// The kind of the user's code that runs.
@@ -114,16 +120,17 @@ impl Role {
 pub(crate) struct Seen {
     /// Whether a statement was prepared that creates or alters a table or a view.
     pub(crate) has_prepared_table: bool,
-    /// Whether a statement was prepared that only a query may run.
+    /// Whether a statement was prepared that the authorizer might refuse in a command.
     pub(crate) has_prepared_local_read: bool,
     /// Whether a statement has run that changes the schema in any way.
     pub(crate) has_changed_schema: bool,
-    /// Whether a change of the schema has declared a deferred foreign key. SQLite checks such a key only at
-    /// the database commit. A violation would make that commit fail, even if the command has dropped the key
-    /// again.
+    /// Whether a change of the schema has declared a deferred foreign key, even if the command has dropped the
+    /// key again.
     pub(crate) has_deferred_key: bool,
     /// The shadow tables that the statements of this call have created.
     new_shadow_tables: Vec<String>,
+    /// Whether a statement has asked to shrink the database: see `shrink.rs`.
+    pub(crate) asks_to_shrink: bool,
     /// Whether the latest statement that has begun to run is a `CREATE`.
     is_in_create: bool,
     /// Whether a statement has rolled back the whole transaction.
@@ -137,6 +144,8 @@ pub(crate) struct Seen {
     pub(crate) fault: Option<&'static str>,
     /// Why the latest statement was refused.
     refusal: Option<String>,
+    /// A way out for a statement that SQLite itself refuses.
+    advice: Option<&'static str>,
 }
 
 /// A call of the user's code.
@@ -154,6 +163,8 @@ pub(crate) struct Guard {
     call: Mutex<Option<Call>>,
     /// Whether user code that must be deterministic is running: a command, a digest or a migration.
     is_command: AtomicBool,
+    /// Whether [`Guard::allow_attach`] is running.
+    allows_attach: AtomicBool,
 }
 
 impl Guard {
@@ -194,14 +205,21 @@ impl Guard {
             }
         }))?;
         let trace = move |event: TraceEvent<'_>| {
-            if let TraceEvent::Stmt(statement, sql) = event
-                && for_statements.is_command()
-            {
+            if !for_statements.is_command() {
+                return;
+            }
+            if let TraceEvent::Stmt(statement, sql) = event {
                 let is_nested = sql.starts_with("--") && statement.sql() != sql;
                 for_statements.in_call(|call| call.begins(sql, is_nested));
+            } else if let TraceEvent::Profile(statement, _) = event
+                // SQLite reports only the end of an `EXPLAIN`.
+                && tokens(&statement.sql()).next().is_some_and(|it| it.is_keyword("EXPLAIN"))
+            {
+                for_statements.in_call(|call| call.fail_from_version_3(EXPLAIN));
             }
         };
-        connection.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(trace))
+        let events = TraceEventCodes::SQLITE_TRACE_STMT | TraceEventCodes::SQLITE_TRACE_PROFILE;
+        connection.trace_v2(events, Some(trace))
     }
 
     /// Removes the hooks that a rollback can call. When a connection closes, rusqlite 0.44 frees the hooks
@@ -219,6 +237,7 @@ impl Guard {
         clock: Clock,
         work: impl FnOnce() -> Result<T, SqlError>,
     ) -> (Result<T, SqlError>, Seen) {
+        let is_migration = matches!(role, Role::Migration);
         self.is_command.store(!matches!(role, Role::Query(_)), Ordering::Relaxed);
         *lock(&self.call) = Some(Call { role, clock, seen: Seen::default(), at_rollback: None });
         let result = catch_unwind(AssertUnwindSafe(work));
@@ -235,8 +254,15 @@ impl Guard {
             .clone()
             .filter(|_| error.primary_code() == ffi::SQLITE_AUTH)
         {
+            // The error of a migration names its statement.
+            Some(reason) if is_migration => {
+                SqlError { message: format!("{error}: {reason}"), ..error }
+            }
             Some(reason) => SqlError { message: reason, ..error },
-            None => error,
+            None => match seen.advice {
+                Some(advice) => SqlError { message: format!("{error}; {advice}"), ..error },
+                None => error,
+            },
         };
         (result.map_err(explain), seen)
     }
@@ -264,6 +290,14 @@ impl Guard {
             true => SqlError::new(ROLLED_BACK),
             false => error,
         })
+    }
+
+    /// Runs a statement of this crate that attaches another database, as `VACUUM INTO` does.
+    pub(crate) fn allow_attach<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.allows_attach.store(true, Ordering::Relaxed);
+        let result = work();
+        self.allows_attach.store(false, Ordering::Relaxed);
+        result
     }
 
     pub(crate) fn is_command(&self) -> bool {
@@ -300,7 +334,8 @@ impl Guard {
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
         // Outside of the user's code, everything but `ATTACH` is allowed. `ATTACH` stays forbidden because a
         // restore runs the statements of an image, which must not open other files.
-        let outside_call = match matches!(context.action, AuthAction::Attach { .. }) {
+        let attaches = matches!(context.action, AuthAction::Attach { .. });
+        let outside_call = match attaches && !self.allows_attach.load(Ordering::Relaxed) {
             true => Authorization::Deny,
             false => Authorization::Allow,
         };
@@ -324,6 +359,22 @@ impl Call {
         matches!(&self.role, Role::Query(Some(scope)) if scope.is_abandoned())
     }
 
+    /// Returns the schema before this call, if the call is a command under version 3 of the library.
+    fn schema_from_version_3(&self) -> Option<&Schema> {
+        match &self.role {
+            Role::Command(schema) | Role::SchemaCommand(schema) => {
+                self.clock.has_version_3().then_some(schema)
+            }
+            Role::Query(_) | Role::Migration => None,
+        }
+    }
+
+    fn fail_from_version_3(&mut self, fault: &'static str) {
+        if self.schema_from_version_3().is_some() {
+            self.seen.fault = Some(fault);
+        }
+    }
+
     /// Records that a statement begins to run. Unlike the authorizer, this also sees cached statements.
     fn begins(&mut self, sql: &str, is_nested: bool) {
         // Nested statements, which run within triggers and virtual tables, are ignored. SQLite reports such a
@@ -335,6 +386,11 @@ impl Call {
         let Some(first) = tokens(sql).next() else { return };
         let changes_schema = ["ALTER", "CREATE", "DROP"].iter().any(|word| first.is_keyword(word));
         self.seen.is_in_create = first.is_keyword("CREATE");
+        self.seen.asks_to_shrink |=
+            first.is_keyword("PRAGMA") && tokens(sql).any(|it| it.is_named(shrink::PRAGMA));
+        if first.is_keyword("VACUUM") {
+            self.seen.advice = self.schema_from_version_3().map(|_| VACUUM);
+        }
         let shadow_tables = self.role.shadow_tables(self.clock);
         let has_shadows = shadow_tables
             .is_some_and(|old| !old.is_empty() || !self.seen.new_shadow_tables.is_empty());
@@ -345,6 +401,10 @@ impl Call {
         let changes = |tables: &[String]| shadows::is_changed_by(&tokens, tables);
         if shadow_tables.is_some_and(|old| changes(old) || changes(&self.seen.new_shadow_tables)) {
             self.seen.fault = Some(SHADOW_TABLE);
+        }
+        let shadows = shadow_tables.into_iter().flatten().chain(&self.seen.new_shadow_tables);
+        if hidden_column::is_read_by(&tokens, shadows) {
+            self.fail_from_version_3(HIDDEN_COLUMN);
         }
         self.seen.has_changed_schema |= changes_schema;
         self.seen.has_deferred_key |= changes_schema && has_deferred_key(&tokens);
@@ -391,11 +451,17 @@ impl Call {
         if is_migration && is_pragma(action, "legacy_alter_table") {
             return Authorization::Allow;
         }
+        if is_pragma(action, shrink::PRAGMA)
+            && (is_migration || self.schema_from_version_3().is_some())
+        {
+            return Authorization::Allow;
+        }
         // Detects the user's own `PRAGMA data_version` by its lack of a database name. Full-text tables run
         // this pragma internally too, but always with a name, as in `PRAGMA main.data_version`.
         let reads_data_version =
             context.database_name.is_none() && is_pragma(action, "data_version");
-        self.seen.has_prepared_local_read |= reads_data_version;
+        self.seen.has_prepared_local_read |=
+            reads_data_version || actions::may_depend_on_restarts(action);
         let refusal = match refusal(context) {
             Some(TEMPORARY) if is_migration => None,
             None if reads_data_version && self.clock.date.is_some() => {
@@ -405,6 +471,9 @@ impl Call {
                 self.seen.fault = Some(LATE_SHADOW_TABLE);
                 Some(LATE_SHADOW_TABLE)
             }
+            None => self.schema_from_version_3().and_then(|schema| {
+                actions::restart_refusal(context, schema, &self.seen.new_shadow_tables)
+            }),
             refusal => refusal,
         };
         if let Some(reason) = refusal {
@@ -414,6 +483,10 @@ impl Call {
                 (Pragma { pragma_name, .. }, true) => format!("{reason}: {pragma_name}"),
                 _ => reason.to_owned(),
             });
+            // SQLite reports a refused function with an ordinary error code, which would hide the reason.
+            if let AuthAction::Function { .. } = action {
+                self.seen.fault = Some(reason);
+            }
             return Authorization::Deny;
         }
         self.seen.has_prepared_table |= matches!(
@@ -421,70 +494,5 @@ impl Call {
             CreateTable { .. } | AlterTable { .. } | CreateView { .. } | CreateVtable { .. }
         );
         Authorization::Allow
-    }
-}
-
-/// Returns whether a migration ignores this action. Migrations that were written for other tools often begin
-/// a transaction, or turn foreign keys off. The writer already does both for each migration.
-fn has_no_effect_in_migration(action: AuthAction<'_>) -> bool {
-    is_pragma(action, "foreign_keys")
-        || is_pragma(action, "defer_foreign_keys")
-        || matches!(action, AuthAction::Transaction { operation } if operation != TransactionOperation::Rollback)
-}
-
-fn is_pragma(action: AuthAction<'_>, name: &str) -> bool {
-    matches!(action, AuthAction::Pragma { pragma_name, .. } if pragma_name.eq_ignore_ascii_case(name))
-}
-
-pub(crate) const TEMPORARY: &str =
-    "temporary objects are not replicated; use a normal one, or WITH";
-
-#[expect(clippy::wildcard_enum_match_arm, reason = "all other actions are allowed")]
-fn refusal(context: &AuthContext<'_>) -> Option<&'static str> {
-    use AuthAction::*;
-    let is_temporary = context.database_name == Some("temp");
-    let is_among =
-        |name: &str, names: &[&str]| names.iter().any(|it| it.eq_ignore_ascii_case(name));
-    match context.action {
-        Transaction { .. } => {
-            Some("each command and query is a transaction already; use SAVEPOINT")
-        }
-        Attach { .. } | Detach { .. } | Unknown { code: ffi::SQLITE_ATTACH, .. } => {
-            Some("other databases are not replicated, so they cannot be attached")
-        }
-        Analyze { .. } => Some("ANALYZE could change the order of rows on only some nodes"),
-        Pragma { pragma_name, pragma_value } => {
-            let reads = is_among(pragma_name, &PRAGMAS)
-                || (pragma_value.is_none() && is_among(pragma_name, &READABLE_PRAGMAS));
-            (!reads).then_some("this PRAGMA is not replicated")
-        }
-        CreateTempIndex { .. }
-        | CreateTempTable { .. }
-        | CreateTempTrigger { .. }
-        | CreateTempView { .. } => Some(TEMPORARY),
-        // `CREATE … temp.name` inserts into the schema table of that database.
-        Insert { .. } if is_temporary => Some(TEMPORARY),
-        Read { table_name: name, .. } | CreateVtable { module_name: name, .. }
-            if is_among(name, &["dbstat"]) =>
-        {
-            Some("dbstat describes the file of this node; read it with the sqlite3 shell")
-        }
-        Savepoint { savepoint_name: name, .. }
-        | CreateView { view_name: name }
-        | CreateTable { table_name: name }
-        | CreateVtable { table_name: name, .. }
-        | CreateIndex { table_name: name, .. }
-        | CreateTrigger { table_name: name, .. }
-        | AlterTable { table_name: name, .. }
-        | DropTable { table_name: name }
-        | DropTempTable { table_name: name }
-        | Insert { table_name: name }
-        | Update { table_name: name, .. }
-        | Delete { table_name: name }
-        | Read { table_name: name, .. } => name
-            .get(..PREFIX.len())
-            .is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
-            .then_some("names that begin with _raft_ belong to the replication"),
-        _ => None,
     }
 }

@@ -125,12 +125,17 @@ pub(crate) fn read_into_memory(size: Size, image: &mut dyn Read) -> io::Result<C
         source.file_control(Some(MAIN_DB), FileControl::SizeLimit(&mut no_limit))?;
         // A deserialized database does not behave in every way like one that was created in memory. So its
         // pages are copied into a newly created in-memory database.
-        let mut copy = Connection::open_in_memory()?;
-        copy.pragma_update(None, "page_size", i64::try_from(size.page_bytes).unwrap_or_default())?;
-        Backup::new(&source, &mut copy)?.step(-1)?;
-        Ok(copy)
+        copy_into_memory(&source)
     };
     open().map_err(to_io)
+}
+
+pub(crate) fn copy_into_memory(source: &Connection) -> rusqlite::Result<Connection> {
+    let page_bytes = i64::try_from(Size::of(source)?.page_bytes).unwrap_or_default();
+    let mut copy = Connection::open_in_memory()?;
+    copy.pragma_update(None, "page_size", page_bytes)?;
+    Backup::new(source, &mut copy)?.step(-1)?;
+    Ok(copy)
 }
 
 fn read_array<const N: usize>(image: &mut dyn Read) -> io::Result<[u8; N]> {

@@ -53,6 +53,9 @@
 // | `guard.rs` | keeps a user's statements from breaking the replication |
 // | `functions.rs` | replaces the SQL functions that differ between nodes |
 // | `schema.rs`, `shadows.rs`, `tokens.rs` | what these rules need to know about the schema |
+// | `hidden_column.rs` | finds reads of a column of FTS5 that differs between nodes |
+// | `keys.rs` | checks deferred foreign keys after each command |
+// | `script.rs` | the statements of a migration |
 // | `migrations.rs` | runs the migrations, and checks them at the start |
 // | `mistakes.rs` | finds the mistakes in a migration that an empty database hides |
 // | `bookmark.rs` | the table in which the node stores its bookmark |
@@ -62,9 +65,11 @@
 // | `checkpoints.rs` | moves the write-ahead log into the database, beside the commands |
 // | `pages.rs`, `checksums.rs`, `damage.rs` | checks the pages against their checksums, and stores these |
 // | `wal.rs`, `raw.rs` | reads SQLite's files directly |
+// | `shrink.rs` | copies a database without its free pages |
 // | `upkeep.rs` | the thread that scans the pages, and closes idle databases |
 // | `plain.rs` | imports and exports a plain SQLite file |
 // | `plain_version.rs`, `outline.rs` | finds the version of such a file |
+// | `plain_time.rs` | the log time in such a file |
 
 mod bookmark;
 mod checkpoints;
@@ -74,7 +79,9 @@ mod error;
 mod folder;
 mod functions;
 mod guard;
+mod hidden_column;
 mod image;
+mod keys;
 mod machine;
 mod merges;
 mod migrations;
@@ -82,10 +89,13 @@ mod mistakes;
 mod outline;
 mod pages;
 mod plain;
+mod plain_time;
 mod plain_version;
 mod raw;
 mod schema;
+mod script;
 mod shadows;
+mod shrink;
 mod store;
 mod tokens;
 mod upkeep;
@@ -128,8 +138,9 @@ pub trait SqlMachine: 'static {
     /// stays at version 1 until all its members have started.
     ///
     /// A node does not start if a migration fails on an empty database, or calls a function that differs
-    /// between nodes. If a migration fails on the real data, all nodes stop. Then correct the migration, and
-    /// start them again. [`check_migrations`] finds many such mistakes in a unit test.
+    /// between nodes. The leader also tries each migration on the real data. If it fails there, its version
+    /// does not come into force: see [`raft_rsm::Status::migration_trial`].
+    /// [`check_migrations`] finds many such mistakes in a unit test.
     const MIGRATIONS: &'static [&'static str];
 
     /// Returns the SQL of the migration to `version`. This crate's tests override the method to return

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -21,10 +21,14 @@ use crate::guard::{Clock, Role};
 use crate::image::{self, statements};
 use crate::schema::check_tables;
 use crate::store::{Share, Store};
-use crate::{SqlError, SqlMachine, bookmark, migrations, plain};
+use crate::writer::Writer;
+use crate::{SqlError, SqlMachine, bookmark, lock, migrations, plain};
 
 const NO_SCHEMA: &str = "the first migration needs the date, which a cluster has once all its members have \
                          started, and none has a `version_max`";
+
+/// The limit for the error of a trial, which is a part of each status. An error can quote a value of any length.
+const FAILURE_CHARACTERS_MAX: usize = 1000;
 
 /// The state machine of `M`. Create it with `Sqlite::<M>::default()`.
 ///
@@ -34,10 +38,18 @@ pub struct Sqlite<M> {
     /// Empty until the database is used.
     store: OnceCell<Arc<Store>>,
     share: Share,
+    /// Gets the log time of each entry. Only an export sets it.
+    log_time: Option<Arc<Mutex<Duration>>>,
     machine: PhantomData<fn() -> M>,
 }
 
 impl<M: SqlMachine> Sqlite<M> {
+    pub(crate) fn reporting_time(to: &Arc<Mutex<Duration>>) -> Sqlite<M> {
+        let mut machine = Sqlite::default();
+        machine.log_time = Some(Arc::clone(to));
+        machine
+    }
+
     fn store(&self) -> &Arc<Store> {
         self.store.get_or_init(|| {
             let writer = or_stop(migrations::in_memory::<M>().map_err(SqlError::into_io));
@@ -87,6 +99,9 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
 
     fn advance(&mut self, context: &Context) {
         self.ensure_schema(context);
+        if let Some(time) = &self.log_time {
+            *lock(time) = context.time;
+        }
     }
 
     fn apply(&mut self, context: &Context, command: M::Command) -> Self::Response {
@@ -131,7 +146,7 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
             return Err(SqlError::new(error.to_string()));
         }
         let role = Role::Query(ReadScope::current());
-        let clock = Clock { log_time, date: None };
+        let clock = Clock::new(log_time, None);
         let answer = self
             .store()
             .with_writer(|writer| writer.query(role, clock, |view| M::query(view, query)));
@@ -272,6 +287,18 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
         migrations::trial::<M>().map(|found| Vec::from_iter(found.dated)).unwrap_or_default()
     }
 
+    fn migrations_checksum(&self) -> Option<u32> {
+        Some(migrations::checksum(&M::MIGRATIONS.join("\0")))
+    }
+
+    fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String> {
+        let run = |writer: &mut Writer| {
+            migrations::run_up_to::<M>(writer, clock_of(context), context.version(), is_upgrade)
+        };
+        let result = or_stop(self.store().with_writer(|writer| writer.try_out(run)));
+        result.map_err(|error| format!("{:.FAILURE_CHARACTERS_MAX$}", error.message))
+    }
+
     fn share_process(&mut self) {
         self.share = Share::Part;
     }
@@ -297,7 +324,7 @@ impl<M> Drop for Sqlite<M> {
 
 impl<M> Default for Sqlite<M> {
     fn default() -> Sqlite<M> {
-        Sqlite { store: OnceCell::new(), share: Share::Whole, machine: PhantomData }
+        Sqlite { store: OnceCell::new(), share: Share::Whole, log_time: None, machine: PhantomData }
     }
 }
 
@@ -309,7 +336,7 @@ impl<M> fmt::Debug for Sqlite<M> {
 }
 
 fn clock_of(context: &Context) -> Clock {
-    Clock { log_time: context.time, date: context.date() }
+    Clock::new(context.time, context.date())
 }
 
 /// Runs the first migration on a new database. If the migration needs an entry's date, it is postponed until

@@ -7,18 +7,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use rusqlite::fallible_iterator::FallibleIterator;
-use rusqlite::{Batch, Connection};
+use rusqlite::Connection;
 
 use crate::guard::Clock;
 use crate::tokens::{self, Token, tokens};
 use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, functions, lock, mistakes};
+use crate::{SqlError, SqlMachine, functions, lock, mistakes, script};
 
 /// This file has one line for each migration: the checksum of its SQL at the time when it ran on this node.
 const RECORD: &str = "migrations";
-
-const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPOCH) };
 
 /// The results of a trial run of the migrations on an empty database.
 #[derive(Clone, Default)]
@@ -50,11 +47,42 @@ pub(crate) fn run<M: SqlMachine>(
     version: u32,
 ) -> Result<bool, SqlError> {
     let sql = M::migration(version);
-    match writer.migrate(clock, version, move |connection| Ok(connection.execute_batch(&sql)?))? {
+    let run = move |connection: &Connection| {
+        script::for_each(&sql, version, |it| Ok(connection.execute_batch(it)?))
+    };
+    match writer.migrate(clock, version, run)? {
         (Ok(()), _) => Ok(true),
         (Err(_), true) if version == 1 && clock.date.is_none() => Ok(false),
         (Err(error), _) => Err(failed(version, error)),
     }
+}
+
+/// Runs the missing migrations up to `target`. With `checks_writes`, this also fails if they break the writes to
+/// a table that exists now.
+pub(crate) fn run_up_to<M: SqlMachine>(
+    writer: &mut Writer,
+    clock: Clock,
+    target: u32,
+    checks_writes: bool,
+) -> Result<(), SqlError> {
+    let mut sound =
+        if checks_writes { mistakes::writable(&writer.connection)? } else { Vec::new() };
+    for version in writer.version()? + 1..=target {
+        if !run::<M>(writer, clock, version)? {
+            return Err(failed(version, SqlError::new("it needs the date")));
+        }
+    }
+    let tables = mistakes::tables(&writer.connection)?;
+    sound.retain(|table| tables.contains(table));
+    let mistake = mistakes::in_writes(&writer.connection, &sound)?.into_iter().next();
+    mistake.map_or(Ok(()), |it| {
+        Err(SqlError::new(format!("after the migration to version {target}, {it}")))
+    })
+}
+
+/// The same source may be checked out with other line ends, so these do not count.
+pub(crate) fn checksum(sql: &str) -> u32 {
+    crc32fast::hash(sql.replace("\r\n", "\n").as_bytes())
 }
 
 /// Returns an empty in-memory database without a schema.
@@ -73,22 +101,14 @@ pub(crate) fn try_all<M: SqlMachine>(
         let found = Arc::clone(&findings);
         let old_tables = mistakes::tables(&writer.connection)?;
         let run = move |connection: &Connection| {
-            let sql = M::migration(version);
-            let mut batch = Batch::new(connection, &sql);
-            while let Some(mut statement) = batch.next()? {
+            script::for_each(&M::migration(version), version, |sql| {
                 // An error of `examine` is ignored. If the statement is wrong, it fails below, when it runs.
-                let _ = examine(
-                    connection,
-                    &statement.expanded_sql().unwrap_or_default(),
-                    version,
-                    &old_tables,
-                    &mut lock(&found),
-                );
-                statement.raw_query().next()?;
-            }
-            Ok(())
+                let _ = examine(connection, sql, version, &old_tables, &mut lock(&found));
+                Ok(connection.execute_batch(sql)?)
+            })
         };
-        let (migrated, has_asked_date) = writer.migrate(TRIAL_CLOCK, version, run)?;
+        let clock = Clock::new(Duration::ZERO, Some(UNIX_EPOCH));
+        let (migrated, has_asked_date) = writer.migrate(clock, version, run)?;
         migrated.map_err(|error| failed(version, error))?;
         if has_asked_date {
             lock(&findings).dated.insert(version.max(2));
@@ -96,7 +116,8 @@ pub(crate) fn try_all<M: SqlMachine>(
         // The search only adds warnings, so its own failure must not keep a node from starting.
         let mut mistakes = mistakes::in_foreign_keys(&writer.connection).unwrap_or_default();
         if version == latest::<M>() && mistakes.is_empty() {
-            mistakes = mistakes::in_writes(&writer.connection).unwrap_or_default();
+            let tables = mistakes::tables(&writer.connection)?;
+            mistakes = mistakes::in_writes(&writer.connection, &tables).unwrap_or_default();
         }
         lock(&findings).mistakes.extend(mistakes.into_iter().map(|it| (version, it)));
         after(version, &writer.connection)?;
@@ -121,8 +142,7 @@ pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
 }
 
 /// Fails if a migration fails on an empty database, or if a migration after `version` would call a refused
-/// function. Found here, such a mistake only keeps one node from starting. If it were found when the
-/// migration runs, it would stop all nodes at once.
+/// function. So the first node of a rollout reports such a mistake.
 pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
     // The first migration is not checked for refused functions. It always runs on an empty database, and
     // `trial` has shown that it works there.
@@ -229,8 +249,7 @@ pub(crate) fn find_edited<M: SqlMachine>(folder: &Path, version: u32) -> Vec<u32
     let mut record = String::new();
     let mut edited = Vec::new();
     for (to, sql) in (1..).zip(M::MIGRATIONS) {
-        // The same source may be checked out with other line ends, which is no edit.
-        let own = format!("{:08x}", crc32fast::hash(sql.replace("\r\n", "\n").as_bytes()));
+        let own = format!("{:08x}", checksum(sql));
         let ran = lines.next().filter(|_| to <= version).unwrap_or(&own);
         if ran != own {
             edited.push(to);

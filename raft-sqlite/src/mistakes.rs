@@ -2,7 +2,9 @@
 
 use rusqlite::Connection;
 
+use crate::guard::SHADOW_TRIGGER;
 use crate::migrations::{self, program, refusals};
+use crate::schema::Schema;
 use crate::tokens::Token;
 use crate::{SqlError, SqlMachine, quoted};
 
@@ -22,7 +24,8 @@ use crate::{SqlError, SqlMachine, quoted};
 ///   name existed before the migration, so it does not follow a rename within that migration.
 /// - A foreign key refers to a missing table or key. That happens if a migration renames a table, creates
 ///   a new one with the old name, and drops the renamed table.
-/// - In the latest schema, a trigger or a default calls a refused function, or a trigger uses a missing table.
+/// - In the latest schema, a trigger or a default calls a refused function, or a trigger uses a missing table
+///   or belongs to a shadow table.
 ///
 /// A node only warns of the last three kinds when it starts, because an earlier migration with such a mistake
 /// may have met an empty table. A migration can still fail on real data, for example at a `UNIQUE` constraint.
@@ -67,35 +70,65 @@ pub(crate) fn in_foreign_keys(connection: &Connection) -> Result<Vec<String>, Sq
     Ok(texts(connection, select)?)
 }
 
-/// Returns why writes to the tables would fail. The program of a write includes its triggers and defaults.
-pub(crate) fn in_writes(connection: &Connection) -> Result<Vec<String>, SqlError> {
+/// Returns why writes to these tables would fail.
+pub(crate) fn in_writes(
+    connection: &Connection,
+    tables: &[String],
+) -> Result<Vec<String>, SqlError> {
+    let schema = Schema::read(connection)?;
     let mut mistakes = Vec::new();
-    for table in tables(connection)? {
-        let name = quoted(&table);
-        let mut select = connection.prepare("SELECT name FROM pragma_table_info(?)")?;
-        let columns = select.query_map([&table], |row| row.get::<_, String>(0))?;
-        let sets = columns.map(|column| column.map(|it| format!("{0} = {0}", quoted(&it))));
-        let sets = sets.collect::<Result<Vec<_>, _>>()?.join(", ");
-        for (write, sql) in [
-            ("an insert into", format!("INSERT INTO {name} DEFAULT VALUES")),
-            ("an update of", format!("UPDATE {name} SET {sets}")),
-            ("a deletion from", format!("DELETE FROM {name}")),
-        ] {
-            let problem = match program(connection, &sql) {
-                Ok(steps) => refusals(&steps, &[]).into_iter().next(),
-                Err(error) => Some(SqlError::from(error).message),
-            };
-            mistakes.extend(problem.map(|problem| format!("{write} {table} can fail: {problem}")));
-        }
+    for table in tables {
+        mistakes.extend(in_writes_to(connection, &schema, table)?);
     }
     Ok(mistakes)
 }
 
-/// Returns the user's ordinary tables.
+/// Returns the tables for which [`in_writes`] finds nothing.
+pub(crate) fn writable(connection: &Connection) -> Result<Vec<String>, SqlError> {
+    let schema = Schema::read(connection)?;
+    let is_sound =
+        |table: &String| in_writes_to(connection, &schema, table).is_ok_and(|it| it.is_empty());
+    Ok(tables(connection)?.into_iter().filter(is_sound).collect())
+}
+
+/// The program of a write includes its triggers and defaults.
+fn in_writes_to(
+    connection: &Connection,
+    schema: &Schema,
+    table: &String,
+) -> Result<Vec<String>, SqlError> {
+    if schema.virtual_tables.contains(table) {
+        let has_trigger = schema.with_shadow_trigger.contains(table);
+        return Ok(Vec::from_iter(
+            has_trigger.then(|| format!("a write to {table} fails: {SHADOW_TRIGGER}")),
+        ));
+    }
+    let name = quoted(table);
+    let mut select = connection.prepare("SELECT name FROM pragma_table_info(?)")?;
+    let columns = select.query_map([table], |row| row.get::<_, String>(0))?;
+    let sets = columns.map(|column| column.map(|it| format!("{0} = {0}", quoted(&it))));
+    let sets = sets.collect::<Result<Vec<_>, _>>()?.join(", ");
+    let writes = [
+        ("an insert into", format!("INSERT INTO {name} DEFAULT VALUES")),
+        ("an update of", format!("UPDATE {name} SET {sets}")),
+        ("a deletion from", format!("DELETE FROM {name}")),
+    ];
+    let mistake = |(write, sql): (&str, String)| {
+        let problem = match program(connection, &sql) {
+            Ok(steps) => refusals(&steps, &[]).into_iter().next()?,
+            Err(error) => SqlError::from(error).message,
+        };
+        Some(format!("{write} {table} can fail: {problem}"))
+    };
+    Ok(writes.into_iter().filter_map(mistake).collect())
+}
+
+/// Returns the user's tables, without shadow tables.
 pub(crate) fn tables(connection: &Connection) -> rusqlite::Result<Vec<String>> {
     let select = r"
         SELECT name FROM pragma_table_list
-        WHERE schema = 'main' AND type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\' AND name <> '_raft_bookmark'
+        WHERE schema = 'main' AND type IN ('table', 'virtual')
+            AND name NOT LIKE 'sqlite\_%' ESCAPE '\' AND name <> '_raft_bookmark'
         ORDER BY name";
     texts(connection, select)
 }

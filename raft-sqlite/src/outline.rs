@@ -84,7 +84,7 @@ fn text_at(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
 /// Returns SQL without its quotes, comments and layout.
 fn normalized(tokens: &[Token<'_>]) -> String {
     let text = |token: &Token<'_>| match token {
-        Token::Word(text) | Token::Quoted(text) => text.to_ascii_lowercase(),
+        Token::Word(text) | Token::Quoted(text) | Token::Text(text) => text.to_ascii_lowercase(),
         Token::Mark(mark) => mark.to_string(),
     };
     Vec::from_iter(tokens.iter().map(text)).join(" ")

@@ -19,9 +19,9 @@ use tempfile::TempDir;
 use crate::guard::{Clock, LAST_ROWID};
 use crate::image::Size;
 use crate::plain_version::version_of;
-use crate::schema::{Schema, check_tables};
-use crate::writer::{Writer, check_foreign_keys, deferred_key};
-use crate::{SqlError, SqlMachine, Sqlite, migrations, quoted};
+use crate::schema::check_tables;
+use crate::writer::Writer;
+use crate::{SqlError, SqlMachine, Sqlite, keys, lock, migrations, plain_time, quoted, shrink};
 
 /// The timeout for an export's temporary node. It is a week, so that even a very large database can finish.
 const WAIT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -39,22 +39,26 @@ const WAIT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// four copies of the database in the parent directory of `backup`.
 ///
 /// # Errors
-/// The file is no intact database, has no schema of `M`, or has a violated or a deferred foreign key. Or the backup
+/// The file is no intact database, has no schema of `M`, or has a violated foreign key. Or the backup
 /// cannot be written.
 pub fn import<M: SqlMachine>(file: &Path, backup: &Path) -> io::Result<()> {
     let scratch = scratch_beside(backup)?;
     let copy = scratch.path().join("copy.db");
     let refused = |error| io::Error::other(format!("cannot import {}: {error}", file.display()));
-    let (version, size) = copy_for_import::<M>(file, &copy).map_err(refused)?;
+    let (version, log_time, size) = copy_for_import::<M>(file, &copy).map_err(refused)?;
     let view =
         move |image: &mut dyn io::Write| size.copy(&mut File::open(&copy)?, size.begin(image)?);
-    Inspection::back_up_image(&view, version, &scratch.path().join("node"), backup)
+    Inspection::back_up_image(&view, version, log_time, &scratch.path().join("node"), backup)
         .map(drop)
         .map_err(failure)
 }
 
-/// Copies `file` to `to`. Returns the version of the service whose schema the copy has, and the copy's size.
-fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size), SqlError> {
+/// Copies `file` to `to`. Returns the version of the service whose schema the copy has, its log time and
+/// its size.
+fn copy_for_import<M: SqlMachine>(
+    file: &Path,
+    to: &Path,
+) -> Result<(u32, Duration, Size), SqlError> {
     let first = to.with_extension("first");
     let copy = copy_of(file, &first)?;
     add_functions::<M>(&copy)?;
@@ -69,28 +73,30 @@ fn copy_for_import<M: SqlMachine>(file: &Path, to: &Path) -> Result<(u32, Size),
     if let Some(table) = tables(&copy, "rootpage > 0")?.into_iter().find(has_last_rowid) {
         return Err(SqlError::new(format!("in the table {table}, {LAST_ROWID}")));
     }
-    if let Some(table) = Schema::read(&copy)?.deferred {
-        return Err(deferred_key(&table));
-    }
-    check_foreign_keys(&copy)?;
+    keys::check_all(&copy)?;
+    let log_time = plain_time::take(&copy)?;
     // Drops the statistics of `ANALYZE`. A command could change these tables, and only a restarted node would
     // read them again. The nodes would then choose different query plans, and return rows in different
     // orders.
     drop_tables(&copy, r"name LIKE 'sqlite\_stat%' ESCAPE '\'")?;
-    let version = version_of::<M>(&copy, |version| can_migrate::<M>(&first, version))?;
+    let version = version_of::<M>(&copy, |version| can_migrate::<M>(&first, version, log_time))?;
     drop_tables(&copy, "name = '_raft_bookmark'")?;
     copy.pragma_update(None, "user_version", version)?;
     // Turns `auto_vacuum` off, because the page checksums rely on a database file that never shrinks.
     copy.execute_batch("PRAGMA auto_vacuum = NONE")?;
-    write_compacted(&copy, to)?;
-    Ok((version, Size::of(&Connection::open(Path::new(".").join(to))?)?))
+    // Free pages may still hold deleted rows.
+    Ok((version, log_time, Size::of(&shrink::write_copy(&copy, to)?)?))
 }
 
 /// Returns whether the migrations after `version` succeed on the scratch copy `file`. They are rolled back.
-fn can_migrate<M: SqlMachine>(file: &Path, version: u32) -> Result<bool, SqlError> {
+fn can_migrate<M: SqlMachine>(
+    file: &Path,
+    version: u32,
+    log_time: Duration,
+) -> Result<bool, SqlError> {
     let mut writer = Writer::new(Connection::open(Path::new(".").join(file))?, M::add_functions)?;
     writer.set_up()?;
-    let clock = Clock { log_time: Duration::ZERO, date: Some(SystemTime::now()) };
+    let clock = Clock::new(log_time, Some(SystemTime::now()));
     let mut later = version + 1..=migrations::latest::<M>();
     match later.try_for_each(|to| migrations::run::<M>(&mut writer, clock, to).map(drop)) {
         Err(error) if error.is_local() => Err(error),
@@ -100,7 +106,7 @@ fn can_migrate<M: SqlMachine>(file: &Path, version: u32) -> Result<bool, SqlErro
 
 /// Writes the state in the directory `backup` to the absent `file`, as an SQLite database without the node's
 /// bookmark table. The directory may also be that of a stopped node. A program of `raft_service::run` does
-/// this for `backup --plain`.
+/// this for `backup --plain`. The file gets the view `_raft_log_time`, from which [`import`] continues the log time.
 ///
 /// The call replays the log of the backup in a temporary node, which opens no port. The call needs free space
 /// for four copies of the database in the parent directory of `file`.
@@ -118,8 +124,10 @@ pub fn export<M: SqlMachine>(backup: &Path, file: &Path) -> io::Result<()> {
     let node = scratch.path().join("node");
     let copy = scratch.path().join("copy.db");
     Inspection::back_up_with(&mut Sqlite::<M>::default(), backup, &node).map_err(failure)?;
+    // The temporary node applies at least one entry, which begins its cluster.
+    let log_time = Arc::default();
     block_on(async {
-        let raft = start_alone::<M>(&node).await?;
+        let raft = start_alone(Sqlite::<M>::reporting_time(&log_time), &node).await?;
         let saved = apply_and_save(&raft).await;
         raft.shutdown().await;
         saved
@@ -128,7 +136,8 @@ pub fn export<M: SqlMachine>(backup: &Path, file: &Path) -> io::Result<()> {
         let source = Connection::open(Path::new(".").join(&node).join("state/state.db"))?;
         add_functions::<M>(&source)?;
         drop_tables(&source, "name = '_raft_bookmark'")?;
-        write_compacted(&source, &copy)
+        plain_time::put(&source, *lock(&log_time))?;
+        shrink::write_copy(&source, &copy).map(drop)
     };
     write().map_err(SqlError::into_io)?;
     File::options().write(true).open(&copy)?.sync_all()?;
@@ -136,7 +145,7 @@ pub fn export<M: SqlMachine>(backup: &Path, file: &Path) -> io::Result<()> {
 }
 
 /// Starts the backup in `dir` as the only voter of a new cluster.
-async fn start_alone<M: SqlMachine>(dir: &Path) -> io::Result<Raft<Sqlite<M>>> {
+async fn start_alone<M: SqlMachine>(machine: Sqlite<M>, dir: &Path) -> io::Result<Raft<Sqlite<M>>> {
     let id = NodeId(1);
     let runtime = Arc::new(ThreadRuntime::new());
     // Node 2 does not exist, and is listed only to keep the temporary node from running later migrations. A
@@ -156,7 +165,7 @@ async fn start_alone<M: SqlMachine>(dir: &Path) -> io::Result<Raft<Sqlite<M>>> {
     let mut options = Options::new(id);
     options.request_timeout = WAIT_MAX;
     options.snapshot_timeout = WAIT_MAX;
-    Raft::start(options, Sqlite::default(), storage, transport, runtime).await.map_err(failure)
+    Raft::start(options, machine, storage, transport, runtime).await.map_err(failure)
 }
 
 /// Returns when the database has all entries of the log.
@@ -224,14 +233,6 @@ fn add_functions<M: SqlMachine>(connection: &Connection) -> rusqlite::Result<()>
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
     connection.create_scalar_function("log_time", 0, flags, |_| Ok(0))?;
     M::add_functions(connection)
-}
-
-/// Writes a copy of the database. The copy has no free pages, because these may still hold deleted rows.
-/// Unlike a plain `VACUUM`, `VACUUM INTO` keeps all rowids.
-fn write_compacted(source: &Connection, to: &Path) -> Result<(), SqlError> {
-    let to = Path::new(".").join(to);
-    let name = to.to_str().ok_or_else(|| SqlError::new("SQLite needs a path in UTF-8"))?;
-    Ok(source.execute("VACUUM INTO ?", [name]).map(drop)?)
 }
 
 fn tables(connection: &Connection, condition: &str) -> Result<Vec<String>, SqlError> {

@@ -9,8 +9,10 @@ use crate::{SqlError, quoted, shadows};
 
 #[derive(Debug, Default)]
 pub(crate) struct Schema {
-    pub(crate) has_virtual_tables: bool,
+    pub(crate) virtual_tables: Vec<String>,
     pub(crate) shadow_tables: Vec<String>,
+    /// The virtual tables that keep their index in a shadow table with a trigger.
+    pub(crate) with_shadow_trigger: Vec<String>,
     /// The date functions that occur in indexes and generated columns. There, their results must never
     /// change.
     pub(crate) stored_dates: DateFunctions,
@@ -27,6 +29,7 @@ impl Schema {
         let mut select = prepare_own(connection, select)?;
         let mut rows = select.raw_query();
         let mut schema = Schema::default();
+        let mut with_trigger = Vec::new();
         while let Some(row) = rows.next()? {
             let text = |at| {
                 Ok::<_, SqlError>(String::from_utf8_lossy(
@@ -34,7 +37,15 @@ impl Schema {
                 ))
             };
             schema.add(&text(0)?, &text(1)?, &text(2)?);
+            if text(0)? == "trigger" {
+                with_trigger.push(text(1)?.into_owned());
+            }
         }
+        let has_trigger =
+            |shadow: &&String| with_trigger.iter().any(|it| it.eq_ignore_ascii_case(shadow));
+        let shadows = schema.shadow_tables.iter().filter(has_trigger);
+        schema.with_shadow_trigger =
+            shadows.filter_map(|it| shadows::indexed_in(it)).map(str::to_owned).collect();
         Ok(schema)
     }
 
@@ -43,7 +54,7 @@ impl Schema {
         let stored = match kind {
             "index" => DateFunctions::called_in(&tokens),
             "table" if tokens.get(1).is_some_and(|it| it.is_keyword("VIRTUAL")) => {
-                self.has_virtual_tables = true;
+                self.virtual_tables.push(table.to_owned());
                 self.shadow_tables.extend(shadows::created_by(&tokens));
                 return;
             }

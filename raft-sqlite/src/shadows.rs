@@ -27,7 +27,8 @@ const BEFORE_TARGET: [&str; 11] = [
 pub(crate) fn created_by(tokens: &[Token<'_>]) -> Vec<String> {
     let is_virtual = tokens.get(1).is_some_and(|it| it.is_keyword("VIRTUAL"));
     let using = tokens.windows(3).find(|it| is_virtual && it[1].is_keyword("USING"));
-    let Some(&[Token::Word(name) | Token::Quoted(name), _, module]) = using else {
+    let Some(&[Token::Word(name) | Token::Quoted(name) | Token::Text(name), _, module]) = using
+    else {
         return Vec::new();
     };
     let lacks_content =
@@ -36,6 +37,13 @@ pub(crate) fn created_by(tokens: &[Token<'_>]) -> Vec<String> {
     let suffixes =
         known.flat_map(|(_, suffixes)| *suffixes).filter(|it| **it != "content" || !lacks_content);
     suffixes.map(|suffix| format!("{name}_{suffix}")).collect()
+}
+
+/// Returns the virtual table of a shadow table, if the shadow table holds a part of its index. SQLite writes an
+/// index when it suits the connection, whereas it writes the other shadow tables with each row.
+pub(crate) fn indexed_in(shadow: &str) -> Option<&str> {
+    let (table, suffix) = shadow.rsplit_once('_')?;
+    (!["content", "docsize"].contains(&suffix)).then_some(table)
 }
 
 /// Returns whether a statement, or the trigger that it creates, changes one of these tables.

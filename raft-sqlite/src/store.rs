@@ -216,6 +216,7 @@ impl Store {
             State::Open(open) => {
                 let Open { checkpoints, writer, file } = &mut **open;
                 let first_row = is_save.then(|| file.pages.position().0.row_of_next_save());
+                let shrinks = writer.wants_to_shrink();
                 let commit =
                     || writer.commit(frame, first_row).map(|id| (id, file.wal_length.pages()));
                 let committed = file.pages.committed(commit).map_err(after_commit)?;
@@ -224,15 +225,28 @@ impl Store {
                     file.pages.wal.file.sync_data().map_err(after_commit)?;
                     file.pages.saved();
                 }
-                checkpoints.committed(&writer.connection).map_err(after_commit)
+                checkpoints.committed(&writer.connection).map_err(after_commit)?;
+                if shrinks {
+                    self.shrink_file(&mut state).map_err(after_commit)?;
+                }
+                Ok(())
             }
             State::Detached(writer) => {
                 // An in-memory database gets a fixed rowid, because it may run in a simulation, which must be
                 // deterministic. A random rowid is needed only for the page checksums, which it does not have.
                 let first_row =
                     is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
+                let shrinks = writer.wants_to_shrink();
                 writer.commit(frame, first_row).map_err(SqlError::into_io)?;
-                let Some(folder) = &self.folder else { return Ok(()) };
+                let Some(folder) = &self.folder else {
+                    if shrinks
+                        && let Ok(shrunk) =
+                            self.shrunk_in_memory(writer).inspect_err(warn_not_shrunk)
+                    {
+                        **writer = shrunk;
+                    }
+                    return Ok(());
+                };
                 self.close(&mut state);
                 let saved =
                     folder.save_restore().and_then(|()| wait_for_descriptors(|| folder.recover()));
@@ -243,6 +257,34 @@ impl Store {
             }
             State::Idle(..) | State::Ended => Err(closed()),
         }
+    }
+
+    /// Replaces the file, which has just been committed, by a copy without free pages: see `shrink.rs`.
+    fn shrink_file(self: &Arc<Store>, state: &mut State) -> io::Result<()> {
+        let (Some(folder), State::Open(open)) = (&self.folder, &*state) else { return Ok(()) };
+        let path = folder.path.display();
+        tracing::info!(folder = %path, bytes = open.file.pages.bytes(), "shrinking the database; requests wait meanwhile");
+        let written = folder.write_shrunk(&open.writer);
+        // The copy gets new checksums, which would hide any damage that it has taken over.
+        open.file.pages.check_all()?;
+        let Ok(bytes) = written.inspect_err(warn_not_shrunk) else { return Ok(()) };
+        let (commit, _) = open.file.pages.position();
+        self.close(state);
+        folder.save_restore()?;
+        wait_for_descriptors(|| folder.recover())?;
+        tracing::info!(folder = %path, bytes, "the database has shrunk");
+        *state = State::Idle(commit, Vec::new());
+        self.wake_patiently(state)
+    }
+
+    fn shrunk_in_memory(&self, writer: &Writer) -> io::Result<Writer> {
+        let scratch = tempfile::NamedTempFile::new()?;
+        let shrink = || {
+            let copy = image::copy_into_memory(&writer.write_shrunk(scratch.path())?)?;
+            let shrunk = Writer::new(copy, self.add_functions)?;
+            shrunk.set_up().map(|()| shrunk)
+        };
+        shrink().map_err(SqlError::into_io)
     }
 
     /// Replaces the state by that of an image. Queries see the old state until the next commit.
@@ -424,6 +466,10 @@ fn with_way_out(error: io::Error, folder: &Folder) -> io::Error {
     let checksums = folder.path.join(CHECKSUMS);
     tracing::warn!(%error, "if no other copy exists, delete {} to use the database as it is", checksums.display());
     error
+}
+
+fn warn_not_shrunk(error: &io::Error) {
+    tracing::warn!(%error, "the database keeps its size; make room for a copy of its rows, and repeat the command");
 }
 
 fn closed() -> io::Error {

@@ -6,8 +6,10 @@
 pub(crate) enum Token<'s> {
     /// A keyword, a name without quotes, or a number.
     Word(&'s str),
-    /// The content of a string literal or of a quoted name. A doubled quote within it begins another token.
+    /// The content of a quoted name. A doubled quote within it begins another token.
     Quoted(&'s str),
+    /// The same for a string literal. In some places, SQLite takes it for a name.
+    Text(&'s str),
     Mark(char),
 }
 
@@ -20,9 +22,20 @@ impl<'s> Token<'s> {
         matches!(self, Token::Word(word) if word.eq_ignore_ascii_case(keyword))
     }
 
+    pub(crate) fn is_among(self, keywords: &[&str]) -> bool {
+        keywords.iter().any(|keyword| self.is_keyword(keyword))
+    }
+
+    pub(crate) fn name(self) -> Option<&'s str> {
+        match self {
+            Token::Word(name) | Token::Quoted(name) | Token::Text(name) => Some(name),
+            Token::Mark(_) => None,
+        }
+    }
+
     /// Returns whether this token is `name`, with or without quotes.
     pub(crate) fn is_named(self, name: &str) -> bool {
-        matches!(self, Token::Word(own) | Token::Quoted(own) if own.eq_ignore_ascii_case(name))
+        self.name().is_some_and(|own| own.eq_ignore_ascii_case(name))
     }
 }
 
@@ -31,7 +44,35 @@ pub(crate) fn tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
 }
 
 /// Returns each token with the offset of the byte after it.
-pub(crate) fn tokens_with_ends(mut sql: &str) -> impl Iterator<Item = (Token<'_>, usize)> {
+pub(crate) fn tokens_with_ends(sql: &str) -> impl Iterator<Item = (Token<'_>, usize)> {
+    with_semicolons(sql).filter(|(token, _)| *token != Token::Mark(';'))
+}
+
+/// Splits a script into its statements, each with its semicolon.
+pub(crate) fn statements(mut script: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        script = skip_blanks(script);
+        let mut words = with_semicolons(script)
+            .map(|(it, _)| it)
+            .filter(|it| !it.is_among(&["TEMP", "TEMPORARY"]));
+        let is_trigger = ["CREATE", "TRIGGER"]
+            .iter()
+            .all(|word| words.next().is_some_and(|it| it.is_keyword(word)));
+        // The body of a trigger has semicolons too, and ends with `; END`.
+        let mut previous = [Token::Mark(' '); 2];
+        let end = with_semicolons(script).find(|(token, _)| {
+            let [second_last, last] = previous;
+            previous = [last, *token];
+            let ends_body = second_last == Token::Mark(';') && last.is_keyword("END");
+            *token == Token::Mark(';') && (ends_body || !is_trigger)
+        });
+        let statement;
+        (statement, script) = script.split_at(end.map_or(script.len(), |(_, end)| end));
+        (!statement.is_empty()).then_some(statement)
+    })
+}
+
+fn with_semicolons(mut sql: &str) -> impl Iterator<Item = (Token<'_>, usize)> {
     let length = sql.len();
     std::iter::from_fn(move || {
         sql = skip_blanks(sql);
@@ -40,7 +81,7 @@ pub(crate) fn tokens_with_ends(mut sql: &str) -> impl Iterator<Item = (Token<'_>
         let (token, rest) = match first {
             '\'' | '"' | '`' | '[' => {
                 let (content, rest) = after.split_once(if first == '[' { ']' } else { first })?;
-                (Token::Quoted(content), rest)
+                (if first == '\'' { Token::Text(content) } else { Token::Quoted(content) }, rest)
             }
             _ if is_in_word(first) => {
                 let (word, rest) =
@@ -58,12 +99,10 @@ fn is_in_word(character: char) -> bool {
     character.is_ascii_alphanumeric() || ['_', '$'].contains(&character) || !character.is_ascii()
 }
 
-/// Skips white space, comments and empty statements.
+/// Skips white space and comments.
 fn skip_blanks(mut sql: &str) -> &str {
     loop {
-        sql = sql.trim_start_matches(|it: char| {
-            it.is_ascii_whitespace() || [';', '\u{feff}'].contains(&it)
-        });
+        sql = sql.trim_start_matches(|it: char| it.is_ascii_whitespace() || it == '\u{feff}');
         let end = match sql.get(..2) {
             Some("--") => "\n",
             Some("/*") => "*/",
@@ -98,13 +137,23 @@ pub(crate) fn calls<'t, 's>(
 
 #[cfg(test)]
 mod tests {
-    use super::Token::{Mark, Quoted, Word};
+    use super::Token::{Mark, Quoted, Text, Word};
     use super::*;
+
+    #[test]
+    fn script_is_split_outside_of_texts_and_triggers() {
+        let trigger = "CREATE TEMP TRIGGER g DELETE ON t BEGIN SELECT CASE WHEN a THEN b END; END;";
+        let script = format!("\u{feff}SELECT ';'; -- ;\r\n;{trigger} SELECT 'open;");
+        assert_eq!(
+            Vec::from_iter(statements(&script)),
+            ["SELECT ';';", ";", trigger, "SELECT 'open;"]
+        );
+    }
 
     #[test]
     fn comments_and_texts_hide_their_words() {
         let all = Vec::from_iter(tokens("; /* a */ f(-- b\n 'c d', g([e]))/*/ h"));
-        let inner = [Quoted("c d"), Mark(','), Word("g"), Mark('('), Quoted("e"), Mark(')')];
+        let inner = [Text("c d"), Mark(','), Word("g"), Mark('('), Quoted("e"), Mark(')')];
         assert_eq!(all.len(), 9);
         assert_eq!(
             Vec::from_iter(calls(&all)),

@@ -97,7 +97,7 @@ impl View {
     ) -> Result<T, SqlError> {
         let Reader { connection, guard } = &self.reader;
         let (answer, _) =
-            guard.run(Role::Query(scope), Clock { log_time, date: None }, || work(connection));
+            guard.run(Role::Query(scope), Clock::new(log_time, None), || work(connection));
         if run_own(connection, "COMMIT").is_ok()
             && let Some(idle) =
                 lock(&self.file.idle).as_mut().filter(|idle| idle.len() < self.file.idle_max)

@@ -16,6 +16,7 @@
 //!   changes to the database.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
 use std::sync::Arc;
 
 use rusqlite::config::DbConfig::{SQLITE_DBCONFIG_ENABLE_FKEY, SQLITE_DBCONFIG_LEGACY_ALTER_TABLE};
@@ -23,7 +24,7 @@ use rusqlite::{Connection, ffi};
 
 use crate::guard::{Clock, Guard, ROLLED_BACK, Role, Seen, TEMPORARY, prepare_own, run_own};
 use crate::schema::Schema;
-use crate::{AddFunctions, SqlError, bookmark, functions, merges, quoted};
+use crate::{AddFunctions, SqlError, bookmark, functions, keys, merges, quoted, shrink};
 
 /// These settings keep a transaction's changes in memory, so a full disk causes an error only at the commit.
 const SETTINGS: &str = "
@@ -58,6 +59,7 @@ pub(crate) struct Change {
     clock: Clock,
     kind: Kind,
     work: Work,
+    asks_to_shrink: bool,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -75,9 +77,9 @@ pub(crate) struct Writer {
     guard: Arc<Guard>,
     /// `None` if the schema may have changed.
     schema: Option<Arc<Schema>>,
-    /// Whether the cached statements were prepared for entries with a date. The authorizer is stricter for
-    /// these, so the cache is emptied when this changes.
-    has_date: bool,
+    /// The version of the library under which the cached statements were prepared. The authorizer depends on
+    /// it, so the cache is emptied when it changes.
+    library: u32,
     uncommitted: Vec<Change>,
     /// Whether `reload_schema` has run since the latest commit. If so, SQLite no longer reloads the schema by
     /// itself after a rollback, so `repeat` must do that. Otherwise a full-text table would remember segments
@@ -102,7 +104,7 @@ impl Writer {
             connection,
             guard,
             schema: None,
-            has_date: false,
+            library: 0,
             uncommitted: Vec::new(),
             has_reloaded: false,
             wary_commands: 0,
@@ -115,7 +117,8 @@ impl Writer {
     }
 
     pub(crate) fn set_up(&self) -> Result<(), SqlError> {
-        Ok(self.connection.execute_batch(SETTINGS)?)
+        self.connection.execute_batch(SETTINGS)?;
+        Ok(self.connection.execute_batch(keys::SET_UP)?)
     }
 
     pub(crate) fn version(&self) -> Result<u32, SqlError> {
@@ -128,6 +131,18 @@ impl Writer {
 
     pub(crate) fn has_changes(&self) -> bool {
         !self.uncommitted.is_empty()
+    }
+
+    /// Returns whether an uncommitted change has asked to shrink the database, which has free pages.
+    pub(crate) fn wants_to_shrink(&self) -> bool {
+        let free_pages =
+            || self.connection.pragma_query_value(None, "freelist_count", |row| row.get(0));
+        self.uncommitted.iter().any(|it| it.asks_to_shrink) && free_pages() != Ok(0_i64)
+    }
+
+    /// See [`shrink::write_copy`].
+    pub(crate) fn write_shrunk(&self, to: &Path) -> Result<Connection, SqlError> {
+        self.guard.allow_attach(|| shrink::write_copy(&self.connection, to))
     }
 
     /// Closes the connection. Returns the uncommitted changes, which [`Writer::redo`] makes again.
@@ -158,7 +173,12 @@ impl Writer {
         }
         if result.is_ok() {
             let work = Box::new(move |connection: &Connection| again(connection).map(drop));
-            self.uncommitted.push(Change { clock, kind, work });
+            self.uncommitted.push(Change {
+                clock,
+                kind,
+                work,
+                asks_to_shrink: seen.asks_to_shrink,
+            });
         }
         Ok(result)
     }
@@ -180,14 +200,38 @@ impl Writer {
             // A migration is allowed to turn `legacy_alter_table` on. It is turned off again here, because a
             // restarted node would have it off, and all nodes must behave alike.
             connection.set_db_config(SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false)?;
-            migrated.and_then(|()| check_foreign_keys(connection))
+            migrated.and_then(|()| keys::check_all(connection))
         });
         let kind = Kind::Migration(version);
         let (result, seen) = self.attempt(clock, kind, &work)?;
         if result.is_ok() {
-            self.uncommitted.push(Change { clock, kind, work });
+            self.uncommitted.push(Change {
+                clock,
+                kind,
+                work,
+                asks_to_shrink: seen.asks_to_shrink,
+            });
         }
         Ok((result, seen.has_asked_date))
+    }
+
+    /// Runs `work`, and undoes its migrations. The outer error means that the database has failed.
+    pub(crate) fn try_out(
+        &mut self,
+        work: impl FnOnce(&mut Writer) -> Result<(), SqlError>,
+    ) -> Result<Result<(), SqlError>, SqlError> {
+        let kept = self.uncommitted.len();
+        let result = match work(self) {
+            // `work` has lost earlier commands, because it could not repeat them after a rollback.
+            Err(error) if self.uncommitted.len() < kept => return Err(error),
+            // The other nodes would probably lack the memory too.
+            Err(error) if error.code == ffi::SQLITE_NOMEM => Err(error),
+            result => unless_local(result)?,
+        };
+        self.uncommitted.truncate(kept);
+        self.has_reloaded = true;
+        self.forget_schema();
+        self.repeat().map(|()| result)
     }
 
     /// Runs `work` within a savepoint, and keeps its changes only if the result is `Ok`.
@@ -225,7 +269,7 @@ impl Writer {
         let result = match result {
             // This error only undoes the command. The caller discards it, and runs the command again.
             Ok(_) if must_run_again(clock, kind, &seen) => Err(SqlError::new(ROLLED_BACK)),
-            Ok(value) => unless_local(self.complete(clock, kind, &seen))?.map(|()| value),
+            Ok(value) => unless_local(self.complete(clock, kind, &seen, &schema))?.map(|()| value),
             Err(error) => Err(error),
         };
         if result.is_err() {
@@ -242,11 +286,15 @@ impl Writer {
     }
 
     fn begin(&mut self, clock: Clock, kind: Kind) -> Result<Arc<Schema>, SqlError> {
-        if kind != Kind::Rows || self.has_date != clock.date.is_some() {
-            self.has_date = clock.date.is_some();
+        if kind != Kind::Rows || self.library != clock.library {
+            self.library = clock.library;
             self.forget_schema();
         }
         self.open_transaction()?;
+        // The migration must find the virtual tables as in its trial, whenever this node has restarted.
+        if matches!(kind, Kind::Migration(_)) && clock.has_version_3() {
+            self.reload_schema()?;
+        }
         let schema = self.schema()?;
         if self.suspends_merges {
             merges::suspend(&self.connection, &schema)?;
@@ -259,27 +307,38 @@ impl Writer {
     }
 
     /// Does the final checks and steps after the user's command or migration has succeeded. If they fail, the
-    /// caller undoes the change.
-    fn complete(&mut self, clock: Clock, kind: Kind, seen: &Seen) -> Result<(), SqlError> {
+    /// caller undoes the change. `before` is the schema before the change.
+    fn complete(
+        &mut self,
+        clock: Clock,
+        kind: Kind,
+        seen: &Seen,
+        before: &Schema,
+    ) -> Result<(), SqlError> {
         let schema = self.schema()?;
+        // Earlier releases refuse deferred keys. If a migration has created one, no member runs such a release.
+        let allows_deferred = clock.has_version_3() || before.deferred.is_some();
         let deferred = match kind {
+            _ if allows_deferred => None,
             Kind::Rows if seen.has_prepared_table && clock.date.is_none() => {
                 self.first_name(SEEMS_DEFERRED)?
             }
-            Kind::Rows => None,
+            Kind::Rows | Kind::Migration(_) => None,
             Kind::Schema => {
                 let dropped = || seen.has_deferred_key.then(|| "of this command".to_owned());
                 schema.deferred.clone().or_else(dropped)
             }
-            Kind::Migration(_) => schema.deferred.clone(),
         };
         if let Some(table) = deferred {
             return Err(deferred_key(&table));
         }
-        if schema.has_virtual_tables {
+        if !schema.virtual_tables.is_empty() {
             // A savepoint makes each full-text table store the new rows that it has in memory. Otherwise a
             // later query would have to store them, but a query may not write.
             self.run("SAVEPOINT _raft_flush")?;
+        }
+        if allows_deferred && (before.deferred.is_some() || seen.has_changed_schema) {
+            keys::check_deferred(&self.connection)?;
         }
         if self.suspends_merges {
             merges::suspend(&self.connection, &schema)?;
@@ -288,14 +347,14 @@ impl Writer {
             self.check_stored_dates(clock, &schema)?;
         }
         if let Kind::Migration(version) = kind {
-            let temporary =
-                self.first_name("SELECT name FROM temp.sqlite_schema WHERE name <> '_raft_reset'")?;
+            let temporary = self
+                .first_name("SELECT name FROM temp.sqlite_schema WHERE name NOT GLOB '_raft_*'")?;
             if temporary.is_some() {
                 return Err(SqlError::new(format!("{TEMPORARY}, or drop it again")));
             }
             self.connection.pragma_update(None, "user_version", version)?;
         }
-        if kind != Kind::Rows && self.has_date {
+        if kind != Kind::Rows && clock.date.is_some() {
             self.reload_schema()?;
         }
         Ok(())
@@ -486,15 +545,7 @@ fn unless_local<T>(result: Result<T, SqlError>) -> Result<Result<T, SqlError>, S
     }
 }
 
-pub(crate) fn check_foreign_keys(connection: &Connection) -> Result<(), SqlError> {
-    let mut check = connection.prepare("PRAGMA main.foreign_key_check")?;
-    match check.query_map([], |row| row.get::<_, String>(0))?.next().transpose()? {
-        Some(table) => Err(SqlError::new(format!("a row of {table} violates a foreign key"))),
-        None => Ok(()),
-    }
-}
-
-pub(crate) fn deferred_key(table: &str) -> SqlError {
+fn deferred_key(table: &str) -> SqlError {
     SqlError::new(format!(
         "the table {table} has a deferred foreign key, which would be checked only after the response"
     ))

@@ -166,6 +166,18 @@ impl Node<'_, '_> {
             let text = format!("{}: {refusal}", Trouble::RefusesSnapshots);
             self.say(Kind::RefusesSnapshots, &text, "mend the type before the disk is full");
         }
+        if let Some(failure) = trial_failure(status) {
+            let remedy = "roll out a corrected program, or mend the data and restart that node";
+            self.say(
+                Kind::MigrationFails,
+                &format!("{}: {failure}", Trouble::MigrationFails),
+                remedy,
+            );
+        } else if let Some(trial) = &status.migration_trial {
+            let text =
+                format!("tries the migration to version {}, so requests wait", trial.version);
+            self.say(Kind::TriesMigration, &text, "wait, or start that node with its old program");
+        }
         if status.refused.snapshots_too_long > 0 {
             let remedy = "raise its option snapshot_bytes_max";
             self.say(Kind::SnapshotTooLong, "has refused a snapshot as too long", remedy);
@@ -209,18 +221,23 @@ impl Node<'_, '_> {
                 let remedy = "do not start nodes from old copies of their disks";
                 self.add(Kind::Forgetful, witness, &problem, remedy);
             }
-            if status.version_waits_for.contains(&id) {
+            let has_own_finding = self.judge.status(id).and_then(trial_failure).is_some();
+            if status.version_waits_for.contains(&id) && !has_own_finding {
                 let version = match status.version < status.version_known {
                     true => format!("version {}", status.version_known),
                     false => format!("version {} of the library", status.library_version_known),
                 };
                 let problem =
                     format!("node {witness} cannot put {version} in force without node {id}");
-                let remedy = "upgrade or start that node, or lift its version_max";
+                let remedy = "run the same new program on both, without a version_max";
                 self.add(Kind::UpgradeWaits, witness, &problem, remedy);
             }
         }
     }
+}
+
+fn trial_failure(status: &Status) -> Option<&str> {
+    status.migration_trial.as_ref()?.failure.as_deref()
 }
 
 /// Describes a node that gave no status.

@@ -258,6 +258,7 @@ fn status() -> Status {
         knows_removal: false,
         machine_hangs: false,
         snapshot_refusal: None,
+        migration_trial: None,
         impaired: Vec::new(),
         waits_for: None,
         catching_up: Vec::new(),

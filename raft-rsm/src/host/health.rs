@@ -75,6 +75,7 @@ impl Health {
                 | Trouble::MachineHangs
                 | Trouble::Diverged
                 | Trouble::RefusesSnapshots
+                | Trouble::MigrationFails
                 | Trouble::DiskFull => own_trouble = own_trouble.or(Some(trouble)),
             }
         }
@@ -125,9 +126,11 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
 impl Warning {
     /// Returns the warning's text, with the details that only the replica's `status` has.
     pub(super) fn describe(self, status: &Status) -> String {
-        match &status.snapshot_refusal {
-            Some(refusal) => format!("{self}; {refusal}"),
-            None => self.to_string(),
+        let failure = status.migration_trial.as_ref().and_then(|trial| trial.failure.as_ref());
+        match (&status.snapshot_refusal, failure) {
+            (Some(refusal), _) => format!("{self}; {refusal}"),
+            (None, Some(failure)) => format!("{self}; {failure}"),
+            (None, None) => self.to_string(),
         }
     }
 }

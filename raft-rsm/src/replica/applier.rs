@@ -217,6 +217,9 @@ impl Applier {
                 Work::Save => _ = self.save_if_room()?,
                 Work::Commit => self.commit()?,
                 Work::Freeze(sender) => self.after_commit(Read::Freeze(sender))?,
+                Work::TryMigrations { version, time, rules } => {
+                    self.try_migrations(version, time, rules)
+                }
             }
         }
         Ok(())

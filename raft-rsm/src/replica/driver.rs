@@ -48,6 +48,7 @@ mod inputs;
 mod io;
 mod log_clock;
 mod meter;
+mod migration_trial;
 mod node_map;
 pub(crate) mod peer_message;
 mod proposals;
@@ -178,7 +179,8 @@ impl Driver {
             options.apply_inline_max = INLINE_MAX;
         }
         let mut state = State::new(node, options, own_version, io.now());
-        state.dated_versions = machine.dated_versions();
+        state.dated_versions = machine.dated_versions().into();
+        state.migrations = machine.migrations_checksum().map(peer_message::shortened);
         state.awaits_rules = machine.commits() && !state.options.holds_library_back();
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
         let claim = io.parts.storage.on_host().map(|storage| storage.0.claim());

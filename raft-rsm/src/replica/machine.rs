@@ -172,6 +172,8 @@ pub(crate) trait Machine: Any + Send {
     fn uses_read_scopes(&mut self) -> bool;
     fn wants_commit(&mut self) -> bool;
     fn dated_versions(&mut self) -> Vec<u32>;
+    fn migrations_checksum(&mut self) -> Option<u32>;
+    fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String>;
     fn share_process(&mut self);
     fn reader(&mut self) -> Option<Reader>;
 }
@@ -311,6 +313,14 @@ impl<M: StateMachine> Machine for M {
 
     fn dated_versions(&mut self) -> Vec<u32> {
         self.database().map(|database| database.dated_versions()).unwrap_or_default()
+    }
+
+    fn migrations_checksum(&mut self) -> Option<u32> {
+        self.database()?.migrations_checksum()
+    }
+
+    fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String> {
+        self.database().map_or(Ok(()), |database| database.try_migrations(context, is_upgrade))
     }
 
     fn wants_commit(&mut self) -> bool {

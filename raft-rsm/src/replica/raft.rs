@@ -508,6 +508,7 @@ pub(crate) fn first_status(
         knows_removal: false,
         machine_hangs: false,
         snapshot_refusal: None,
+        migration_trial: None,
         impaired: Vec::new(),
     }
 }

@@ -20,8 +20,8 @@ use crate::{ClusterId, Runtime, SnapshotView, Storage, block_on, versions};
 
 impl Inspection {
     /// Writes a backup into the directory `to`. The backup contains only a snapshot of `view`, with `version`
-    /// as the state machine version. The data is first written to the directory `scratch`, which must not
-    /// exist yet. The data stays there as a second copy.
+    /// as the state machine version and `time` as the log time. The data is first written to the directory
+    /// `scratch`, which must not exist yet. The data stays there as a second copy.
     ///
     /// # Errors
     /// One of the two directories is not empty, or cannot be written.
@@ -29,15 +29,29 @@ impl Inspection {
     pub fn back_up_image(
         view: &dyn SnapshotView,
         version: u32,
+        time: Duration,
         scratch: &Path,
         to: &Path,
     ) -> Result<Inspection, StorageError> {
-        block_on(create(view, version, scratch))?;
+        let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let header = ImageHeader {
+            version,
+            library: versions::LIBRARY,
+            date_offset: nanos(date).wrapping_sub(nanos(time)),
+            skipped: 0,
+            time,
+            checksum: None,
+        };
+        block_on(create(view, header, scratch))?;
         Inspection::back_up(scratch, to)
     }
 }
 
-async fn create(view: &dyn SnapshotView, version: u32, dir: &Path) -> Result<(), StorageError> {
+async fn create(
+    view: &dyn SnapshotView,
+    header: ImageHeader,
+    dir: &Path,
+) -> Result<(), StorageError> {
     let runtime = Arc::new(ThreadRuntime::new());
     let node = NodeId(1);
     let options = FileStorageOptions::new(dir, Some(ClusterId(runtime.random())), node);
@@ -51,8 +65,7 @@ async fn create(view: &dyn SnapshotView, version: u32, dir: &Path) -> Result<(),
     let last = EntryId::new(Term(1), LogIndex(2));
     let meta = SnapshotMeta::new(last, members);
     let mut writer = storage.create_snapshot(meta.clone())?;
-    write_image(view, version, &mut writer)
-        .map_err(StorageError::io("write a snapshot to", dir))?;
+    write_image(view, header, &mut writer).map_err(StorageError::io("write a snapshot to", dir))?;
     writer.finish()?;
     let hard_state = Some(HardState { term: last.term, vote: None, commit: last.index });
     let entries = Entries::default();
@@ -61,15 +74,11 @@ async fn create(view: &dyn SnapshotView, version: u32, dir: &Path) -> Result<(),
         .await
 }
 
-fn write_image(view: &dyn SnapshotView, version: u32, to: &mut dyn io::Write) -> io::Result<()> {
-    let header = ImageHeader {
-        version,
-        library: versions::LIBRARY,
-        date_offset: nanos(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
-        skipped: 0,
-        time: Duration::ZERO,
-        checksum: None,
-    };
+fn write_image(
+    view: &dyn SnapshotView,
+    header: ImageHeader,
+    to: &mut dyn io::Write,
+) -> io::Result<()> {
     let mut image = BufWriter::new(to);
     header.write_to(&mut image)?;
     Sessions::default().freeze().write_to(&mut image)?;

@@ -33,7 +33,7 @@ pub(super) struct Databases {
     only_newest: bool,
     /// Whether the databases implement [`raft_rsm::Database`], and so have database commits. Otherwise they
     /// have only saves.
-    commit: bool,
+    pub(super) commit: bool,
 }
 
 impl Databases {

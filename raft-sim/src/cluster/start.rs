@@ -218,6 +218,7 @@ impl Launch {
             .map_err(|error| format!("cannot open the database: {error}"))?;
         let observed = observed.draw_inline(is_quick, cluster.random_of(start.id, "inline"));
         let observed = observed.refusing_snapshots_while(&cluster.shared.refuses_snapshots);
+        let observed = observed.with_faulty_migration(cluster.has_faulty_migration(start.id));
         let transport = cluster.transport_of(identity, start.process);
         let options = start.setup.options;
         let runtime = start.runtime;

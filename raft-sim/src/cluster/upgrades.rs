@@ -35,6 +35,8 @@ pub(super) struct Versions {
     /// An outdated version that the node will offer at its next start, although a later version is already in
     /// force. This simulates an operator's mistake.
     mistaken: Option<u32>,
+    /// Whether the migrations of the running program fail their trial.
+    has_faulty_migration: bool,
 }
 
 impl AnyCluster {
@@ -44,7 +46,8 @@ impl AnyCluster {
         let mut older = Vec::new();
         for (id, node) in self.nodes().iter_mut() {
             node.setup.options.version_max = u32::MAX;
-            older.extend((node.versions.now < self.program().version()).then_some(*id));
+            let Versions { now, has_faulty_migration, .. } = node.versions;
+            older.extend((now < self.program().version() || has_faulty_migration).then_some(*id));
         }
         older.into_iter().for_each(|id| self.crash(id, Crash::Killed));
     }
@@ -59,6 +62,10 @@ impl AnyCluster {
         }
         self.start(id);
         self.lives(id)
+    }
+
+    pub(super) fn has_faulty_migration(&self, id: NodeId) -> bool {
+        self.nodes().get(&id).is_some_and(|node| node.versions.has_faulty_migration)
     }
 
     /// Returns how many times a node was started, whether it runs or not.
@@ -96,7 +103,14 @@ impl Node {
     /// start.
     ///
     /// If the node's options do not set `version_max`, the node always runs the newest program.
-    pub(super) fn install(&mut self, random: &mut Random, in_force: u32, newest: u32) {
+    /// Otherwise `is_faulty` gives it migrations that fail their trial.
+    pub(super) fn install(
+        &mut self,
+        random: &mut Random,
+        in_force: u32,
+        newest: u32,
+        is_faulty: bool,
+    ) {
         let limit = &mut self.setup.options.version_max;
         if let Some(version) = self.versions.mistaken.take() {
             *limit = version;
@@ -110,6 +124,9 @@ impl Node {
             };
             *limit = drawn.max(in_force);
         }
+        // Only the operator of an upgrade installs another program later.
+        let is_upgrading = *limit < u32::MAX && in_force < newest;
+        self.versions.has_faulty_migration = is_upgrading && is_faulty;
         self.versions.now = newest.min(*limit);
         self.versions.offered = self.versions.offered.max(self.versions.now);
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use raft_rsm::raft_core::{EntryId, LogIndex};
+use raft_rsm::raft_core::{EntryId, LogIndex, Term};
 use raft_rsm::wire::encode_command;
 use raft_rsm::{
     Admission, Authorization, Context, ReadScope, Reader, Rules, SnapshotView, StateMachine,
@@ -48,6 +48,10 @@ pub struct ObservedMachine<M> {
     /// [`Context::date`] depends only on the log time. So the inner machine sees the same date as the model
     /// that checks its answers. The ledger still compares the dates that the nodes really pass.
     rules: Rules,
+    /// Whether the program's migrations differ from those of the correct program, and fail their trial.
+    has_faulty_migration: bool,
+    /// The term of the latest successful trial of migrations, and whether a command has followed that trial.
+    trial: Option<(Term, bool)>,
 }
 
 impl<M> ObservedMachine<M> {
@@ -63,6 +67,8 @@ impl<M> ObservedMachine<M> {
             stalls: None,
             refuses_snapshots: Arc::default(),
             rules: Rules::current(),
+            has_faulty_migration: false,
+            trial: None,
         }
     }
 
@@ -76,6 +82,10 @@ impl<M> ObservedMachine<M> {
 
     pub(crate) fn refusing_snapshots_while(self, flag: &Arc<AtomicBool>) -> ObservedMachine<M> {
         ObservedMachine { refuses_snapshots: Arc::clone(flag), ..self }
+    }
+
+    pub(crate) fn with_faulty_migration(self, has_faulty_migration: bool) -> ObservedMachine<M> {
+        ObservedMachine { has_faulty_migration, ..self }
     }
 
     fn machine(&self) -> MutexGuard<'_, M> {
@@ -164,6 +174,22 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
         self.machine().database().map_or(is_drawn, |own| own.uses_read_scopes())
     }
 
+    fn migrations_checksum(&self) -> Option<u32> {
+        Some(1 + u32::from(self.has_faulty_migration))
+    }
+
+    fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String> {
+        self.observer.ledger.count("trials of migrations");
+        if self.has_faulty_migration {
+            self.observer.ledger.count("failed trials of migrations");
+            return Err("the simulator has planted a faulty migration".to_owned());
+        }
+        self.trial = Some((context.term, false));
+        let mut machine = self.machine();
+        let Some(database) = machine.database() else { return Ok(()) };
+        self.rules.apply_to(|| database.try_migrations(context, is_upgrade))
+    }
+
     fn wants_commit(&self) -> bool {
         let is_long = |folder: &Folder<M>| {
             folder.features.uncommitted_max.is_some_and(|max| folder.uncommitted >= max)
@@ -219,6 +245,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         if let Some(folder) = &mut self.folder {
             folder.uncommitted = folder.uncommitted.saturating_add(1);
         }
+        self.trial = self.trial.map(|(term, _)| (term, true));
         let answered = Digest::of_value(&response);
         if let Some(encoded) = encoded {
             ledger.applied(context, encoded, answered);
@@ -242,6 +269,11 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn migrate(&mut self, context: &Context) {
+        assert_ne!(
+            self.trial,
+            Some((context.term, true)),
+            "a command has come between a trial and its migration"
+        );
         self.rules.apply_to(|| self.machine().migrate(context));
     }
 

@@ -143,6 +143,7 @@ fn swarm(seeds: Range<u64>) {
         "runs with databases that commit",
         "queries from read views",
         "queries in read scopes",
+        "trials of migrations",
         "commits that a database asks for",
         "commits on a full disk",
         "unreadable images",

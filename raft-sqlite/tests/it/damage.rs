@@ -39,7 +39,7 @@ fn copy_of(dir: &Path) -> TempDir {
     copy
 }
 
-fn change_byte(path: &Path, choose: impl FnOnce(&[u8]) -> usize) {
+pub(crate) fn change_byte(path: &Path, choose: impl FnOnce(&[u8]) -> usize) {
     let mut bytes = fs::read(path).unwrap();
     let at = choose(&bytes);
     bytes[at] ^= 0x10;

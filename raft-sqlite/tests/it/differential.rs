@@ -174,6 +174,7 @@ fn dump(query: impl Fn(&str) -> String) -> Vec<String> {
         let name =
             query(&format!("SELECT printf('%w', CAST(x'{name}' AS TEXT))")).replace("\\\"", "\"");
         dump.push(format!("{name}: {}", query(&format!("SELECT * FROM \"{name}\""))));
+        dump.push(query(&format!("SELECT rowid FROM \"{name}\" ORDER BY 1")));
     }
     dump
 }
@@ -183,6 +184,8 @@ struct Counts {
     commands: u64,
     succeeded: u64,
     statements: u64,
+    trials: u64,
+    failed_trials: u64,
     /// The number of refused statements, by their reason.
     refused: BTreeMap<&'static str, u64>,
 }
@@ -200,14 +203,26 @@ fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut 
     for index in 1..=COMMANDS {
         let context =
             Context { index: LogIndex(index), term: Term(1), time: Duration::from_secs(index) };
-        if random.chance(0.05) && version < Sqlite::<Programs>::version() {
-            version += 1;
-            let generated = plain.migrate(version, generator.migration());
-            history.push(format!("the migration to version {version}: {generated}"));
-            GENERATED.set(generated);
-            replicas
-                .iter_mut()
-                .for_each(|it| while_in_force(version, || it.machine.migrate(&context)));
+        if random.chance(0.08) && version < Sqlite::<Programs>::version() {
+            let next = version + 1;
+            let mut generated = plain.sound_part(next, generator.migration());
+            if random.chance(0.6) {
+                generated.insert_str(0, &(generator.risky_migration() + "; "));
+            }
+            history.push(format!("the migration to version {next}: {generated}"));
+            GENERATED.set(generated.clone());
+            let leader = &mut replicas[random.index(3)].machine;
+            let trial = while_in_force(next, || leader.try_migrations(&context, false));
+            assert_eq!(trial.is_ok(), plain.can_migrate(next, &generated), "{trial:?}");
+            counts.trials += 1;
+            counts.failed_trials += u64::from(trial.is_err());
+            if trial.is_ok() {
+                version = next;
+                plain.migrate(next, &generated);
+                replicas
+                    .iter_mut()
+                    .for_each(|it| while_in_force(next, || it.machine.migrate(&context)));
+            }
             GENERATED.take();
         }
         let command = Some(generator.command()).filter(|_| !skipped.contains(&index));
@@ -304,4 +319,5 @@ fn generated_programs_show_no_difference() {
     println!("{counts:#?}");
     assert_eq!(failed, [0; 0]);
     assert!(counts.succeeded * 3 > counts.commands, "too few commands have an effect");
+    assert!((1..counts.trials).contains(&counts.failed_trials));
 }

@@ -9,10 +9,14 @@ mod differential;
 mod full_disk;
 mod hosts;
 mod images;
+mod keys;
 mod mistakes;
 mod plain_files;
 mod reads;
+mod restarts;
+mod shrink;
 mod sql;
+mod trials;
 
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
@@ -134,6 +138,11 @@ fn apply(machine: &mut Machine, lines: &str) -> Result<String, SqlError> {
 /// Calls `work` as a node does until version 2 of the library is in force.
 fn as_released<T>(work: impl FnOnce() -> T) -> T {
     Rules { library: 0, date_offset: 0 }.apply_to(work)
+}
+
+/// Calls `work` as a node does while version 2 of the library is in force.
+fn before_version_3<T>(work: impl FnOnce() -> T) -> T {
+    Rules { library: 2, date_offset: 0 }.apply_to(work)
 }
 
 #[track_caller]

@@ -23,7 +23,8 @@ fn imported_file_reaches_a_new_node_and_is_exported() {
     let nodes = Nodes::new(2);
     let settings = "PRAGMA page_size = 1024; PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL";
     let content = "INSERT INTO notes VALUES (1, 'imported'); ANALYZE;
-        CREATE TABLE words (word); INSERT INTO words (rowid) VALUES (7)";
+        CREATE TABLE words (word REFERENCES notes DEFERRABLE INITIALLY DEFERRED);
+        INSERT INTO words (rowid) VALUES (7)";
     create(&nodes.path("old.db"), &format!("{settings}; {}; {content}", MIGRATIONS[0]));
     import::<Texts>(&nodes.path("old.db"), &nodes.path("1")).unwrap();
     assert!(Inspection::of(&nodes.path("1")).unwrap().damage.is_none());
@@ -67,7 +68,7 @@ fn imported_file_reaches_a_new_node_and_is_exported() {
 
 #[test]
 fn import_names_what_is_wrong_with_a_file() {
-    let deferred = "CREATE TABLE late (a REFERENCES notes DEFERRABLE INITIALLY DEFERRED)";
+    let time = "CREATE VIEW _raft_log_time AS SELECT -1";
     let orphan = "PRAGMA foreign_keys = OFF; CREATE TABLE child (a REFERENCES notes); INSERT INTO child VALUES (9)";
     for (sql, words) in [
         (
@@ -78,7 +79,7 @@ fn import_names_what_is_wrong_with_a_file() {
             "CREATE TABLE notes (id INTEGER PRIMARY KEY, text)".to_owned(),
             "unique key of notes on text",
         ),
-        (format!("{}; {deferred}", MIGRATIONS[0]), "deferred foreign key"),
+        (format!("{}; {time}", MIGRATIONS[0]), "the log time in milliseconds"),
         (format!("{}; {orphan}", MIGRATIONS[0]), "violates a foreign key"),
     ] {
         let dir = tempfile::tempdir().unwrap();
@@ -115,7 +116,7 @@ fn version_of_a_file_follows_its_number_and_its_meaning() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         create(&dir.path().join("old.db"), &sql);
-        let select = "SELECT *, (SELECT count(*) FROM sqlite_schema WHERE name LIKE '%raft%') FROM pragma_user_version";
+        let select = "SELECT *, (SELECT count(*) FROM sqlite_schema WHERE name LIKE '%raft%' AND name <> '_raft_log_time') FROM pragma_user_version";
         assert_eq!(
             round_trip::<Shop>(&dir.path().join("old.db"), select),
             format!("{expected}|0"),
@@ -174,4 +175,12 @@ fn schema_with_the_log_time_is_imported_and_exported() {
         round_trip::<Leases>(&dir.path().join("state.db"), "SELECT count(*) FROM leases"),
         "0"
     );
+}
+
+#[test]
+fn log_time_continues_through_an_import_and_an_export() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("old.db");
+    create(&file, &format!("{}; CREATE VIEW _raft_log_time AS SELECT 7000000000", MIGRATIONS[0]));
+    assert_eq!(round_trip::<Texts>(&file, "SELECT millis / 1000000000 FROM _raft_log_time"), "7");
 }

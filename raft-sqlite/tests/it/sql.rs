@@ -14,7 +14,7 @@ use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use crate::{Machine, apply, as_released, query};
 
 #[track_caller]
-fn assert_fails(machine: &mut Machine, lines: &str, words: &str) {
+pub(crate) fn assert_fails(machine: &mut Machine, lines: &str, words: &str) {
     let error = apply(machine, lines).unwrap_err();
     assert!(error.message.contains(words), "{lines}: {error}");
 }
@@ -91,14 +91,10 @@ fn statements_outside_of_the_replication_are_refused() {
         ("SELECT count(*) FROM _raft_bookmark", "belong to the replication"),
         ("DROP TABLE _RAFT_bookmark", "belong to the replication"),
         ("ROLLBACK TO _raft_command", "belong to the replication"),
-        (
-            "CREATE TABLE late (x REFERENCES notes DEFERRABLE INITIALLY DEFERRED)",
-            "deferred foreign key",
-        ),
+        ("VACUUM", "use PRAGMA incremental_vacuum"),
     ] {
         assert_fails(machine, sql, words);
     }
-    assert_eq!(query(machine, "SELECT count(*) FROM sqlite_schema WHERE name = 'late'"), "0");
 }
 
 #[test]
@@ -152,7 +148,8 @@ impl SqlMachine for Family {
     }
 }
 
-const CONTEXT: Context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+pub(crate) const CONTEXT: Context =
+    Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
 
 #[test]
 fn migration_can_copy_a_referenced_table_but_not_break_a_reference() {
@@ -271,7 +268,10 @@ fn wrong_migration_or_foreign_file_prevents_the_start() {
     }
     let dir = tempfile::tempdir().unwrap();
     let error = Sqlite::<Typo>::default().open(Some(dir.path())).unwrap_err();
-    assert_eq!(error.to_string(), "the migration to version 2 has failed: no such table: nots");
+    assert_eq!(
+        error.to_string(),
+        "the migration to version 2 has failed: no such table: nots, in `DROP TABLE nots`"
+    );
     let own = Connection::open(dir.path().join("state.db")).unwrap();
     own.execute_batch("CREATE TABLE precious (x)").unwrap();
     let error = Machine::<1>::default().open(Some(dir.path())).unwrap_err();
@@ -290,6 +290,10 @@ macro_rules! migrations {
             type Answer = String;
 
             const MIGRATIONS: &[&str] = &[$($sql),+];
+
+            fn service_name() -> Option<&'static str> {
+                Some("texts")
+            }
 
             fn apply(db: &raft_sqlite::rusqlite::Connection, _: &raft_rsm::Context, sql: String) -> Result<String, raft_sqlite::SqlError> {
                 crate::rows(db, &sql)
@@ -325,6 +329,21 @@ fn migration_may_have_the_statements_of_other_tools() {
     migrations!(Copied: "PRAGMA foreign_keys = OFF; BEGIN TRANSACTION; CREATE TABLE t (a);
         CREATE TEMP TABLE old AS SELECT 7; INSERT INTO t SELECT * FROM old; DROP TABLE old; COMMIT");
     assert_eq!(Sqlite::<Copied>::default().query("SELECT * FROM t".to_owned()).unwrap(), "7");
+}
+
+#[test]
+fn first_migration_may_be_a_schema_from_the_shell() {
+    migrations!(Printed: "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT);
+        CREATE TABLE sqlite_sequence(name,seq);
+        CREATE TABLE sqlite_stat1(tbl,idx,stat);
+        CREATE TABLE IF NOT EXISTS 'docs_config'(k PRIMARY KEY, v) WITHOUT ROWID;
+        CREATE VIRTUAL TABLE docs USING fts5 (a)
+        /* docs(a) */;
+        CREATE TABLE 'docs_data'(id INTEGER PRIMARY KEY, block BLOB);
+        CREATE VIEW _raft_log_time AS SELECT 7 AS millis;");
+    let machine = &mut Sqlite::<Printed>::default();
+    machine.apply(&CONTEXT, "INSERT INTO docs VALUES ('red')".to_owned()).unwrap();
+    assert_eq!(machine.query("SELECT rowid FROM docs ('red')".to_owned()).unwrap(), "1");
 }
 
 #[test]
@@ -379,16 +398,6 @@ fn failed_virtual_table_leaves_nothing_in_the_connection() {
     let machine = &mut Machine::default();
     apply(machine, "?CREATE VIRTUAL TABLE search USING fts4 (a, wrong = 1)").unwrap();
     assert_fails(machine, "SELECT * FROM search", "no such table");
-}
-
-#[test]
-fn deferred_key_is_refused_even_if_its_command_drops_it() {
-    let machine = &mut Machine::default();
-    let lines = "CREATE TABLE late (a, note REFERENCES notes DEFERRABLE INITIALLY DEFERRED)
-        INSERT INTO late VALUES (1, 99)
-        ALTER TABLE late DROP COLUMN note";
-    assert_fails(machine, lines, "deferred foreign key");
-    machine.commit(b"frame").unwrap();
 }
 
 #[test]

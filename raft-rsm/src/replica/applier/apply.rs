@@ -7,6 +7,7 @@
 //! replica could then refuse a command that another one applies, and their states would differ for ever.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use raft_core::{Applies, Entry, LogIndex, Payload};
 use smallvec::SmallVec;
@@ -21,6 +22,7 @@ use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::{Serialized, Value};
 use crate::replica::responder::{Form, Output, not_serialized};
 use crate::replica::sessions::{self, AnswerKey, SessionRefusal, Turn};
+use crate::versions::Rules;
 use crate::{Context, versions};
 
 /// After a long response, the response buffer shrinks to this capacity.
@@ -140,6 +142,18 @@ impl Applier {
         }
         self.version = version;
         self.sessions.activate_version(version);
+    }
+
+    /// Reports whether [`Applier::activate`] would succeed at the next entry. The state does not change.
+    #[cold]
+    pub(super) fn try_migrations(&mut self, version: u32, time: Duration, rules: Rules) {
+        let index = self.machine_index(self.applied.index.next());
+        let context = Context { index, term: self.applied.term, time };
+        let is_upgrade = self.version != versions::UNKNOWN;
+        let _rules = rules.put_in_force();
+        let _version = versions::put_in_force(version);
+        let result = self.machine.try_migrations(&context, is_upgrade);
+        self.shared.queue.report(Report::MigrationsTried(result));
     }
 
     /// Loads the sessions of the next entries into the processor's cache.

@@ -22,6 +22,7 @@ use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
 use crate::subscription::Position;
 use crate::sync::{OnDrop, lock};
+use crate::versions::Rules;
 
 /// The most threads that answer queries through the [`crate::Reader`] of a database.
 const READERS_MAX: usize = 8;
@@ -49,6 +50,8 @@ pub(crate) enum Work {
     Commit,
     /// Commit, and send back a frozen view of the state, for a snapshot transfer to a follower.
     Freeze(oneshot::Sender<Frozen>),
+    /// Try the migrations up to `version`, as an entry with this log time would run them under `rules`.
+    TryMigrations { version: u32, time: Duration, rules: Rules },
 }
 
 /// Identifies a query in the driver's table of callers.
@@ -112,6 +115,8 @@ pub(crate) enum Report {
     SnapshotRefused(Box<UnfitState>),
     /// The [`crate::Database`] has found the disk full, or has room again.
     DatabaseFull(bool),
+    /// The result of [`Work::TryMigrations`].
+    MigrationsTried(Result<(), String>),
     /// The node must stop.
     Stop(StopReason),
 }
@@ -140,7 +145,8 @@ pub(crate) struct Summary {
 /// applied yet, and a received snapshot replaces all queued entries. The intake limits the queries, and
 /// queries that time out are removed. Each [`Work::Save`] follows a batch of entries, and each
 /// [`Work::Freeze`] belongs to a transfer. There are at most two of [`Work::Commit`], and one each of
-/// [`Work::EndWaits`] and [`Work::KeepQueries`]. Reports and answers are limited by the work.
+/// [`Work::EndWaits`], [`Work::KeepQueries`] and [`Work::TryMigrations`]. Reports and answers are
+/// limited by the work.
 #[derive(Default)]
 pub(crate) struct Queue {
     inner: Mutex<Inner>,
@@ -235,6 +241,7 @@ impl Queue {
             | Work::EndWaits
             | Work::Snapshot { .. }
             | Work::Stub
+            | Work::TryMigrations { .. }
             | Work::Save => queued.push_back(work),
         }
     }
@@ -277,6 +284,7 @@ impl Queue {
             | Work::Stub
             | Work::Save
             | Work::Commit
+            | Work::TryMigrations { .. }
             | Work::Freeze(_) => None,
         };
         Some((applier, work.iter().map(items).sum()))
@@ -556,6 +564,7 @@ mod tests {
             Work::EndWaits => "end waits".to_owned(),
             Work::KeepQueries(ids) => format!("keep {}", ids.len()),
             Work::Commit => "commit".to_owned(),
+            Work::TryMigrations { .. } => "try migrations".to_owned(),
             Work::Snapshot { .. } | Work::Stub | Work::Save | Work::Freeze(_) => {
                 "snapshot".to_owned()
             }

@@ -396,6 +396,7 @@ impl Duties {
             status.impaired = self.health.shown.to_vec();
         }
         status.version_waits_for = self.versions.awaited(state);
+        state.publish_trial(status);
         self.warnings.ever_forgetful().clone_into(&mut status.forgetful);
         self.snapshots.publish(status);
         self.catch_ups.publish(status);

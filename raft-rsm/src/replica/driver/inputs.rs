@@ -138,6 +138,7 @@ impl Driver {
                 }
                 duties.disk_space.set_database_full(is_full, state);
             }
+            Report::MigrationsTried(result) => state.end_trial(result),
             Report::Stop(reason) => return Err(reason),
         }
         Ok(())
@@ -315,7 +316,7 @@ impl Driver {
                 state.send(from, PeerMessage::VersionAnswer(told));
             }
             PeerMessage::VersionAnswer(program) if is_member => {
-                duties.versions.heard(from, program);
+                duties.versions.heard(from, state.covered_by_trial(program));
                 duties.membership.heard_version(from, program, state.now);
             }
             PeerMessage::VersionAnswer(_) => {}

@@ -3,11 +3,14 @@
 //! holds a tag for the kind of message. The tags are very high indexes, which no log ever reaches. A release
 //! that does not know a tag ignores the packet.
 
+use std::num::NonZeroU16;
+
 use raft_core::{LogIndex, NodeId};
 
 use crate::replica::checksum::ChecksumPoint;
 use crate::status::Impairment;
 use crate::transport::{Checksum, Packet};
+use crate::versions::FIRST;
 
 const VERSION_QUESTION: LogIndex = LogIndex(u64::MAX);
 const VERSION_ANSWER: LogIndex = LogIndex(u64::MAX - 1);
@@ -16,8 +19,9 @@ const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
 const RESEND: LogIndex = LogIndex(u64::MAX - 5);
 const IMPAIRED: LogIndex = LogIndex(u64::MAX - 6);
-/// The 2^33 indexes from this one on encode a [`Program`]. The index is `PROGRAM + 2 * library`, plus 1 if
-/// `holds_library_back` is set.
+/// The 2^33 indexes from this one on encode a [`Program`]. The index is `PROGRAM + 2^17 * migrations +
+/// 2 * library`, plus 1 if `holds_library_back` is set. Release 0.1.3 reads `migrations` as a part of a high
+/// library version. That is harmless, because it activates no version above its own.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
 const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 
@@ -34,12 +38,28 @@ pub(crate) struct Program {
     /// Whether the node keeps its library version from being put in force, so that the operator can still
     /// return to an earlier release: see [`crate::Options::version_max`].
     pub(crate) holds_library_back: bool,
+    /// The [`shortened`] result of [`crate::Database::migrations_checksum`].
+    pub(crate) migrations: Option<NonZeroU16>,
+}
+
+/// Returns as much of a checksum of migrations as fits into a `VersionAnswer`.
+pub(super) fn shortened(checksum: u32) -> NonZeroU16 {
+    NonZeroU16::new(low_bits(checksum.into())).unwrap_or(NonZeroU16::MAX)
+}
+
+fn low_bits(number: u64) -> u16 {
+    (number & 0xffff) as u16
 }
 
 impl Program {
     /// Returns the `Program` for an older release, which has no library version.
     pub(crate) fn released(machine: u32) -> Program {
-        Program { machine, library: 0, holds_library_back: false }
+        Program { machine, library: 0, holds_library_back: false, migrations: None }
+    }
+
+    /// Returns this program without the versions that would prevent a return to the program of version `active`.
+    pub(super) fn held_at(self, active: u32) -> Program {
+        Program { machine: self.machine.min(active.max(FIRST)), holds_library_back: true, ..self }
     }
 
     /// Returns the version of the library that this node allows to be put in force.
@@ -105,7 +125,8 @@ impl PeerMessage {
             VERSION_ANSWER => PeerMessage::VersionAnswer(Program::released(checksum)),
             LogIndex(index @ PROGRAM..=PROGRAM_LAST) => PeerMessage::VersionAnswer(Program {
                 machine: checksum,
-                library: u32::try_from((index - PROGRAM) / 2).unwrap_or(u32::MAX),
+                library: low_bits((index - PROGRAM) >> 1).into(),
+                migrations: NonZeroU16::new(low_bits((index - PROGRAM) >> 17)),
                 holds_library_back: (index - PROGRAM) % 2 == 1,
             }),
             DISK_STATE => PeerMessage::DiskFull(checksum != 0),
@@ -126,8 +147,15 @@ impl PeerMessage {
             PeerMessage::VersionAnswer(Program { machine, library: 0, .. }) => {
                 (VERSION_ANSWER, machine)
             }
-            PeerMessage::VersionAnswer(Program { machine, library, holds_library_back }) => {
-                let rest = 2 * u64::from(library) + u64::from(holds_library_back);
+            PeerMessage::VersionAnswer(Program {
+                machine,
+                library,
+                holds_library_back,
+                migrations,
+            }) => {
+                let migrations = u64::from(migrations.map_or(0, NonZeroU16::get));
+                let rest =
+                    (migrations << 17) + 2 * u64::from(library) + u64::from(holds_library_back);
                 (LogIndex(PROGRAM + rest), machine)
             }
             PeerMessage::DiskFull(is_full) => (DISK_STATE, is_full.into()),
@@ -147,13 +175,16 @@ mod tests {
     #[test]
     fn peer_messages_have_their_released_form() {
         let point = ChecksumPoint { index: LogIndex(9), checksum: 7 };
-        let held_back = Program { machine: 3, library: 2, holds_library_back: true };
+        let held_back =
+            Program { machine: 3, library: 2, holds_library_back: true, migrations: None };
+        let migrating = Program { migrations: Some(shortened(0x7_0009)), ..held_back };
         for (message, index, checksum) in [
             (PeerMessage::Checksum(point), 9, 7),
             (PeerMessage::VersionQuestion { knows_programs: false }, u64::MAX, 1),
             (PeerMessage::VersionQuestion { knows_programs: true }, u64::MAX, u32::MAX),
             (PeerMessage::VersionAnswer(Program::released(3)), u64::MAX - 1, 3),
             (PeerMessage::VersionAnswer(held_back), u64::MAX - (1 << 34) + 5, 3),
+            (PeerMessage::VersionAnswer(migrating), u64::MAX - (1 << 34) + (9 << 17) + 5, 3),
             (PeerMessage::DiskFull(true), u64::MAX - 2, 1),
             (PeerMessage::DiskFull(false), u64::MAX - 2, 0),
             (PeerMessage::Offer { priority: 5 }, u64::MAX - 3, 5),

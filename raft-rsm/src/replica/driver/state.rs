@@ -1,6 +1,7 @@
 //! The state that all parts of the driver see, and the actions that they can request.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use raft_core::{EntryId, LogIndex, Member, Node, NodeId, Role, Term};
 
 use super::date_clock::DateClock;
 use super::log_clock::LogClock;
+use super::migration_trial::Trial;
 use super::peer_message::{PeerMessage, Program};
 use crate::codec::payload::Draft;
 use crate::options::Options;
@@ -57,7 +59,11 @@ pub(crate) struct State {
     /// The commands of a database may need features of that version, such as the date.
     pub(super) awaits_rules: bool,
     /// The result of [`crate::Database::dated_versions`].
-    pub(super) dated_versions: Vec<u32>,
+    pub(super) dated_versions: Box<[u32]>,
+    /// The value of [`Program::migrations`]. If it is set, a version comes into force only after a trial.
+    pub(super) migrations: Option<NonZeroU16>,
+    /// The trial of migrations that is under way at this node, or that has failed here.
+    pub(super) trial: Option<Box<Trial>>,
     /// Whether the cluster can be distinguished from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
     /// Whether the machine restores its state, hangs or lags: see `duties/health.rs`.
@@ -117,7 +123,9 @@ impl State {
             clock: LogClock::new(&options.core),
             date: DateClock::default(),
             awaits_rules: false,
-            dated_versions: Vec::new(),
+            dated_versions: Box::default(),
+            migrations: None,
+            trial: None,
             node,
             priority: std::mem::take(&mut options.priority),
             options: Arc::new(options),
@@ -153,14 +161,23 @@ impl State {
 
     /// Returns the versions that this node offers. If the node keeps the cluster at an older library version,
     /// entries might lack a date. The node then offers only the state machine versions before the first
-    /// version whose migration needs a date.
+    /// version whose migration needs a date. After a failed trial, the node offers no new version.
     pub(super) fn program(&self) -> Program {
         let holds_library_back = self.options.holds_library_back();
         let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
         let withheld =
             self.dated_versions.iter().find(|it| lacks_dates && **it > self.active_version);
         let machine = withheld.map_or(self.own_version, |it| self.own_version.min(it - 1));
-        Program { machine, library: versions::LIBRARY, holds_library_back }
+        let program = Program {
+            machine,
+            library: versions::LIBRARY,
+            holds_library_back,
+            migrations: self.migrations,
+        };
+        match self.trial_failure() {
+            Some(_) => program.held_at(self.active_version),
+            None => program,
+        }
     }
 
     #[cfg(test)]
@@ -223,7 +240,9 @@ impl State {
     /// latest one need not wait, unless its machine is far behind.
     pub(super) fn holds_commands(&self) -> bool {
         let may_be_loading = self.is_machine_behind || self.library_version < versions::LIBRARY;
-        self.is_founding() || (may_be_loading && self.leads() && !self.leads_up_to_date())
+        self.is_founding()
+            || self.tries_migrations()
+            || (may_be_loading && self.leads() && !self.leads_up_to_date())
     }
 
     /// Whether the core holds back entries that the applier could apply.

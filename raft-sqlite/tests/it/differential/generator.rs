@@ -46,17 +46,33 @@ const VALUES: [&str; 16] = [
     "changes()",
 ];
 
-const REFUSED: [&str; 10] = [
+const REFUSED: [&str; 15] = [
     "SELECT random() NOT NULL",
     "SELECT date(0, 'unixepoch', 'localtime') NOT NULL",
     "SELECT total_changes() NOT NULL",
     "PRAGMA recursive_triggers = ON",
     "PRAGMA data_version",
     "CREATE TEMP TABLE scratch (a)",
-    "CREATE TABLE late (a REFERENCES fixed DEFERRABLE INITIALLY DEFERRED)",
+    "EXPLAIN SELECT * FROM search",
+    "EXPLAIN QUERY PLAN SELECT * FROM fixed WHERE b = 1",
+    "SELECT search FROM search",
+    "INSERT INTO spare (a) SELECT s.search FROM search ('red') s",
+    "CREATE TRIGGER early AFTER INSERT ON t BEGIN DELETE FROM w_data; END",
+    "VACUUM",
     "ALTER TABLE t ADD CHECK (random() NOT NULL)",
     "ALTER TABLE u ADD CHECK (c < datetime('now'))",
     "INSERT INTO spare (rowid) VALUES (9223372036854775807)",
+];
+
+/// These migrations succeed on an empty database, and may fail on rows.
+const RISKY: [&str; 7] = [
+    "ALTER TABLE # ADD COLUMN e DEFAULT CURRENT_TIMESTAMP; ALTER TABLE # DROP COLUMN e",
+    "ALTER TABLE # ADD COLUMN e NOT NULL; ALTER TABLE # DROP COLUMN e",
+    "CREATE UNIQUE INDEX once ON # (length(c) > 2); DROP INDEX once",
+    "CREATE TABLE copy (a NOT NULL ON CONFLICT ROLLBACK); INSERT INTO copy SELECT c FROM #; DROP TABLE copy",
+    "UPDATE # SET c = json(c)",
+    "CREATE TABLE IF NOT EXISTS child (a REFERENCES fixed); INSERT INTO child SELECT a FROM #",
+    "DELETE FROM fixed",
 ];
 
 const MODULES: [&str; 10] = [
@@ -104,7 +120,23 @@ impl Generator {
             Self::update,
         ];
         let statements = (0..self.random.index(5)).map(|_| self.random.choose(&kinds)(self));
-        statements.filter(|sql| !sql.contains("v_content")).collect()
+        let mut statements = Vec::from_iter(statements.filter(|sql| !sql.contains("v_content")));
+        if self.random.chance(0.2) {
+            let shadow = format!(
+                "{}_{}",
+                self.pick(&VIRTUAL_TABLES),
+                self.pick(&["data", "segdir", "node"])
+            );
+            statements.push(format!(
+                "CREATE TRIGGER g0 AFTER INSERT ON {shadow} BEGIN INSERT INTO fixed (c) VALUES (1); END"
+            ));
+        }
+        statements
+    }
+
+    pub(super) fn risky_migration(&mut self) -> String {
+        let table = self.table();
+        self.pick(&RISKY).replace('#', table)
     }
 
     pub(super) fn query(&mut self) -> Vec<Step> {
@@ -125,7 +157,7 @@ impl Generator {
         if !self.earlier.is_empty() && self.random.chance(0.25) {
             return self.random.choose(&self.earlier).clone();
         }
-        let sql = match self.random.index(if self.created.len() < 3 { 8 } else { 100 }) {
+        let sql = match self.random.index(if self.created.len() < 3 { 8 } else { 103 }) {
             0..6 => self.create_table(),
             6..9 => self.create_virtual_table(),
             9..18 => self.create_other(),
@@ -141,6 +173,7 @@ impl Generator {
                 self.pick(&["p", "q"])
             ),
             92..98 => self.command_of_module(),
+            98..100 => "PRAGMA incremental_vacuum".to_owned(),
             _ => self.pick(&REFUSED).to_owned(),
         };
         self.earlier.push(sql.clone());
@@ -215,10 +248,12 @@ impl Generator {
             2 => format!("NOT NULL {} DEFAULT 'none'", self.conflict("ON CONFLICT")),
             3 => format!("CHECK ({name} IS NOT 3)"),
             4 => format!("DEFAULT ({NOW})"),
-            5 => {
+            5 | 6 => {
                 let action = self.pick(&["CASCADE", "SET NULL", "RESTRICT", "NO ACTION"]);
                 let timing = self.pick(&[
                     "",
+                    "DEFERRABLE INITIALLY DEFERRED",
+                    "DEFERRABLE INITIALLY DEFERRED",
                     "NOT DEFERRABLE INITIALLY DEFERRED",
                     "DEFERRABLE /* INITIALLY DEFERRED */",
                 ]);
@@ -389,7 +424,8 @@ impl Generator {
 
     fn command_of_module(&mut self) -> String {
         let table = self.pick(&["search", "v", "w"]);
-        match self.random.index(6) {
+        match self.random.index(7) {
+            6 => format!("SELECT optimize({table}) FROM {table} LIMIT 1"),
             0 | 1 => format!("DELETE FROM {table}_{}", self.pick(&SHADOWS)),
             2 => {
                 let setting = self.pick(&[

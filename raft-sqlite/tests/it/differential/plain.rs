@@ -8,13 +8,17 @@ use super::{Step, run};
 use crate::rows;
 
 /// A part of each message with which a machine refuses SQL that plain SQLite may accept.
-const REFUSALS: [&str; 14] = [
+const REFUSALS: [&str; 18] = [
     "it is random",
     "it reads the time zone",
     "it describes this node's SQLite",
     "this PRAGMA differs between nodes",
     "not replicated",
-    "deferred foreign key",
+    "EXPLAIN differs",
+    "optimize() differs",
+    "FTS5 table differs",
+    "a trigger on a shadow table",
+    "instead of VACUUM",
     "only a migration may change it",
     "a further shadow table",
     "not authorized",
@@ -35,35 +39,42 @@ impl Plain {
     pub(super) fn new() -> Plain {
         let mut plain = Plain(Connection::open_in_memory().unwrap());
         plain.0.execute_batch("CREATE TEMP TABLE reset (unused)").unwrap();
-        plain.migrate(1, Vec::new());
+        plain.migrate(1, "");
         plain
     }
 
-    /// Runs a migration, with those of the further `statements` that succeed. Returns these. A migration that fails
-    /// would stop a machine on purpose.
-    pub(super) fn migrate(&mut self, version: u32, statements: Vec<String>) -> String {
-        let fixed = MIGRATIONS[version as usize - 1];
-        let run = |sql: &str| {
-            self.0.execute_batch(&format!(
-                "BEGIN; REPLACE INTO reset (rowid) VALUES (0); {fixed}; {sql}"
-            ))
-        };
-        self.0.execute_batch("PRAGMA foreign_keys = OFF").unwrap();
+    /// Returns those of the further `statements` of a migration that succeed.
+    pub(super) fn sound_part(&self, version: u32, statements: Vec<String>) -> String {
         let mut kept = String::new();
         for statement in statements {
             let longer = format!("{kept}{statement}; ");
-            if run(&longer).is_ok() && self.query("PRAGMA foreign_key_check").is_empty() {
+            if self.can_migrate(version, &longer) {
                 kept = longer;
             }
-            // The statement may have ended the transaction.
-            let _ = self.0.execute_batch("ROLLBACK");
-            self.0.execute_batch("PRAGMA writable_schema = RESET").unwrap();
         }
-        run(&kept).unwrap();
-        self.0
-            .execute_batch("COMMIT; PRAGMA foreign_keys = ON; PRAGMA writable_schema = RESET")
-            .unwrap();
         kept
+    }
+
+    pub(super) fn can_migrate(&self, version: u32, generated: &str) -> bool {
+        self.run_migration(version, generated, "ROLLBACK")
+    }
+
+    pub(super) fn migrate(&mut self, version: u32, generated: &str) {
+        assert!(self.run_migration(version, generated, "COMMIT"));
+    }
+
+    /// Returns whether the migration has succeeded. The statement `end` ends its transaction.
+    fn run_migration(&self, version: u32, generated: &str, end: &str) -> bool {
+        let fixed = MIGRATIONS[version as usize - 1];
+        let result = self.0.execute_batch(&format!(
+            "PRAGMA foreign_keys = OFF; BEGIN; REPLACE INTO reset (rowid) VALUES (0); {fixed}; {generated}"
+        ));
+        let has_succeeded = result.is_ok() && self.query("PRAGMA foreign_key_check").is_empty();
+        if !self.0.is_autocommit() {
+            self.0.execute_batch(end).unwrap();
+        }
+        self.0.execute_batch("PRAGMA foreign_keys = ON; PRAGMA writable_schema = RESET").unwrap();
+        has_succeeded
     }
 
     pub(super) fn query(&self, sql: &str) -> String {
@@ -89,9 +100,15 @@ impl Plain {
         // The statements of a machine never come from its cache here, and `changes()` starts at the same value.
         self.0.set_prepared_statement_cache_capacity(0);
         self.0.execute_batch("BEGIN; REPLACE INTO reset (rowid) VALUES (0)").unwrap();
-        let own = run(&self.0, &Vec::from_iter(kept.iter().map(|at| command[*at].clone())));
+        let mut own = run(&self.0, &Vec::from_iter(kept.iter().map(|at| command[*at].clone())));
+        if own.is_ok()
+            && !self.0.is_autocommit()
+            && let Err(error) = self.0.execute_batch("COMMIT")
+        {
+            own = Err(error.into());
+        }
         if !self.0.is_autocommit() {
-            self.0.execute_batch(if own.is_ok() { "COMMIT" } else { "ROLLBACK" }).unwrap();
+            self.0.execute_batch("ROLLBACK").unwrap();
         }
         // A failed command may have handled the refusal of this pragma.
         self.0.execute_batch("PRAGMA recursive_triggers = OFF").unwrap();

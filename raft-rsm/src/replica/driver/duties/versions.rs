@@ -3,7 +3,8 @@
 //!
 //! The leader asks the members for their versions. When all members have answered, it proposes an entry that
 //! activates the lowest of these versions. The active version never goes back: the log and the snapshots then
-//! contain values that earlier programs cannot read.
+//! contain values that earlier programs cannot read. A database may need a trial of its migrations first: see
+//! `migration_trial.rs`.
 //!
 //! Old releases without version support never answer the question. So as long as a member runs such a
 //! release, no version is activated.
@@ -63,8 +64,10 @@ impl Versions {
     pub(super) fn is_blocked(&self, state: &State, reaches: impl Fn(NodeId) -> bool) -> bool {
         let members = state.other_members();
         let known = members.iter().filter_map(|id| self.latest(*id));
-        !members.iter().copied().all(reaches)
-            || !is_ahead(known.fold(state.program(), lower), state)
+        let is_useless = !members.iter().copied().all(reaches)
+            || !is_ahead(known.fold(state.program(), lower), state);
+        // Only an unanswered question ends the wait of a trial for a member that is down.
+        is_useless && !state.tries_migrations()
     }
 
     pub(super) fn is_raising(&self) -> bool {
@@ -75,26 +78,34 @@ impl Versions {
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         self.is_raising = false;
         if !is_ahead(state.program(), state) || !state.leads_up_to_date() || state.is_founding() {
+            state.forget_other_trial(None);
             return NEVER;
         }
         self.enter_term(state.node.term(), state.now);
         self.proposed.take_if(|entry| entry.index <= state.applied);
+        state.forget_other_trial(self.recent_lowest(state));
         let lowest = self.lowest(state.program(), &state.other_members());
         let next = lowest.filter(|it| is_ahead(*it, state));
         self.is_raising = next.is_some() || self.proposed.is_some();
-        if let (Some(common), None) = (next, self.proposed) {
+        if let (Some(common), None) = (next, self.proposed)
+            && state.passes_trial(common)
+        {
             let draft = match common.offered_library() > state.library_version {
                 true => Draft::activate_versions(common.machine, common.library),
                 false => Draft::activate_version(common.machine),
             };
             // If the core refuses the entry, a later round proposes it again.
             self.proposed = state.propose(draft).ok();
+            if self.proposed.is_some() {
+                state.forget_other_trial(None);
+            }
         }
         if state.now >= self.ask_at {
             self.ask_at = state.after(ASK_AGAIN);
             // Drops the answer of each member that has not answered the previous question, because that member
             // may be down. The remaining answers are marked as outdated, because a new question follows.
             self.told.retain(|(_, is_latest)| std::mem::take(is_latest));
+            state.forget_other_trial(self.recent_lowest(state));
             state.broadcast(PeerMessage::VersionQuestion { knows_programs: true });
         }
         self.ask_at
@@ -114,7 +125,8 @@ impl Versions {
 
     /// Returns whether this leader knows the active version, and is not about to raise it.
     pub(super) fn is_settled(&self, state: &State) -> bool {
-        let may_change = self.proposed.is_some() || state.now < self.young_until;
+        let may_change =
+            self.proposed.is_some() || state.tries_migrations() || state.now < self.young_until;
         state.leads_up_to_date() && (!is_ahead(state.program(), state) || !may_change)
     }
 
@@ -155,12 +167,15 @@ impl Versions {
             self.enter_term(state.node.term(), state.now);
         }
         let missing = self.members_without(needs, state);
-        if !self.is_settled(state) || (own >= needs && missing.is_empty()) {
+        let failure = state.trial_failure();
+        if !self.is_settled(state) || (own >= needs && missing.is_empty() && failure.is_none()) {
             // The needed version may become active soon, so the client should try again.
             return Err(ProposeError::Busy);
         }
         let reason = if own < needs {
             format!("node {}, the leader, offers only version {own}", state.node.id())
+        } else if failure.is_some() {
+            format!("the migration has failed its trial at node {}", state.node.id())
         } else {
             let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
             format!("these nodes do not have it or do not answer: {}", missing.join(", "))
@@ -182,6 +197,9 @@ impl Versions {
 
     /// Returns the members that prevent the activation of a version that this leader offers.
     pub(super) fn awaited(&self, state: &State) -> Vec<NodeId> {
+        if state.trial_failure().is_some() {
+            return Vec::new();
+        }
         let library = state.program().offered_library();
         if library <= state.library_version || !state.leads() {
             return self.members_without(state.own_version, state);
@@ -205,6 +223,13 @@ impl Versions {
         members.iter().try_fold(own, |lowest, id| Some(lower(lowest, self.latest(*id)?)))
     }
 
+    /// Like [`Versions::lowest`], but also takes the answers to the previous question. So a trial stays valid
+    /// while the latest answers are on their way.
+    fn recent_lowest(&self, state: &State) -> Option<Program> {
+        let with = |lowest, id| Some(lower(lowest, self.told.get(id)?.0));
+        state.other_members().into_iter().try_fold(state.program(), with)
+    }
+
     /// Returns the answer of a member to the latest question.
     fn latest(&self, member: NodeId) -> Option<Program> {
         self.told.get(member).filter(|(_, is_latest)| *is_latest).map(|(program, _)| *program)
@@ -217,6 +242,7 @@ fn lower(one: Program, other: Program) -> Program {
         machine: one.machine.min(other.machine),
         library: one.offered_library().min(other.offered_library()),
         holds_library_back: false,
+        migrations: None,
     }
 }
 
@@ -229,6 +255,8 @@ fn is_ahead(program: Program, state: &State) -> bool {
 mod tests {
     use super::*;
     use crate::replica::driver::fixtures::*;
+    use crate::replica::driver::peer_message::shortened;
+    use crate::replica::driver::state::Action;
 
     /// In term 1, all members have version 2, but the entry that activates it is lost. Then the
     /// operator returns to the old program on the other members.
@@ -292,6 +320,74 @@ mod tests {
         versions.heard(NodeId(3), own);
         versions.run(&mut state);
         assert_eq!(versions.proposed, Some(state.node.last()));
+    }
+
+    /// Returns a leader that has asked its members, and has a migration to version 2.
+    fn migrating_leader() -> (Versions, State) {
+        let mut versions = Versions::default();
+        let mut state = leader();
+        state.active_version = 1;
+        state.own_version = 2;
+        state.migrations = Some(shortened(7));
+        state.applied = state.node.last().index;
+        versions.run(&mut state);
+        (versions, state)
+    }
+
+    /// Lets both followers answer. Returns the number of trials that the leader has begun so far.
+    fn answer(checksum: u32, versions: &mut Versions, state: &mut State) -> usize {
+        let offer = Program { migrations: Some(shortened(checksum)), ..state.program() };
+        for id in [2, 3] {
+            versions.heard(NodeId(id), state.covered_by_trial(offer));
+        }
+        versions.run(state);
+        state.actions.iter().filter(|it| matches!(it, Action::Queue(_))).count()
+    }
+
+    #[test]
+    fn commands_wait_from_the_trial_until_the_activation() {
+        let (mut versions, mut state) = migrating_leader();
+        let earlier = state.propose(command(1)).unwrap();
+        assert_eq!(answer(7, &mut versions, &mut state), 0);
+        assert!(state.holds_commands());
+        state.applied = earlier.index;
+        state.now += ASK_AGAIN;
+        versions.run(&mut state);
+        state.end_trial(Ok(()));
+        versions.run(&mut state);
+        assert!(state.holds_commands() && versions.proposed.is_none());
+        assert_eq!(answer(7, &mut versions, &mut state), 1);
+        assert!(!state.holds_commands() && versions.proposed.is_some());
+    }
+
+    #[test]
+    fn silent_member_ends_the_wait_and_voids_the_trial() {
+        let (mut versions, mut state) = migrating_leader();
+        state.now += ASK_AGAIN;
+        answer(7, &mut versions, &mut state);
+        state.end_trial(Ok(()));
+        state.now += ASK_AGAIN;
+        versions.run(&mut state);
+        assert!(!state.holds_commands());
+        assert_eq!((answer(7, &mut versions, &mut state), versions.proposed), (2, None));
+    }
+
+    #[test]
+    fn member_with_other_migrations_holds_all_versions_back() {
+        let (mut versions, mut state) = migrating_leader();
+        assert_eq!((answer(8, &mut versions, &mut state), versions.proposed), (0, None));
+        assert_eq!(versions.awaited(&state), [NodeId(2), NodeId(3)]);
+    }
+
+    #[test]
+    fn failed_trial_withdraws_the_offer_of_all_versions() {
+        let (mut versions, mut state) = migrating_leader();
+        answer(7, &mut versions, &mut state);
+        state.end_trial(Err("planted".to_owned()));
+        assert_eq!((versions.run(&mut state), versions.proposed), (NEVER, None));
+        assert!(!state.holds_commands() && !is_ahead(state.program(), &state));
+        let refusal = versions.admit(2, &state).unwrap_err().to_string();
+        assert!(refusal.contains("failed its trial"), "{refusal}");
     }
 
     #[test]

@@ -154,6 +154,10 @@ fn cause(kind: Kind, survey: &mut Survey) {
         Kind::NotAdded => survey.outsider().configuration = Configuration::default(),
         Kind::Diverged => survey.at(2).diverged = Some(from_fields(json!([3, 7]))),
         Kind::Forgetful => survey.at(1).forgetful.push(two),
+        Kind::MigrationFails => {
+            survey.at(2).migration_trial = Some(from_fields(json!([2, "no such table"])))
+        }
+        Kind::TriesMigration => survey.at(2).migration_trial = Some(from_fields(json!([2, null]))),
         Kind::UpgradeWaits => survey.at(1).version_waits_for.push(two),
         Kind::RefusesSnapshots => {
             survey.at(2).snapshot_refusal = Some(from_fields(json!(["Stock", "wrap it", null])));

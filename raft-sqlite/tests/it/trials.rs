@@ -1,0 +1,134 @@
+//! A migration that fails on the real data does not come into force.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use raft_rsm::host::{GroupId, HostOptions};
+use raft_rsm::testing::while_in_force;
+use raft_rsm::{
+    Begin, ClusterId, ConnectOptions, Database, NodeId, Raft, ServeOptions, StateMachine, block_on,
+};
+use raft_sqlite::{SqlMachine, Sqlite};
+use test_support::eventually;
+
+use crate::cluster::Nodes;
+use crate::sql::{CONTEXT, migrations};
+use crate::{MIGRATIONS, Machine};
+
+const NOTES: &str = MIGRATIONS[0];
+const STAMP: &str = "ALTER TABLE notes ADD added DEFAULT CURRENT_TIMESTAMP";
+const INSERT: &str = "INSERT INTO notes DEFAULT VALUES";
+
+migrations!(Old: NOTES);
+migrations!(Faulty: NOTES, STAMP);
+migrations!(Corrected: NOTES, "ALTER TABLE notes ADD added; UPDATE notes SET added = CURRENT_TIMESTAMP; VACUUM");
+
+/// Tries the migrations on an uncommitted row, and checks that nothing has changed.
+fn trial<M>(is_upgrade: bool) -> Result<(), String>
+where
+    M: SqlMachine<Command = String, Response = String, Query = String, Answer = String>,
+{
+    let mut machine = Sqlite::<M>::default();
+    machine.apply(&CONTEXT, INSERT.to_owned()).unwrap();
+    let result =
+        while_in_force(Sqlite::<M>::version(), || machine.try_migrations(&CONTEXT, is_upgrade));
+    machine.commit(b"frame").unwrap();
+    let all = machine.query("SELECT * FROM notes, pragma_user_version".to_owned());
+    assert_eq!(all.unwrap(), "1|null|1");
+    result
+}
+
+#[test]
+fn trial_changes_nothing_and_names_the_failed_statement() {
+    assert_eq!(trial::<Corrected>(true), Ok(()));
+    migrations!(Third: NOTES, "UPDATE notes SET id = 5", "SELECT 1; INSERT OR ROLLBACK\nINTO notes (id) VALUES (5);");
+    assert_eq!(
+        trial::<Third>(true).unwrap_err(),
+        "the migration to version 3 has failed: UNIQUE constraint failed: notes.id, \
+         in `INSERT OR ROLLBACK INTO notes (id) VALUES (5)`"
+    );
+}
+
+#[test]
+fn upgrade_that_breaks_a_write_fails_its_trial() {
+    migrations!(Tokens: NOTES, "CREATE TRIGGER token AFTER INSERT ON notes BEGIN SELECT random(); END");
+    assert!(trial::<Tokens>(true).unwrap_err().contains("an insert into notes can fail: random()"));
+    assert_eq!(trial::<Tokens>(false), Ok(()));
+}
+
+fn start<M: SqlMachine>(nodes: &Nodes, id: u64, begin: Begin) -> Raft<Sqlite<M>> {
+    let options = ServeOptions::new(&nodes.cluster, NodeId(id), nodes.path(&id.to_string()), begin);
+    block_on(options.serve(Sqlite::default())).unwrap()
+}
+
+fn replace<M: SqlMachine>(nodes: &Nodes, old: Raft<impl StateMachine>) -> Raft<Sqlite<M>> {
+    block_on(old.shutdown());
+    start(nodes, old.status().id.0, Begin::Again)
+}
+
+#[test]
+fn writes_go_on_until_a_corrected_migration_is_in_force() {
+    let nodes = &Nodes::new(3);
+    let old = [1, 2, 3].map(|id| start::<Old>(nodes, id, Begin::Anew));
+    let added = AtomicU64::new(0);
+    let is_over = AtomicBool::new(false);
+    let wait_for_writes = || {
+        let goal = added.load(Ordering::Relaxed) + 3;
+        eventually("writes", || (added.load(Ordering::Relaxed) >= goal).then_some(()));
+    };
+    let corrected = thread::scope(|scope| {
+        scope.spawn(|| {
+            for id in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                nodes.add(id..=id);
+                added.store(id, Ordering::Relaxed);
+            }
+        });
+        wait_for_writes();
+        let [one, two, three] = old.map(|it| replace::<Faulty>(nodes, it));
+        let failure_at =
+            |id| block_on(nodes.client.status(NodeId(id))).ok()?.migration_trial?.failure;
+        assert!(eventually("the trial", || (1..=3).find_map(failure_at)).contains(STAMP));
+        let one = replace::<Old>(nodes, one);
+        wait_for_writes();
+        let corrected: [Raft<Sqlite<Corrected>>; 3] =
+            [replace(nodes, one), replace(nodes, two), replace(nodes, three)];
+        eventually("version 2", || {
+            corrected.iter().all(|it| it.status().version == 2).then_some(())
+        });
+        wait_for_writes();
+        is_over.store(true, Ordering::Relaxed);
+        corrected
+    });
+    let expected = format!("{}|1", added.into_inner());
+    for id in 1..=3 {
+        nodes.wait_for_file(id, "SELECT count(*), count(added) > 0 FROM notes", &expected);
+    }
+    corrected.iter().for_each(|it| block_on(it.shutdown()));
+}
+
+#[test]
+fn restarted_host_repeats_a_failed_trial_on_the_mended_data() {
+    let nodes = Nodes::new(1);
+    let id = NodeId(1);
+    let options = || HostOptions::new(ClusterId(1), &nodes.cluster, id, &nodes.dir);
+    let client =
+        ConnectOptions::new(&nodes.cluster).deadline(Duration::from_secs(60)).connect_hosts();
+    let group = client.group::<Machine>(GroupId(1));
+    let run =
+        |sql: &str| block_on(group.propose_once(sql.as_bytes(), &sql.to_owned())).unwrap().unwrap();
+    let status = || block_on(group.status(id)).ok();
+    let upgrade = || block_on(options().machine(|_| Sqlite::<Faulty>::default()).serve()).unwrap();
+
+    let host = block_on(options().machine(|_| Sqlite::<Old>::default()).serve()).unwrap();
+    block_on(client.create::<Machine>(GroupId(1), &[id])).unwrap();
+    run(INSERT);
+    block_on(host.shutdown());
+    let host = upgrade();
+    eventually("the trial", || status()?.migration_trial?.failure);
+    run("DELETE FROM notes");
+    block_on(host.shutdown());
+    let host = upgrade();
+    eventually("version 2", || status().filter(|it| it.version == 2));
+    block_on(host.shutdown());
+}
