@@ -9,6 +9,7 @@
 //! state.db       the database, with state.db-wal and state.db-shm
 //! checksums      the checksums of the database's pages
 //! migrations     the checksums of the migrations that have run
+//! trial          while the node tries a migration
 //! restoring.db   while a snapshot is restored, or the database shrinks
 //! restored.db    the same file once it is saved, until it has replaced the database
 //! damaged        a page has changed on this disk, so the next start rebuilds the database

@@ -57,6 +57,7 @@
 // | `keys.rs` | checks deferred foreign keys after each command |
 // | `script.rs` | the statements of a migration |
 // | `migrations.rs` | runs the migrations, and checks them at the start |
+// | `trial.rs` | tries the pending migrations on the real data |
 // | `mistakes.rs` | finds the mistakes in a migration that an empty database hides |
 // | `bookmark.rs` | the table in which the node stores its bookmark |
 // | `views.rs` | the connections that read |
@@ -98,6 +99,7 @@ mod shadows;
 mod shrink;
 mod store;
 mod tokens;
+mod trial;
 mod upkeep;
 mod views;
 mod wal;

@@ -21,14 +21,10 @@ use crate::guard::{Clock, Role};
 use crate::image::{self, statements};
 use crate::schema::check_tables;
 use crate::store::{Share, Store};
-use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, bookmark, lock, migrations, plain};
+use crate::{SqlError, SqlMachine, bookmark, lock, migrations, plain, trial};
 
 const NO_SCHEMA: &str = "the first migration needs the date, which a cluster has once all its members have \
                          started, and none has a `version_max`";
-
-/// The limit for the error of a trial, which is a part of each status. An error can quote a value of any length.
-const FAILURE_CHARACTERS_MAX: usize = 1000;
 
 /// The state machine of `M`. Create it with `Sqlite::<M>::default()`.
 ///
@@ -284,19 +280,15 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
     }
 
     fn dated_versions(&self) -> Vec<u32> {
-        migrations::trial::<M>().map(|found| Vec::from_iter(found.dated)).unwrap_or_default()
+        migrations::findings::<M>().map(|found| Vec::from_iter(found.dated)).unwrap_or_default()
     }
 
     fn migrations_checksum(&self) -> Option<u32> {
-        Some(migrations::checksum(&M::MIGRATIONS.join("\0")))
+        Some(migrations::checksum_of_all::<M>())
     }
 
     fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String> {
-        let run = |writer: &mut Writer| {
-            migrations::run_up_to::<M>(writer, clock_of(context), context.version(), is_upgrade)
-        };
-        let result = or_stop(self.store().with_writer(|writer| writer.try_out(run)));
-        result.map_err(|error| format!("{:.FAILURE_CHARACTERS_MAX$}", error.message))
+        or_stop(trial::run::<M>(self.store(), clock_of(context), context.version(), is_upgrade))
     }
 
     fn share_process(&mut self) {

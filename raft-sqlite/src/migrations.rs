@@ -17,7 +17,7 @@ use crate::{SqlError, SqlMachine, functions, lock, mistakes, script};
 /// This file has one line for each migration: the checksum of its SQL at the time when it ran on this node.
 const RECORD: &str = "migrations";
 
-/// The results of a trial run of the migrations on an empty database.
+/// The results of a run of the migrations on an empty database.
 #[derive(Clone, Default)]
 pub(crate) struct Findings {
     /// The function calls that would be refused once the database has rows, such as `random()`. Each item has
@@ -35,7 +35,7 @@ pub(crate) fn latest<M: SqlMachine>() -> u32 {
     u32::try_from(M::MIGRATIONS.len()).unwrap_or(u32::MAX).max(1)
 }
 
-fn failed(version: u32, error: SqlError) -> SqlError {
+pub(crate) fn failed(version: u32, error: SqlError) -> SqlError {
     SqlError { message: format!("the migration to version {version} has failed: {error}"), ..error }
 }
 
@@ -57,31 +57,12 @@ pub(crate) fn run<M: SqlMachine>(
     }
 }
 
-/// Runs the missing migrations up to `target`. With `checks_writes`, this also fails if they break the writes to
-/// a table that exists now.
-pub(crate) fn run_up_to<M: SqlMachine>(
-    writer: &mut Writer,
-    clock: Clock,
-    target: u32,
-    checks_writes: bool,
-) -> Result<(), SqlError> {
-    let mut sound =
-        if checks_writes { mistakes::writable(&writer.connection)? } else { Vec::new() };
-    for version in writer.version()? + 1..=target {
-        if !run::<M>(writer, clock, version)? {
-            return Err(failed(version, SqlError::new("it needs the date")));
-        }
-    }
-    let tables = mistakes::tables(&writer.connection)?;
-    sound.retain(|table| tables.contains(table));
-    let mistake = mistakes::in_writes(&writer.connection, &sound)?.into_iter().next();
-    mistake.map_or(Ok(()), |it| {
-        Err(SqlError::new(format!("after the migration to version {target}, {it}")))
-    })
+pub(crate) fn checksum_of_all<M: SqlMachine>() -> u32 {
+    checksum(&M::MIGRATIONS.join("\0"))
 }
 
 /// The same source may be checked out with other line ends, so these do not count.
-pub(crate) fn checksum(sql: &str) -> u32 {
+fn checksum(sql: &str) -> u32 {
     crc32fast::hash(sql.replace("\r\n", "\n").as_bytes())
 }
 
@@ -116,8 +97,7 @@ pub(crate) fn try_all<M: SqlMachine>(
         // The search only adds warnings, so its own failure must not keep a node from starting.
         let mut mistakes = mistakes::in_foreign_keys(&writer.connection).unwrap_or_default();
         if version == latest::<M>() && mistakes.is_empty() {
-            let tables = mistakes::tables(&writer.connection)?;
-            mistakes = mistakes::in_writes(&writer.connection, &tables).unwrap_or_default();
+            mistakes = mistakes::in_writes(&writer.connection).unwrap_or_default();
         }
         lock(&findings).mistakes.extend(mistakes.into_iter().map(|it| (version, it)));
         after(version, &writer.connection)?;
@@ -125,7 +105,7 @@ pub(crate) fn try_all<M: SqlMachine>(
     Ok(lock(&findings).clone())
 }
 
-pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
+pub(crate) fn findings<M: SqlMachine>() -> Result<Findings, SqlError> {
     // The result is cached for each type, because a host opens thousands of databases with the same
     // migrations.
     static TRIED: Mutex<BTreeMap<TypeId, Findings>> = Mutex::new(BTreeMap::new());
@@ -145,8 +125,8 @@ pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
 /// function. So the first node of a rollout reports such a mistake.
 pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
     // The first migration is not checked for refused functions. It always runs on an empty database, and
-    // `trial` has shown that it works there.
-    trial::<M>()?.refused.into_iter().find(|(to, _)| *to > version.max(1)).map_or(Ok(()), |(to, problem)| {
+    // `findings` has shown that it works there.
+    findings::<M>()?.refused.into_iter().find(|(to, _)| *to > version.max(1)).map_or(Ok(()), |(to, problem)| {
         Err(SqlError::new(format!(
             "the migration to version {to} would fail for any row: {problem}; if it is in force already, it has met no \
              row, so put a constant in the place of the call"

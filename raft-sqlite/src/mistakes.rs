@@ -33,7 +33,7 @@ use crate::{SqlError, SqlMachine, quoted};
 /// # Errors
 /// The message has one line for each mistake, with the version of its migration.
 pub fn check_migrations<M: SqlMachine>() -> Result<(), SqlError> {
-    let findings = migrations::trial::<M>()?;
+    let findings = migrations::findings::<M>()?;
     let refused = findings.refused.iter().filter(|(version, _)| *version > 1);
     let line = |(version, problem): &(u32, String)| format!("version {version}: {problem}");
     let lines = Vec::from_iter(refused.chain(&findings.mistakes).map(line));
@@ -70,32 +70,22 @@ pub(crate) fn in_foreign_keys(connection: &Connection) -> Result<Vec<String>, Sq
     Ok(texts(connection, select)?)
 }
 
-/// Returns why writes to these tables would fail.
-pub(crate) fn in_writes(
-    connection: &Connection,
-    tables: &[String],
-) -> Result<Vec<String>, SqlError> {
+/// Returns why writes to the tables would fail.
+pub(crate) fn in_writes(connection: &Connection) -> Result<Vec<String>, SqlError> {
     let schema = Schema::read(connection)?;
     let mut mistakes = Vec::new();
-    for table in tables {
-        mistakes.extend(in_writes_to(connection, &schema, table)?);
+    for table in tables(connection)? {
+        mistakes.extend(in_writes_to(connection, &schema, &table, &[])?);
     }
     Ok(mistakes)
 }
 
-/// Returns the tables for which [`in_writes`] finds nothing.
-pub(crate) fn writable(connection: &Connection) -> Result<Vec<String>, SqlError> {
-    let schema = Schema::read(connection)?;
-    let is_sound =
-        |table: &String| in_writes_to(connection, &schema, table).is_ok_and(|it| it.is_empty());
-    Ok(tables(connection)?.into_iter().filter(is_sound).collect())
-}
-
-/// The program of a write includes its triggers and defaults.
-fn in_writes_to(
+/// The program of a write includes its triggers and defaults. The insert has values for the columns `given`.
+pub(crate) fn in_writes_to(
     connection: &Connection,
     schema: &Schema,
     table: &String,
+    given: &[String],
 ) -> Result<Vec<String>, SqlError> {
     if schema.virtual_tables.contains(table) {
         let has_trigger = schema.with_shadow_trigger.contains(table);
@@ -104,12 +94,15 @@ fn in_writes_to(
         ));
     }
     let name = quoted(table);
-    let mut select = connection.prepare("SELECT name FROM pragma_table_info(?)")?;
-    let columns = select.query_map([table], |row| row.get::<_, String>(0))?;
-    let sets = columns.map(|column| column.map(|it| format!("{0} = {0}", quoted(&it))));
-    let sets = sets.collect::<Result<Vec<_>, _>>()?.join(", ");
+    let mut columns = columns(connection, table)?;
+    let sets = Vec::from_iter(columns.iter().map(|it| format!("{it} = {it}"))).join(", ");
+    columns.retain(|it| given.contains(it));
+    let values = match columns.len() {
+        0 => "DEFAULT VALUES".to_owned(),
+        count => format!("({}) VALUES ({})", columns.join(", "), vec!["?"; count].join(", ")),
+    };
     let writes = [
-        ("an insert into", format!("INSERT INTO {name} DEFAULT VALUES")),
+        ("an insert into", format!("INSERT INTO {name} {values}")),
         ("an update of", format!("UPDATE {name} SET {sets}")),
         ("a deletion from", format!("DELETE FROM {name}")),
     ];
@@ -121,6 +114,12 @@ fn in_writes_to(
         Some(format!("{write} {table} can fail: {problem}"))
     };
     Ok(writes.into_iter().filter_map(mistake).collect())
+}
+
+/// Returns the quoted names of the columns that a write can set.
+pub(crate) fn columns(connection: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+    let mut select = connection.prepare("SELECT name FROM pragma_table_info(?)")?;
+    select.query_map([table], |row| Ok(quoted(&row.get::<_, String>(0)?)))?.collect()
 }
 
 /// Returns the user's tables, without shadow tables.

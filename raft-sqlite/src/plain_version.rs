@@ -67,8 +67,8 @@ fn fits<M: SqlMachine>(own: &Outline) -> Result<Vec<Fit>, SqlError> {
     let mut fits = Vec::new();
     // The version that lacks the fewest required facts, and those facts.
     let mut nearest: Option<(u32, Vec<String>)> = None;
-    migrations::try_all::<M>(|version, trial| {
-        let wanted = Outline::of(trial)?;
+    migrations::try_all::<M>(|version, empty| {
+        let wanted = Outline::of(empty)?;
         let missing = Vec::from_iter(wanted.required.difference(&own.required).cloned());
         if missing.is_empty() {
             let lacked = Vec::from_iter(wanted.details.difference(&own.details).cloned());

@@ -22,7 +22,9 @@ use std::sync::Arc;
 use rusqlite::config::DbConfig::{SQLITE_DBCONFIG_ENABLE_FKEY, SQLITE_DBCONFIG_LEGACY_ALTER_TABLE};
 use rusqlite::{Connection, ffi};
 
-use crate::guard::{Clock, Guard, ROLLED_BACK, Role, Seen, TEMPORARY, prepare_own, run_own};
+use crate::guard::{
+    Clock, Guard, ROLLED_BACK, Role, SHADOW_TRIGGER, Seen, TEMPORARY, prepare_own, run_own,
+};
 use crate::schema::Schema;
 use crate::{AddFunctions, SqlError, bookmark, functions, keys, merges, quoted, shrink};
 
@@ -133,11 +135,9 @@ impl Writer {
         !self.uncommitted.is_empty()
     }
 
-    /// Returns whether an uncommitted change has asked to shrink the database, which has free pages.
+    /// Returns whether an uncommitted change has asked to shrink the database.
     pub(crate) fn wants_to_shrink(&self) -> bool {
-        let free_pages =
-            || self.connection.pragma_query_value(None, "freelist_count", |row| row.get(0));
-        self.uncommitted.iter().any(|it| it.asks_to_shrink) && free_pages() != Ok(0_i64)
+        self.uncommitted.iter().any(|it| it.asks_to_shrink)
     }
 
     /// See [`shrink::write_copy`].
@@ -335,7 +335,14 @@ impl Writer {
         if !schema.virtual_tables.is_empty() {
             // A savepoint makes each full-text table store the new rows that it has in memory. Otherwise a
             // later query would have to store them, but a query may not write.
-            self.run("SAVEPOINT _raft_flush")?;
+            self.run("SAVEPOINT _raft_flush").map_err(|error| {
+                match (kind, schema.with_shadow_trigger.first()) {
+                    (Kind::Migration(_), Some(table)) if !error.is_local() => {
+                        SqlError::new(format!("a write to {table} fails: {SHADOW_TRIGGER}"))
+                    }
+                    _ => error,
+                }
+            })?;
         }
         if allows_deferred && (before.deferred.is_some() || seen.has_changed_schema) {
             keys::check_deferred(&self.connection)?;

@@ -213,7 +213,13 @@ fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut 
             GENERATED.set(generated.clone());
             let leader = &mut replicas[random.index(3)].machine;
             let trial = while_in_force(next, || leader.try_migrations(&context, false));
-            assert_eq!(trial.is_ok(), plain.can_migrate(next, &generated), "{trial:?}");
+            let is_refused =
+                trial.as_ref().is_err_and(|it| it.contains("a trigger on a shadow table"));
+            assert_eq!(
+                trial.is_ok(),
+                plain.can_migrate(next, &generated) && !is_refused,
+                "{trial:?}"
+            );
             counts.trials += 1;
             counts.failed_trials += u64::from(trial.is_err());
             if trial.is_ok() {

@@ -22,7 +22,7 @@ fn thinned(rows: usize, is_on_disk: bool) -> (Machine, TempDir) {
         CREATE TABLE words AS SELECT 'lone' || 'ly' AS word
         CREATE TABLE gone (id INTEGER PRIMARY KEY AUTOINCREMENT)
         DROP TABLE gone
-        CREATE TABLE big AS {numbers} SELECT zeroblob(1000) FROM n
+        CREATE TABLE big AS {numbers} SELECT zeroblob(1000) AS data FROM n
         DELETE FROM big WHERE rowid % 10"
     );
     apply(&mut machine, &lines).unwrap();
@@ -60,6 +60,16 @@ fn shrunk_database_keeps_its_rowids_and_its_schema() {
         }
         machine.verify().unwrap();
     }
+}
+
+#[test]
+fn database_without_a_free_page_shrinks_too() {
+    let (mut machine, _) = thinned(1000, false);
+    for lines in [SHRINK.to_owned(), format!("UPDATE big SET data = NULL\n{SHRINK}")] {
+        apply(&mut machine, &lines).unwrap();
+        machine.commit(b"frame").unwrap();
+    }
+    assert!(bytes_of(machine.snapshot()) < 50_000);
 }
 
 #[test]

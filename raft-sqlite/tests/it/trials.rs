@@ -57,6 +57,26 @@ fn upgrade_that_breaks_a_write_fails_its_trial() {
     assert_eq!(trial::<Tokens>(false), Ok(()));
 }
 
+#[test]
+fn refused_default_fails_a_trial_only_in_a_new_column() {
+    migrations!(Known: NOTES, "DROP TABLE notes; CREATE TABLE notes (id, text DEFAULT (random()))");
+    assert_eq!(trial::<Known>(true), Ok(()));
+    migrations!(Added: NOTES, "DROP TABLE notes; CREATE TABLE notes (id, token DEFAULT (random()))");
+    assert!(trial::<Added>(true).unwrap_err().contains("random()"));
+}
+
+#[test]
+fn trial_that_has_ended_its_process_fails_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = Sqlite::<Corrected>::default();
+    machine.open(Some(dir.path())).unwrap();
+    let checksum = machine.migrations_checksum().unwrap();
+    std::fs::write(dir.path().join("trial"), checksum.to_le_bytes()).unwrap();
+    let mut trial = || while_in_force(2, || machine.try_migrations(&CONTEXT, true));
+    assert!(trial().unwrap_err().contains("has ended"));
+    assert_eq!([trial(), trial()], [Ok(()), Ok(())]);
+}
+
 fn start<M: SqlMachine>(nodes: &Nodes, id: u64, begin: Begin) -> Raft<Sqlite<M>> {
     let options = ServeOptions::new(&nodes.cluster, NodeId(id), nodes.path(&id.to_string()), begin);
     block_on(options.serve(Sqlite::default())).unwrap()

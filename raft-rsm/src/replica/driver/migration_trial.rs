@@ -47,6 +47,16 @@ impl State {
         }
     }
 
+    /// Returns whether this node offers no new version. That includes a former leader whose trial still runs, because
+    /// an endless migration would otherwise block the machine of one leader after the other.
+    pub(super) fn trial_withholds_versions(&self) -> bool {
+        self.trial.as_ref().is_some_and(|trial| match trial.stage {
+            Stage::Waiting | Stage::Passed => false,
+            Stage::Running => !self.leads(),
+            Stage::Failed(_) => true,
+        })
+    }
+
     fn needs_trial(&self, version: u32) -> bool {
         self.migrations.is_some() && version > self.active_version.max(FIRST)
     }

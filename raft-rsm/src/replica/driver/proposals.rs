@@ -8,7 +8,7 @@
 //!   trip.
 //! - Large commands let short ones overtake them (`proposals/large.rs`).
 //! - A new cluster accepts no command until it is founded, and a new leader none until it has loaded the
-//!   replicated state, or it tries a migration (`State::holds_commands`).
+//!   replicated state. A leader also holds commands while it tries a migration (`State::holds_commands`).
 //! - If the state machine has a database, a new cluster's first commands wait briefly until a state machine
 //!   version is in force (`State::lacks_rules`).
 

@@ -174,9 +174,9 @@ impl State {
             holds_library_back,
             migrations: self.migrations,
         };
-        match self.trial_failure() {
-            Some(_) => program.held_at(self.active_version),
-            None => program,
+        match self.trial_withholds_versions() {
+            true => program.held_at(self.active_version),
+            false => program,
         }
     }
 

@@ -218,6 +218,7 @@ fn may_hand_over(state: &State, membership: &Membership) -> bool {
     state.leadership().is_some()
         && state.node.transferring().is_none()
         && !membership.is_changing(state)
+        && !state.tries_migrations()
 }
 
 /// Returns the last entry that `id` has stored, if this node leads and `id` counts as a voter.

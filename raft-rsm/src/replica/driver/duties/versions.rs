@@ -178,7 +178,10 @@ impl Versions {
             format!("the migration has failed its trial at node {}", state.node.id())
         } else {
             let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-            format!("these nodes do not have it or do not answer: {}", missing.join(", "))
+            format!(
+                "these nodes do not offer it, have other migrations, or do not answer: {}",
+                missing.join(", ")
+            )
         };
         let problem = format!(
             "the command needs version {needs} of the state machine, but version {active} is in force: {reason}"
@@ -377,6 +380,16 @@ mod tests {
         let (mut versions, mut state) = migrating_leader();
         assert_eq!((answer(8, &mut versions, &mut state), versions.proposed), (0, None));
         assert_eq!(versions.awaited(&state), [NodeId(2), NodeId(3)]);
+    }
+
+    #[test]
+    fn former_leader_offers_no_version_while_its_trial_runs() {
+        let (mut versions, mut state) = migrating_leader();
+        answer(7, &mut versions, &mut state);
+        state.node = follower().node;
+        assert!(!is_ahead(state.program(), &state));
+        state.end_trial(Ok(()));
+        assert!(is_ahead(state.program(), &state));
     }
 
     #[test]

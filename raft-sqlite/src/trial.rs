@@ -1,0 +1,82 @@
+//! Runs the pending migrations on the real data, and undoes them. The leader asks for this before it puts their
+//! version in force.
+
+use std::sync::Arc;
+use std::{fs, io};
+
+use rusqlite::Connection;
+
+use crate::guard::Clock;
+use crate::mistakes::{columns, in_writes_to, tables};
+use crate::schema::Schema;
+use crate::store::Store;
+use crate::writer::Writer;
+use crate::{SqlError, SqlMachine, migrations};
+
+/// This file exists during a trial, and has the checksum of the migrations. The system may kill a process whose
+/// trial needs too much memory. Without the file, the restarted nodes would die of it again and again.
+const MARKER: &str = "trial";
+
+const KILLED: &str = "the process has ended during the last trial, perhaps because the migration needs too much memory";
+
+/// The limit for the error of a trial, which is a part of each status. An error can quote a value of any length.
+const FAILURE_CHARACTERS_MAX: usize = 1000;
+
+/// Tries the migrations up to `target`. The outer error means that the database has failed.
+///
+/// In a new cluster, only an error of a migration counts, because earlier releases have accepted such a history.
+pub(crate) fn run<M: SqlMachine>(
+    store: &Arc<Store>,
+    clock: Clock,
+    target: u32,
+    is_upgrade: bool,
+) -> io::Result<Result<(), String>> {
+    let migrate = |writer: &mut Writer| {
+        let sound = if is_upgrade { writable(&writer.connection)? } else { Vec::new() };
+        for version in writer.version()? + 1..=target {
+            if !migrations::run::<M>(writer, clock, version)? {
+                return Err(migrations::failed(version, SqlError::new("it needs the date")));
+            }
+        }
+        check_writes(&writer.connection, &sound).map_err(|error| migrations::failed(target, error))
+    };
+    let checksum = migrations::checksum_of_all::<M>().to_le_bytes();
+    let marker = store.folder().filter(|_| is_upgrade).map(|folder| folder.path.join(MARKER));
+    let was_killed = marker.iter().any(|path| fs::read(path).is_ok_and(|it| it == checksum));
+    // A trial must also work on a full disk, so the errors of the marker are ignored.
+    let _ = marker.as_ref().map(|path| fs::write(path, checksum));
+    let result = match was_killed {
+        true => Ok(Err(SqlError::new(KILLED))),
+        false => store.with_writer(|writer| writer.try_out(migrate)),
+    };
+    let _ = marker.map(fs::remove_file);
+    Ok(result?.map_err(|error| format!("{:.FAILURE_CHARACTERS_MAX$}", error.message)))
+}
+
+/// A table whose writes have no known mistake before the migrations.
+struct Writable {
+    table: String,
+    /// The commands may always give values for these columns, so their defaults are not checked.
+    columns: Vec<String>,
+}
+
+fn writable(connection: &Connection) -> Result<Vec<Writable>, SqlError> {
+    let schema = Schema::read(connection)?;
+    let if_sound = |table: String| {
+        let columns = columns(connection, &table).ok()?;
+        let mistakes = in_writes_to(connection, &schema, &table, &columns).ok()?;
+        mistakes.is_empty().then_some(Writable { table, columns })
+    };
+    Ok(tables(connection)?.into_iter().filter_map(if_sound).collect())
+}
+
+fn check_writes(connection: &Connection, before: &[Writable]) -> Result<(), SqlError> {
+    let schema = Schema::read(connection)?;
+    let remaining = tables(connection)?;
+    for Writable { table, columns } in before.iter().filter(|it| remaining.contains(&it.table)) {
+        if let Some(mistake) = in_writes_to(connection, &schema, table, columns)?.first() {
+            return Err(SqlError::new(mistake));
+        }
+    }
+    Ok(())
+}
