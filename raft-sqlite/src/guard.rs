@@ -21,7 +21,7 @@ use raft_rsm::{ReadScope, Rules};
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
-use rusqlite::{CachedStatement, Connection, InterruptHandle, ffi};
+use rusqlite::{CachedStatement, Connection, InterruptHandle, StatementStatus, ffi};
 
 pub(crate) use self::actions::{SHADOW_TRIGGER, TEMPORARY};
 use self::actions::{has_no_effect_in_migration, is_pragma, refusal};
@@ -212,7 +212,8 @@ impl Guard {
                 let is_nested = sql.starts_with("--") && statement.sql() != sql;
                 for_statements.in_call(|call| call.begins(sql, is_nested));
             } else if let TraceEvent::Profile(statement, _) = event
-                // SQLite reports only the end of an `EXPLAIN`.
+                // SQLite reports only the end of an `EXPLAIN`, which runs no bytecode.
+                && statement.get_status(StatementStatus::VmStep) == 0
                 && tokens(&statement.sql()).next().is_some_and(|it| it.is_keyword("EXPLAIN"))
             {
                 for_statements.in_call(|call| call.fail_from_version_3(EXPLAIN));
