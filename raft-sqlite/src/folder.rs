@@ -217,9 +217,13 @@ impl Folder {
     /// Writes `restoring.db` as a copy without free pages, and returns its size in bytes. A failure leaves no file.
     pub(crate) fn write_shrunk(&self, writer: &Writer) -> io::Result<u64> {
         let path = self.path.join(RESTORING);
-        if let Err(error) = writer.write_shrunk(&path) {
+        // Some file systems report a full disk only at the sync.
+        let sync = |()| File::options().write(true).open(&path)?.sync_all();
+        if let Err(error) =
+            writer.write_shrunk(&path).map(drop).map_err(SqlError::into_io).and_then(sync)
+        {
             self.remove(RESTORING)?;
-            return Err(error.into_io());
+            return Err(error);
         }
         Ok(path.metadata()?.len())
     }

@@ -27,7 +27,7 @@ pub(crate) use self::actions::{SHADOW_TRIGGER, TEMPORARY};
 use self::actions::{has_no_effect_in_migration, is_pragma, refusal};
 use crate::functions::{DateFunctions, has_unsteady_call};
 use crate::schema::{Schema, has_deferred_key};
-use crate::tokens::{calls, tokens};
+use crate::tokens::{Token, calls, tokens};
 use crate::{SqlError, hidden_column, lock, shadows, shrink};
 
 /// The tables and the savepoint of this crate begin with this prefix.
@@ -61,6 +61,7 @@ const SHADOW_TABLE: &str =
 const LATE_SHADOW_TABLE: &str = "an FTS3 table needs a further shadow table for this statement; run the statement once in a migration";
 const ADDED_CHECK: &str = "SQLite would check the old rows with this node's own clock or random numbers; \
                            leave that function out of the added constraint";
+const DATA_VERSION: &str = "this PRAGMA differs between nodes";
 const EXPLAIN: &str = "EXPLAIN differs between nodes; use it in a query";
 const HIDDEN_COLUMN: &str = "the column with the name of its FTS5 table differs between nodes; \
                              use it only with MATCH, or in a function such as bm25()";
@@ -82,6 +83,11 @@ impl Clock {
     /// Returns these times with the version of the library that applies on this thread.
     pub(crate) fn new(log_time: Duration, date: Option<SystemTime>) -> Clock {
         Clock { log_time, date, library: Rules::current().library }
+    }
+
+    /// Returns the clock for a check that belongs to no entry.
+    pub(crate) fn of_check() -> Clock {
+        Clock::new(Duration::ZERO, Some(SystemTime::UNIX_EPOCH))
     }
 
     /// Before version 3 of the library, a command must have the same result as in release 0.1.3.
@@ -387,8 +393,9 @@ impl Call {
         let Some(first) = tokens(sql).next() else { return };
         let changes_schema = ["ALTER", "CREATE", "DROP"].iter().any(|word| first.is_keyword(word));
         self.seen.is_in_create = first.is_keyword("CREATE");
-        self.seen.asks_to_shrink |=
-            first.is_keyword("PRAGMA") && tokens(sql).any(|it| it.is_named(shrink::PRAGMA));
+        if first.is_keyword("PRAGMA") {
+            self.begins_pragma(sql);
+        }
         if first.is_keyword("VACUUM") {
             self.seen.advice = self.schema_from_version_3().map(|_| VACUUM);
         }
@@ -407,6 +414,14 @@ impl Call {
         if hidden_column::is_read_by(&tokens, shadows) {
             self.fail_from_version_3(HIDDEN_COLUMN);
         }
+        // The authorizer does not learn the new name of a table.
+        if let [.., rename, _, name] = tokens[..]
+            && first.is_keyword("ALTER")
+            && rename.is_keyword("RENAME")
+            && name.name().is_some_and(actions::is_reserved)
+        {
+            self.fail_from_version_3(actions::RESERVED);
+        }
         self.seen.has_changed_schema |= changes_schema;
         self.seen.has_deferred_key |= changes_schema && has_deferred_key(&tokens);
         self.seen.new_shadow_tables.extend(shadows::created_by(&tokens));
@@ -423,6 +438,18 @@ impl Call {
         };
         if adds_constraint && self.clock.date.is_some() && is_unsteady() {
             self.seen.fault = Some(ADDED_CHECK);
+        }
+    }
+
+    fn begins_pragma(&mut self, sql: &str) {
+        let ([_, _, Token::Mark('.'), name, ..] | [_, name, ..]) = Vec::from_iter(tokens(sql))[..]
+        else {
+            return;
+        };
+        self.seen.asks_to_shrink |= name.is_named(shrink::PRAGMA);
+        // The authorizer cannot tell `main.data_version` from the same pragma of a full-text table.
+        if name.is_named("data_version") {
+            self.fail_from_version_3(DATA_VERSION);
         }
     }
 
@@ -465,9 +492,7 @@ impl Call {
             reads_data_version || actions::may_depend_on_restarts(action);
         let refusal = match refusal(context) {
             Some(TEMPORARY) if is_migration => None,
-            None if reads_data_version && self.clock.date.is_some() => {
-                Some("this PRAGMA differs between nodes")
-            }
+            None if reads_data_version && self.clock.date.is_some() => Some(DATA_VERSION),
             None if self.creates_shadow_table_late(action) => {
                 self.seen.fault = Some(LATE_SHADOW_TABLE);
                 Some(LATE_SHADOW_TABLE)

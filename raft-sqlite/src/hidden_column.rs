@@ -5,32 +5,30 @@
 //! looks at the text. It reports a name only if the same `SELECT` or `UPDATE` has the table as a source, because
 //! a column of another table could have that name too.
 
+use std::sync::LazyLock;
+
+use rusqlite::Connection;
+
 use crate::tokens::{Token, enclosed};
 
 /// An operand can follow these keywords.
 const BEFORE_OPERAND: [&str; 10] =
     ["SELECT", "DISTINCT", "ALL", "RETURNING", "WHERE", "AND", "OR", "WHEN", "THEN", "ELSE"];
 
-/// These functions show the value of their argument. Any other one may be an auxiliary function of FTS5.
-const PLAIN_FUNCTIONS: [&str; 13] = [
-    "abs",
-    "avg",
-    "cast",
-    "coalesce",
-    "group_concat",
-    "hex",
-    "ifnull",
-    "length",
-    "max",
-    "min",
-    "quote",
-    "sum",
-    "total",
-];
+/// Returns whether SQLite's core has this function. Any other one may be an auxiliary function of FTS5.
+fn is_core_function(name: Token<'_>) -> bool {
+    static NAMES: LazyLock<rusqlite::Result<Vec<String>>> = LazyLock::new(|| {
+        let select = "SELECT name FROM pragma_function_list WHERE builtin UNION SELECT 'cast'";
+        Connection::open_in_memory()?.prepare(select)?.query_map([], |row| row.get(0))?.collect()
+    });
+    NAMES.iter().flatten().any(|it| name.is_keyword(it))
+}
 
 #[derive(Copy, Clone, PartialEq)]
 enum Clause {
     Sources,
+    /// The condition of a join, which further sources may follow.
+    Join,
     Values,
     Condition,
     Other,
@@ -43,6 +41,8 @@ struct Scope<'s> {
     sources: Vec<Token<'s>>,
     /// For each use as a value: its qualifier, or else the name itself.
     reads: Vec<Token<'s>>,
+    /// Whether the scope has any table as a source.
+    has_tables: bool,
 }
 
 /// Returns whether a statement reads the hidden column of an FTS5 table that has one of these shadow tables.
@@ -65,11 +65,22 @@ fn reads(tokens: &[Token<'_>], table: &str) -> bool {
             scopes.push(Scope::default());
         }
         clause = clause_after(token).unwrap_or(clause);
+        scopes[scope].has_tables |= clause == Clause::Sources;
         if token == Token::Mark('(') {
             outer.push((scope, clause));
+            if clause == Clause::Join {
+                clause = Clause::Other;
+            }
+        } else if token == Token::Mark(',') && clause == Clause::Join {
+            clause = Clause::Sources;
         } else if token == Token::Mark(')') {
+            let inner = scope;
             (scope, clause) = outer.pop().unwrap_or((scope, clause));
-        } else if token.is_named(table) && !matches!(token, Token::Text(_)) {
+            if inner != scope && !scopes[inner].has_tables {
+                let reads = std::mem::take(&mut scopes[inner].reads);
+                scopes[scope].reads.extend(reads);
+            }
+        } else if token.is_named(table) {
             match clause {
                 Clause::Sources => {
                     scopes[scope].sources.push(token);
@@ -78,11 +89,11 @@ fn reads(tokens: &[Token<'_>], table: &str) -> bool {
                 Clause::Values | Clause::Condition => {
                     scopes[scope].reads.extend(read_at(tokens, at, clause))
                 }
-                Clause::Other => {}
+                Clause::Join | Clause::Other => {}
             }
         }
     }
-    scopes.iter().any(|Scope { sources, reads }| {
+    scopes.iter().any(|Scope { sources, reads, .. }| {
         reads
             .iter()
             .filter_map(|it| it.name())
@@ -100,11 +111,12 @@ fn alias_in<'s>(after: &[Token<'s>]) -> Option<Token<'s>> {
 }
 
 fn clause_after(token: Token<'_>) -> Option<Clause> {
-    let starts: [(&[&str], Clause); 4] = [
+    let starts: [(&[&str], Clause); 5] = [
         (&["FROM", "JOIN", "UPDATE"], Clause::Sources),
         (&["SELECT", "SET", "RETURNING"], Clause::Values),
         (&["WHERE", "HAVING"], Clause::Condition),
-        (&["INSERT", "ON", "USING", "GROUP", "ORDER"], Clause::Other),
+        (&["ON", "USING"], Clause::Join),
+        (&["INSERT", "GROUP", "ORDER"], Clause::Other),
     ];
     starts.into_iter().find(|(words, _)| token.is_among(words)).map(|(_, clause)| clause)
 }
@@ -116,8 +128,10 @@ fn read_at<'s>(tokens: &[Token<'s>], at: usize, clause: Clause) -> Option<Token<
         before => (before, tokens[at]),
     };
     let is_operand = match before {
+        _ if matches!(tokens[at], Token::Text(_)) => false,
+        [.., name, Token::Mark('('), _, Token::Mark(',')] if name.is_keyword("MATCH") => false,
         [.., name @ Token::Word(_), Token::Mark('(')] => {
-            name.is_among(&PLAIN_FUNCTIONS) || name.is_among(&BEFORE_OPERAND)
+            is_core_function(*name) || name.is_among(&BEFORE_OPERAND)
         }
         // `'a' = docs` is a search too.
         [.., Token::Mark('=')] => clause == Clause::Values,
@@ -125,9 +139,12 @@ fn read_at<'s>(tokens: &[Token<'s>], at: usize, clause: Clause) -> Option<Token<
         [.., word] => word.is_among(&BEFORE_OPERAND),
         [] => false,
     };
-    let has_other_use = tokens.get(at + 1).is_some_and(|next| {
-        matches!(next, Token::Mark('.' | '(' | '=')) || next.is_among(&["MATCH", "IN", "IS"])
-    });
+    let is_search =
+        matches!(tokens[at + 1..], [Token::Mark(')'), next, ..] if next.is_keyword("MATCH"));
+    let has_other_use = is_search
+        || tokens.get(at + 1).is_some_and(|next| {
+            matches!(next, Token::Mark('.' | '(' | '=')) || next.is_among(&["MATCH", "IN", "IS"])
+        });
     (is_operand && !has_other_use).then_some(qualifier)
 }
 
@@ -142,6 +159,9 @@ mod tests {
             ("SELECT docs FROM docs WHERE docs MATCH 'a'", true),
             ("INSERT INTO t SELECT a, 1 + d.\"docs\" FROM t, docs ('a') AS d", true),
             ("SELECT (SELECT max(docs) FROM main.docs)", true),
+            ("SELECT json_array(docs) FROM 'docs'", true),
+            ("SELECT (SELECT docs) FROM t JOIN u ON 1, docs", true),
+            ("SELECT own_rank(docs) FROM docs WHERE (docs) MATCH 'a' AND match('b', docs)", false),
             ("UPDATE docs SET a = docs", true),
             ("DELETE FROM docs WHERE docs % 2", true),
             (

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, UNIX_EPOCH};
 
 use rusqlite::Connection;
 
@@ -88,8 +87,7 @@ pub(crate) fn try_all<M: SqlMachine>(
                 Ok(connection.execute_batch(sql)?)
             })
         };
-        let clock = Clock::new(Duration::ZERO, Some(UNIX_EPOCH));
-        let (migrated, has_asked_date) = writer.migrate(clock, version, run)?;
+        let (migrated, has_asked_date) = writer.migrate(Clock::of_check(), version, run)?;
         migrated.map_err(|error| failed(version, error))?;
         if has_asked_date {
             lock(&findings).dated.insert(version.max(2));
@@ -97,7 +95,7 @@ pub(crate) fn try_all<M: SqlMachine>(
         // The search only adds warnings, so its own failure must not keep a node from starting.
         let mut mistakes = mistakes::in_foreign_keys(&writer.connection).unwrap_or_default();
         if version == latest::<M>() && mistakes.is_empty() {
-            mistakes = mistakes::in_writes(&writer.connection).unwrap_or_default();
+            mistakes = mistakes::in_writes(&writer).unwrap_or_default();
         }
         lock(&findings).mistakes.extend(mistakes.into_iter().map(|it| (version, it)));
         after(version, &writer.connection)?;

@@ -1,11 +1,14 @@
 //! Finds the mistakes in a migration that fail for any row, and that an empty database therefore hides.
 
+use std::sync::Arc;
+
 use rusqlite::Connection;
 
 use crate::guard::SHADOW_TRIGGER;
 use crate::migrations::{self, program, refusals};
 use crate::schema::Schema;
 use crate::tokens::Token;
+use crate::writer::Writer;
 use crate::{SqlError, SqlMachine, quoted};
 
 /// Checks the migrations of `M` for mistakes that do not depend on your data. Call it in a unit test:
@@ -25,7 +28,7 @@ use crate::{SqlError, SqlMachine, quoted};
 /// - A foreign key refers to a missing table or key. That happens if a migration renames a table, creates
 ///   a new one with the old name, and drops the renamed table.
 /// - In the latest schema, a trigger or a default calls a refused function, or a trigger uses a missing table
-///   or belongs to a shadow table.
+///   or other SQL that commands may not run.
 ///
 /// A node only warns of the last three kinds when it starts, because an earlier migration with such a mistake
 /// may have met an empty table. A migration can still fail on real data, for example at a `UNIQUE` constraint.
@@ -71,22 +74,24 @@ pub(crate) fn in_foreign_keys(connection: &Connection) -> Result<Vec<String>, Sq
 }
 
 /// Returns why writes to the tables would fail.
-pub(crate) fn in_writes(connection: &Connection) -> Result<Vec<String>, SqlError> {
-    let schema = Schema::read(connection)?;
+pub(crate) fn in_writes(writer: &Writer) -> Result<Vec<String>, SqlError> {
+    let connection = &writer.connection;
+    let schema = Arc::new(Schema::read(connection)?);
     let mut mistakes = Vec::new();
     for table in tables(connection)? {
-        mistakes.extend(in_writes_to(connection, &schema, &table, &[])?);
+        mistakes.extend(in_writes_to(writer, &schema, &table, &[])?);
     }
     Ok(mistakes)
 }
 
 /// The program of a write includes its triggers and defaults. The insert has values for the columns `given`.
 pub(crate) fn in_writes_to(
-    connection: &Connection,
-    schema: &Schema,
+    writer: &Writer,
+    schema: &Arc<Schema>,
     table: &String,
     given: &[String],
 ) -> Result<Vec<String>, SqlError> {
+    let connection = &writer.connection;
     if schema.virtual_tables.contains(table) {
         let has_trigger = schema.with_shadow_trigger.contains(table);
         return Ok(Vec::from_iter(
@@ -107,9 +112,9 @@ pub(crate) fn in_writes_to(
         ("a deletion from", format!("DELETE FROM {name}")),
     ];
     let mistake = |(write, sql): (&str, String)| {
-        let problem = match program(connection, &sql) {
+        let problem = match writer.as_command(schema, || Ok(program(connection, &sql)?)) {
             Ok(steps) => refusals(&steps, &[]).into_iter().next()?,
-            Err(error) => SqlError::from(error).message,
+            Err(error) => error.message,
         };
         Some(format!("{write} {table} can fail: {problem}"))
     };

@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use crate::functions::DateFunctions;
 use crate::guard::prepare_own;
 use crate::tokens::{Token, calls, tokens};
-use crate::{SqlError, quoted, shadows};
+use crate::{SqlError, hidden_column, quoted, shadows};
 
 #[derive(Debug, Default)]
 pub(crate) struct Schema {
@@ -13,6 +13,8 @@ pub(crate) struct Schema {
     pub(crate) shadow_tables: Vec<String>,
     /// The virtual tables that keep their index in a shadow table with a trigger.
     pub(crate) with_shadow_trigger: Vec<String>,
+    /// The views and the triggers that read the hidden column of an FTS5 table.
+    pub(crate) hidden_column_readers: Vec<String>,
     /// The date functions that occur in indexes and generated columns. There, their results must never
     /// change.
     pub(crate) stored_dates: DateFunctions,
@@ -24,32 +26,24 @@ pub(crate) struct Schema {
 
 impl Schema {
     pub(crate) fn read(connection: &Connection) -> Result<Schema, SqlError> {
-        let select =
-            "SELECT type, tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL ORDER BY name";
+        // All virtual tables must be known before the first trigger or view.
+        let select = "SELECT type, tbl_name, sql, name FROM sqlite_schema WHERE sql NOT NULL
+            ORDER BY type IN ('trigger', 'view'), name";
         let mut select = prepare_own(connection, select)?;
         let mut rows = select.raw_query();
         let mut schema = Schema::default();
-        let mut with_trigger = Vec::new();
         while let Some(row) = rows.next()? {
             let text = |at| {
                 Ok::<_, SqlError>(String::from_utf8_lossy(
                     row.get_ref(at)?.as_bytes().unwrap_or_default(),
                 ))
             };
-            schema.add(&text(0)?, &text(1)?, &text(2)?);
-            if text(0)? == "trigger" {
-                with_trigger.push(text(1)?.into_owned());
-            }
+            schema.add(&text(0)?, &text(1)?, &text(2)?, &text(3)?);
         }
-        let has_trigger =
-            |shadow: &&String| with_trigger.iter().any(|it| it.eq_ignore_ascii_case(shadow));
-        let shadows = schema.shadow_tables.iter().filter(has_trigger);
-        schema.with_shadow_trigger =
-            shadows.filter_map(|it| shadows::indexed_in(it)).map(str::to_owned).collect();
         Ok(schema)
     }
 
-    fn add(&mut self, kind: &str, table: &str, sql: &str) {
+    fn add(&mut self, kind: &str, table: &str, sql: &str, name: &str) {
         let tokens = Vec::from_iter(tokens(sql));
         let stored = match kind {
             "index" => DateFunctions::called_in(&tokens),
@@ -67,7 +61,16 @@ impl Schema {
                     .map(|(_, it)| DateFunctions::called_in(it))
                     .fold(DateFunctions::NONE, DateFunctions::with)
             }
-            _ => return,
+            _ => {
+                let shadow = self.shadow_tables.iter().find(|it| it.eq_ignore_ascii_case(table));
+                let indexed =
+                    shadow.filter(|_| kind == "trigger").and_then(|it| shadows::indexed_in(it));
+                self.with_shadow_trigger.extend(indexed.map(str::to_owned));
+                if hidden_column::is_read_by(&tokens, self.shadow_tables.iter()) {
+                    self.hidden_column_readers.push(name.to_owned());
+                }
+                return;
+            }
         };
         if stored != DateFunctions::NONE {
             self.stored_dates = self.stored_dates.with(stored);

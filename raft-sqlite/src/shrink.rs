@@ -3,9 +3,9 @@
 //! A command asks for this with [`PRAGMA`], which has no effect in SQLite itself, because `auto_vacuum` is off. At
 //! its next database commit, each node then replaces its file by such a copy, as it would by a snapshot.
 //!
-//! Invariant: no command can tell the copy from the original. The nodes commit at different entries, and a node
-//! with a full disk keeps its old file, so any visible change would make them diverge. A plain `VACUUM` would
-//! give new rowids to the rows of a table without an index.
+//! Invariant: the copy has the same rows, rowids and schema as the original, apart from `rootpage`. The nodes commit
+//! at different entries, and a node with a full disk keeps its old file, so any other change would make them diverge.
+//! A plain `VACUUM` would give new rowids to the rows of a table without an index.
 
 use std::path::Path;
 

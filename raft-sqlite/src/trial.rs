@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::{fs, io};
 
-use rusqlite::Connection;
-
 use crate::guard::Clock;
 use crate::mistakes::{columns, in_writes_to, tables};
 use crate::schema::Schema;
@@ -32,13 +30,13 @@ pub(crate) fn run<M: SqlMachine>(
     is_upgrade: bool,
 ) -> io::Result<Result<(), String>> {
     let migrate = |writer: &mut Writer| {
-        let sound = if is_upgrade { writable(&writer.connection)? } else { Vec::new() };
+        let sound = if is_upgrade { writable(writer)? } else { Vec::new() };
         for version in writer.version()? + 1..=target {
             if !migrations::run::<M>(writer, clock, version)? {
                 return Err(migrations::failed(version, SqlError::new("it needs the date")));
             }
         }
-        check_writes(&writer.connection, &sound).map_err(|error| migrations::failed(target, error))
+        check_writes(writer, &sound).map_err(|error| migrations::failed(target, error))
     };
     let checksum = migrations::checksum_of_all::<M>().to_le_bytes();
     let marker = store.folder().filter(|_| is_upgrade).map(|folder| folder.path.join(MARKER));
@@ -60,21 +58,23 @@ struct Writable {
     columns: Vec<String>,
 }
 
-fn writable(connection: &Connection) -> Result<Vec<Writable>, SqlError> {
-    let schema = Schema::read(connection)?;
+fn writable(writer: &Writer) -> Result<Vec<Writable>, SqlError> {
+    let connection = &writer.connection;
+    let schema = Arc::new(Schema::read(connection)?);
     let if_sound = |table: String| {
         let columns = columns(connection, &table).ok()?;
-        let mistakes = in_writes_to(connection, &schema, &table, &columns).ok()?;
+        let mistakes = in_writes_to(writer, &schema, &table, &columns).ok()?;
         mistakes.is_empty().then_some(Writable { table, columns })
     };
     Ok(tables(connection)?.into_iter().filter_map(if_sound).collect())
 }
 
-fn check_writes(connection: &Connection, before: &[Writable]) -> Result<(), SqlError> {
-    let schema = Schema::read(connection)?;
+fn check_writes(writer: &Writer, before: &[Writable]) -> Result<(), SqlError> {
+    let connection = &writer.connection;
+    let schema = Arc::new(Schema::read(connection)?);
     let remaining = tables(connection)?;
     for Writable { table, columns } in before.iter().filter(|it| remaining.contains(&it.table)) {
-        if let Some(mistake) = in_writes_to(connection, &schema, table, columns)?.first() {
+        if let Some(mistake) = in_writes_to(writer, &schema, table, columns)?.first() {
             return Err(SqlError::new(mistake));
         }
     }

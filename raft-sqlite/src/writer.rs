@@ -215,6 +215,15 @@ impl Writer {
         Ok((result, seen.has_asked_date))
     }
 
+    /// Runs `prepare` under the rules for commands. It must change nothing.
+    pub(crate) fn as_command<T>(
+        &self,
+        schema: &Arc<Schema>,
+        prepare: impl FnOnce() -> Result<T, SqlError>,
+    ) -> Result<T, SqlError> {
+        self.guard.run(Role::Command(Arc::clone(schema)), Clock::of_check(), prepare).0
+    }
+
     /// Runs `work`, and undoes its migrations. The outer error means that the database has failed.
     pub(crate) fn try_out(
         &mut self,

@@ -34,6 +34,12 @@ pub(super) fn is_pragma(action: AuthAction<'_>, name: &str) -> bool {
     matches!(action, AuthAction::Pragma { pragma_name, .. } if pragma_name.eq_ignore_ascii_case(name))
 }
 
+pub(super) const RESERVED: &str = "names that begin with _raft_ belong to the replication";
+
+pub(super) fn is_reserved(name: &str) -> bool {
+    name.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+}
+
 pub(crate) const TEMPORARY: &str =
     "temporary objects are not replicated; use a normal one, or WITH";
 
@@ -79,17 +85,14 @@ pub(super) fn refusal(context: &AuthContext<'_>) -> Option<&'static str> {
         | Insert { table_name: name }
         | Update { table_name: name, .. }
         | Delete { table_name: name }
-        | Read { table_name: name, .. } => name
-            .get(..PREFIX.len())
-            .is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
-            .then_some("names that begin with _raft_ belong to the replication"),
+        | Read { table_name: name, .. } => is_reserved(name).then_some(RESERVED),
         _ => None,
     }
 }
 
 /// Returns whether [`restart_refusal`] refuses this action for some schema.
 pub(super) fn may_depend_on_restarts(action: AuthAction<'_>) -> bool {
-    changed_table(action).is_some() || calls_optimize(action)
+    changed_table(action).is_some() || calls_optimize(action) || may_read_hidden_column(action)
 }
 
 /// Refuses an action of a command whose result would depend on when the node has restarted or committed.
@@ -105,6 +108,11 @@ pub(super) fn restart_refusal(
             "optimize() differs between nodes; use INSERT INTO name (name) VALUES ('optimize')",
         );
     }
+    let is_reader =
+        |name: &str| schema.hidden_column_readers.iter().any(|it| it.eq_ignore_ascii_case(name));
+    if may_read_hidden_column(context.action) && context.accessor.is_some_and(is_reader) {
+        return Some(super::HIDDEN_COLUMN);
+    }
     let table = changed_table(context.action)?;
     let is_among = |names: &[String]| names.iter().any(|it| it.eq_ignore_ascii_case(table));
     let is_in_trigger = context.accessor.is_some();
@@ -116,6 +124,10 @@ pub(super) fn restart_refusal(
 
 pub(crate) const SHADOW_TRIGGER: &str =
     "a trigger on a shadow table of this table differs between nodes; drop the trigger";
+
+fn may_read_hidden_column(action: AuthAction<'_>) -> bool {
+    matches!(action, AuthAction::Read { table_name, column_name } if table_name == column_name)
+}
 
 fn calls_optimize(action: AuthAction<'_>) -> bool {
     matches!(action, AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("optimize"))

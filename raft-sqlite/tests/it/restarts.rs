@@ -11,6 +11,7 @@ migrations!(Searches: "
     CREATE VIRTUAL TABLE docs USING fts5 (a); INSERT INTO docs VALUES ('red');
     CREATE VIRTUAL TABLE watched USING fts4 (a);
     CREATE TABLE events (a);
+    CREATE VIEW counter AS SELECT docs FROM docs;
     CREATE TRIGGER watch AFTER INSERT ON watched_segdir BEGIN INSERT INTO events VALUES (1); END;
     CREATE TRIGGER clear AFTER DELETE ON events BEGIN DELETE FROM docs_idx; END");
 
@@ -21,6 +22,8 @@ fn refusal_begins_with_version_3_despite_cached_statements() {
         ("SELECT optimize(old) FROM old LIMIT 1", "optimize() differs"),
         ("SELECT docs FROM docs", "FTS5 table differs"),
         ("INSERT INTO watched VALUES ('red')", "drop the trigger"),
+        ("SELECT * FROM counter", "FTS5 table differs"),
+        ("PRAGMA main.data_version", "PRAGMA differs"),
         ("DELETE FROM events", "a shadow table"),
     ] {
         let machine = &mut Sqlite::<Searches>::default();
@@ -43,8 +46,8 @@ fn searches_stay_allowed_in_commands() {
 }
 
 #[test]
-fn check_of_migrations_finds_a_trigger_on_a_shadow_table() {
-    assert!(
-        check_migrations::<Searches>().unwrap_err().message.contains("a write to watched fails")
-    );
+fn check_of_migrations_finds_triggers_with_shadow_tables() {
+    let error = check_migrations::<Searches>().unwrap_err().message;
+    assert!(error.contains("a write to watched fails"), "{error}");
+    assert!(error.contains("a deletion from events can fail: a shadow table"), "{error}");
 }

@@ -77,6 +77,7 @@ fn only_a_successful_command_of_version_3_shrinks() {
     let (mut machine, _) = thinned(100, false);
     before_version_3(|| assert_fails(&mut machine, SHRINK, "not replicated"));
     assert_fails(&mut machine, &format!("{SHRINK}\nSELECT missing"), "no such column");
+    apply(&mut machine, "PRAGMA table_info(incremental_vacuum)").unwrap();
     machine.query(SHRINK.to_owned()).unwrap_err();
     machine.commit(b"frame").unwrap();
     assert!(bytes_of(machine.snapshot()) > 100_000);

@@ -91,6 +91,7 @@ fn statements_outside_of_the_replication_are_refused() {
         ("SELECT count(*) FROM _raft_bookmark", "belong to the replication"),
         ("DROP TABLE _RAFT_bookmark", "belong to the replication"),
         ("ROLLBACK TO _raft_command", "belong to the replication"),
+        ("ALTER TABLE notes RENAME TO _raft_log_time", "belong to the replication"),
         ("VACUUM", "use PRAGMA incremental_vacuum"),
     ] {
         assert_fails(machine, sql, words);
