@@ -139,6 +139,8 @@ pub(crate) struct Seen {
     pub(crate) asks_to_shrink: bool,
     /// Whether the latest statement that has begun to run is a `CREATE`.
     is_in_create: bool,
+    /// Whether the authorizer's latest action was the drop of a virtual table.
+    is_after_drop: bool,
     /// Whether a statement has rolled back the whole transaction.
     pub(crate) has_rolled_back: bool,
     /// Whether an SQL function has asked for the date of the entry.
@@ -490,7 +492,11 @@ impl Call {
             context.database_name.is_none() && is_pragma(action, "data_version");
         self.seen.has_prepared_local_read |=
             reads_data_version || actions::may_depend_on_restarts(action);
+        // SQLite reports each drop as a deletion too. But a drop runs no trigger.
+        let is_drop = matches!(action, AuthAction::DropVtable { .. });
+        let is_part_of_drop = std::mem::replace(&mut self.seen.is_after_drop, is_drop);
         let refusal = match refusal(context) {
+            None if is_part_of_drop && matches!(action, AuthAction::Delete { .. }) => None,
             Some(TEMPORARY) if is_migration => None,
             None if reads_data_version && self.clock.date.is_some() => Some(DATA_VERSION),
             None if self.creates_shadow_table_late(action) => {

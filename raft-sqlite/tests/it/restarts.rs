@@ -37,6 +37,12 @@ fn refusal_begins_with_version_3_despite_cached_statements() {
 }
 
 #[test]
+fn table_with_a_trigger_on_a_shadow_table_can_be_dropped() {
+    let machine = &mut Sqlite::<Searches>::default();
+    assert_eq!(machine.apply(&CONTEXT, "DROP TABLE watched".to_owned()), Ok(String::new()));
+}
+
+#[test]
 fn searches_stay_allowed_in_commands() {
     let machine = &mut Sqlite::<Searches>::default();
     for search in ["docs MATCH 'red'", "docs = 'red'"] {
