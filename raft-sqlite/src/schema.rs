@@ -43,6 +43,16 @@ impl Schema {
         Ok(schema)
     }
 
+    /// Returns the virtual table whose index is in `table`.
+    fn indexed_in(&self, table: &str) -> Option<String> {
+        let table = table.to_ascii_lowercase();
+        let owner = shadows::indexed_in(&table)?;
+        // Of a name with a quote in it, `shadow_tables` has only the end.
+        let is_shadow =
+            self.shadow_tables.iter().any(|it| table.ends_with(&it.to_ascii_lowercase()));
+        self.virtual_tables.iter().find(|it| is_shadow && it.eq_ignore_ascii_case(owner)).cloned()
+    }
+
     fn add(&mut self, kind: &str, table: &str, sql: &str, name: &str) {
         let tokens = Vec::from_iter(tokens(sql));
         let stored = match kind {
@@ -62,10 +72,9 @@ impl Schema {
                     .fold(DateFunctions::NONE, DateFunctions::with)
             }
             _ => {
-                let shadow = self.shadow_tables.iter().find(|it| it.eq_ignore_ascii_case(table));
-                let indexed =
-                    shadow.filter(|_| kind == "trigger").and_then(|it| shadows::indexed_in(it));
-                self.with_shadow_trigger.extend(indexed.map(str::to_owned));
+                if kind == "trigger" {
+                    self.with_shadow_trigger.extend(self.indexed_in(table));
+                }
                 if hidden_column::is_read_by(&tokens, self.shadow_tables.iter()) {
                     self.hidden_column_readers.push(name.to_owned());
                 }

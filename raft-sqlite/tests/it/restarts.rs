@@ -43,6 +43,14 @@ fn table_with_a_trigger_on_a_shadow_table_can_be_dropped() {
 }
 
 #[test]
+fn trigger_on_a_shadow_table_is_found_despite_a_quote() {
+    let machine = &mut Sqlite::<Searches>::default();
+    machine.apply(&CONTEXT, r#"ALTER TABLE watched RENAME TO "a""B""#.to_owned()).unwrap();
+    let error = machine.apply(&CONTEXT, r#"DELETE FROM "a""B""#.to_owned()).unwrap_err();
+    assert!(error.message.contains("drop the trigger"), "{error}");
+}
+
+#[test]
 fn searches_stay_allowed_in_commands() {
     let machine = &mut Sqlite::<Searches>::default();
     for search in ["docs MATCH 'red'", "docs = 'red'"] {
