@@ -43,9 +43,8 @@ use self::returns::Returns;
 use self::turn::Turn;
 use super::link::{Delivered, HostInputs, HostLink, Published};
 use crate::Options;
-use crate::replica::driver::duties::Duties;
 use crate::replica::driver::state::State;
-use crate::replica::driver::{Hosting, RoundSummary, SnapshotLimits};
+use crate::replica::driver::{DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits};
 use crate::replica::intake::{Batch, Completion, Intake};
 use crate::sync::{Pace, Permit, lock};
 use crate::transport::Packet;
@@ -96,29 +95,29 @@ pub(super) struct OnHost {
 }
 
 impl Hosting for OnHost {
-    fn await_start(&self, intake: Arc<Intake>) -> BoxFuture<'static, ()> {
+    fn prepare(
+        &self,
+        options: &Options,
+        intake: Arc<Intake>,
+    ) -> (BoxFuture<'static, ()>, SnapshotLimits) {
         let link = Arc::clone(&self.link);
-        Box::pin(async move { turn::await_turn(&link, &intake).await })
-    }
-
-    fn snapshot_limits(&self, options: &Options) -> SnapshotLimits {
+        let permission = Box::pin(async move { turn::await_turn(&link, &intake).await });
         let host = &self.link.host;
         let pace =
             host.pace.get_or_init(|| Arc::new(Pace::new(options.snapshot_bytes_per_second_max)));
-        SnapshotLimits { pace: Arc::clone(pace), senders: Arc::clone(&host.sending) }
+        (permission, SnapshotLimits { pace: Arc::clone(pace), senders: Arc::clone(&host.sending) })
     }
 
-    fn attach(&mut self, state: &mut State) {
-        let interval = state.options.core.heartbeat_interval;
-        let timeout = state.election_timeout();
+    fn attach(&mut self, options: &mut Arc<Options>, priority: u32) -> Settings {
+        let interval = options.core.heartbeat_interval;
+        let timeout = options.core.election_timeout;
         let mut timing = lock(&self.link.host.timing);
         let (shortest_interval, shortest_timeout) = timing.unwrap_or((interval, timeout));
         *timing = Some((shortest_interval.min(interval), shortest_timeout.min(timeout)));
         drop(timing);
-        state.is_on_host = true;
-        state.may_offer = false;
-        self.link.host.share(&mut state.options);
-        self.published.priority = state.priority;
+        self.link.host.share(options);
+        self.published.priority = priority;
+        Settings { is_on_host: true, may_offer: false, ..Settings::SINGLE_NODE }
     }
 
     fn span(&self, host: NodeId) -> tracing::Span {
@@ -144,15 +143,15 @@ impl Hosting for OnHost {
     /// `Contacts::changes` before any other step reads a host session, or a change in between would go
     /// unnoticed. `decide_on_returns` must run before `count_beats`, because the decision determines which
     /// host sessions `count_beats` sees.
-    fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
-        self.note_changed_contacts(state, duties);
-        self.update_log_share(state);
-        self.note_requests(state, duties, batch);
-        self.refuse_entries_over_budget(state, batch);
-        self.accept_permits(state);
-        self.decide_on_returns(state, batch);
-        self.throttle_timers(state, batch);
-        self.count_beats(state, duties, batch);
+    fn begin_round(&mut self, round: &mut Round<'_>, batch: &mut Batch) -> Settings {
+        self.note_changed_contacts(round);
+        self.note_requests(round, batch);
+        self.refuse_entries_over_budget(round, batch);
+        self.accept_permits(round);
+        self.decide_on_returns(round, batch);
+        let is_throttled = self.throttle_timers(round, batch);
+        self.count_beats(round, batch);
+        Settings { is_throttled, log_share_bytes: self.log_share_bytes(), ..round.settings }
     }
 
     /// Keeps a heartbeat for later. A starting replica first waits for its peers to answer
@@ -169,7 +168,7 @@ impl Hosting for OnHost {
         // Drop the heartbeat if the host session with its sender has ended meanwhile. The leader has then
         // probably failed, and its old heartbeat would only delay the election.
         let packet = self.held.take()?;
-        self.has_session_with(packet.from()).then_some(*packet)
+        self.link.host.contacts.session(packet.from()).is_open.then_some(*packet)
     }
 
     fn answered(&mut self, follower: NodeId, now: Duration) {
@@ -178,29 +177,24 @@ impl Hosting for OnHost {
 
     /// Runs after the node has received this round's packets. A follower accepts a promise only from its
     /// known leader, and may learn who the leader is from one of those packets.
-    fn take_signals(&mut self, state: &mut State, duties: &mut Duties) {
+    fn take_signals(&mut self, round: &mut Round<'_>) -> Settings {
         if self.held.is_some() {
-            return;
+            return round.settings;
         }
         let link = &*self.link;
-        let node = &state.node;
         for Delivered { from, session, signal, priority } in mem::take(&mut self.inputs.signals) {
             let session_of = |host| link.host.contacts.session(host);
             let send = send(link, self.published.priority);
-            self.sleeper.receive(node, (from, session, signal), session_of, send);
-            self.has_new_promise |= state.leads() && self.sleeper.has_promise_of(from);
+            self.sleeper.receive(&round.node, (from, session, signal), session_of, send);
+            self.has_new_promise |= round.leads() && self.sleeper.has_promise_of(from);
             // The peer may have restarted with another version of the program, so forget the version that it
             // has reported.
-            duties.versions.forget(from);
-            if node.leader() == Some(from) {
+            round.forget_version_of(from);
+            if round.node.leader() == Some(from) {
                 self.leader_priority = priority;
             }
         }
-        state.may_offer = matches!(self.offering, Offering::Yes { .. });
-    }
-
-    fn has_session_with(&self, host: NodeId) -> bool {
-        self.link.host.contacts.session(host).is_open
+        Settings { may_offer: matches!(self.offering, Offering::Yes { .. }), ..round.settings }
     }
 
     fn in_contact_since(&self, host: NodeId) -> Option<Duration> {
@@ -213,35 +207,32 @@ impl Hosting for OnHost {
         self.returns.are_ignored() && self.sleeper.closed_session(host).is_some()
     }
 
-    fn end_round(&mut self, state: &mut State, duties: &Duties, summary: RoundSummary) {
-        if summary.is_review || summary.has_callers || !self.keeps_following(state) {
-            self.plan_sleep(state, duties, summary.has_callers);
-            self.pace(state, summary.has_commit_notices);
+    fn end_round(&mut self, round: &mut Round<'_>, summary: RoundSummary) -> Settings {
+        let mut settings = round.settings;
+        if summary.is_review || summary.has_callers || !self.keeps_following(round) {
+            self.plan_sleep(round, summary.has_callers);
+            settings.commit_notice_delay = self.pace(round, summary.has_commit_notices);
         } else {
-            self.sleeper.await_commit(&state.node, send(&self.link, self.published.priority));
+            self.sleeper.await_commit(&round.node, send(&self.link, self.published.priority));
         }
-        self.limit_tail(state);
+        self.limit_tail(round);
+        settings.awaits_permit =
+            self.turn.is_queued() || matches!(self.offering, Offering::Waits(_));
+        // The exact threshold does not matter. It is `turns_max` rather than a constant because the simulator
+        // lowers `turns_max`, and can thus test both cases with only a few groups.
+        let host = &self.link.host;
+        settings.has_many_replicas = host.replicas.load(Ordering::Relaxed) >= host.turns_max;
+        settings
     }
 
-    fn awaits_permit(&self) -> bool {
-        self.turn.is_queued() || matches!(self.offering, Offering::Waits(_))
-    }
-
-    /// Returns whether the host has so many replicas that their data does not fit into the processor's cache.
-    /// The exact threshold does not matter. The threshold is `turns_max` rather than a constant because the
-    /// simulator lowers `turns_max`, and can thus test both cases with only a few groups.
-    fn has_many_replicas(&self) -> bool {
-        self.link.host.replicas.load(Ordering::Relaxed) >= self.link.host.turns_max
-    }
-
-    fn next_deadline(&self, state: &State, duties: &Duties) -> Duration {
+    fn next_deadline(&self, state: &State, timers: DutyTimers<'_>) -> Duration {
         let Published { is_asleep, is_throttled, .. } = self.published;
         let may_ask = |peer| !is_throttled && self.sleeper.reaches(peer);
         // A sleeping or throttled replica sets no timer for its duties' periodic checks. Neither does a busy
         // leader (see `pace`), which runs these checks with its next heartbeat instead.
         let duties_at = match is_asleep || is_throttled || self.busy_leaders > 0 {
-            true => duties.next_deadline_asleep(state, may_ask),
-            false => duties.next_deadline(),
+            true => timers.asleep(state, may_ask),
+            false => timers.awake(),
         };
         let offer_at = if let Offering::At(at) = self.offering { at } else { Duration::MAX };
         self.sleeper.next_tick(&state.node).min(duties_at).min(self.turn.ends_at()).min(offer_at)
@@ -253,9 +244,9 @@ impl Hosting for OnHost {
         self.has_worked && self.busy_leaders == 0 && !awaits_commit
     }
 
-    fn shrink(&mut self, state: &mut State) {
-        if self.sleeper.is_asleep() && has_queued_all(state) {
-            self.evict(state);
+    fn shrink(&mut self, round: &mut Round<'_>) {
+        if self.sleeper.is_asleep() && has_queued_all(round) {
+            self.evict(round);
         }
         // If the replica's timers are still running, the replica will allocate memory again, so `shrink` must
         // run once more later.
@@ -303,32 +294,31 @@ impl OnHost {
     }
 
     /// Notifies the duties and `self.returns` if a host session has begun or ended since the previous round.
-    fn note_changed_contacts(&mut self, state: &State, duties: &mut Duties) {
+    fn note_changed_contacts(&mut self, round: &mut Round<'_>) {
         let changes = self.link.host.contacts.changes();
         if changes != self.changes {
             self.changes = changes;
-            duties.versions.ask_again(state.now);
-            duties.request_review();
+            round.contacts_changed();
             self.returns.contacts_changed();
         }
     }
 
     /// Records whether callers are waiting for this replica, because the host gives such replicas precedence.
-    fn note_requests(&mut self, state: &State, duties: &mut Duties, batch: &Batch) {
+    fn note_requests(&mut self, round: &mut Round<'_>, batch: &Batch) {
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
         let is_awaited = batch.completions.iter().any(|it| matches!(it, Completion::Awaited));
         self.has_new_request = is_awaited || !batch.requests.is_empty();
         if self.has_new_request {
-            self.published.awaited_until = state.after(state.options.request_timeout);
+            self.published.awaited_until = round.after(round.options.request_timeout);
         }
-        if self.has_new_request && state.leads() {
+        if self.has_new_request && round.leads() {
             // Tell the leader which members have a full disk. A sleeping follower does not report this
             // itself, so the leader learns it from the beats that the follower's host sends.
             for host in self.link.host.contacts.full_hosts() {
-                duties.disk_space.heard_of_disk(host, state.is_member(host), state);
+                round.heard_of_full_disk(host);
             }
         }
-        if is_awaited && state.node.leader().is_none() {
+        if is_awaited && round.node.leader().is_none() {
             self.turn.exempt_until(self.published.awaited_until);
         }
     }
@@ -367,31 +357,31 @@ impl OnHost {
     }
 
     /// Keeps a throttled replica's timers from firing in this round, unless the replica has since been
-    /// granted a turn or no longer needs one.
-    fn throttle_timers(&mut self, state: &mut State, batch: &Batch) {
-        let now = state.now;
+    /// granted a turn or no longer needs one. Returns whether the replica stays throttled.
+    fn throttle_timers(&mut self, round: &mut Round<'_>, batch: &Batch) -> bool {
+        let now = round.now;
         let was_throttled = self.published.is_throttled;
         let is_needed = self.has_new_request
-            || (was_throttled && batch.packets.iter().any(|it| is_futile_campaign(it, state)));
+            || (was_throttled && batch.packets.iter().any(|it| is_futile_campaign(it, round)));
         if is_needed {
             self.turn.exempt_briefly();
-        } else if self.sleeper.next_tick(&state.node) <= now {
+        } else if self.sleeper.next_tick(&round.node) <= now {
             self.turn.timer_expired();
         }
-        state.is_throttled = was_throttled && !self.turn.may_run_timers(now);
-        if state.is_throttled {
-            Sleeper::postpone_timers(&mut state.node, now);
+        let is_throttled = was_throttled && !self.turn.may_run_timers(now);
+        if is_throttled {
+            Sleeper::postpone_timers(round.core(), now);
         }
+        is_throttled
     }
 
     /// Lets beats stand in for the peers' messages: if this replica holds a peer's promise, a beat from the
     /// peer's host counts as a message from that peer. Adds each peer whose host session has ended to
     /// `batch.disconnected`.
-    fn count_beats(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch) {
+    fn count_beats(&mut self, round: &mut Round<'_>, batch: &mut Batch) {
         let link = &*self.link;
-        let now = state.now;
-        let term = state.node.term();
-        let State { node, clock, .. } = state;
+        let now = round.now;
+        let (node, mut count_beat) = round.core_and_beats();
         let priority = self.published.priority;
         let hidden = self.returns.hidden_sessions(&self.sleeper);
         let session_of = |host| {
@@ -399,10 +389,7 @@ impl OnHost {
             hidden.map_or_else(|| link.host.contacts.session(host), |(_, session)| *session)
         };
         self.sleeper.begin_round(node, now, session_of, |event| match event {
-            Event::Heard(peer, at) => {
-                clock.led_until(term, at);
-                duties.heard_beat(peer, at);
-            }
+            Event::Heard(peer, at) => count_beat(peer, at),
             Event::Disconnected(peer) => batch.disconnected.push(peer),
             Event::Send { .. } => send(link, priority)(event),
         });
@@ -414,23 +401,24 @@ impl OnHost {
     /// If writes are spread over many groups, the heartbeats and commit notices would cost more than the
     /// writes. So with `n` busy leaders, each leader delays its messages by `n` times
     /// `Options::batch_delay_max`. On average, only one leader on the host then sends such messages per
-    /// `batch_delay_max`. Call this after [`OnHost::plan_sleep`].
-    fn pace(&mut self, state: &mut State, has_commit_notices: bool) {
+    /// `batch_delay_max`. Call this after [`OnHost::plan_sleep`]. Returns the delay of commit notices.
+    fn pace(&mut self, round: &mut Round<'_>, has_commit_notices: bool) -> Duration {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
-        let is_awaited = !is_asleep && !is_throttled && state.now < awaited_until;
-        let is_busy = state.leads() && (is_awaited || has_commit_notices);
+        let is_awaited = !is_asleep && !is_throttled && round.now < awaited_until;
+        let is_busy = round.leads() && (is_awaited || has_commit_notices);
         let all = count(&self.link.host.busy_leaders, &mut self.busy_leaders, is_busy.into());
         let leaders = if is_busy && all > 1 { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
-        let wait = state.options.batch_delay_max.saturating_mul(leaders);
-        state.commit_notice_delay = wait.min(Sleeper::delay_max(&state.node));
+        let wait = round.options.batch_delay_max.saturating_mul(leaders);
+        let commit_notice_delay = wait.min(Sleeper::delay_max(&round.node));
         if !is_asleep {
             let wait = if is_awaited { wait } else { Duration::ZERO };
-            self.sleeper.delay_heartbeat(&mut state.node, wait);
-            self.sleeper.await_responses(&mut state.node);
-            if self.has_new_promise && self.sleeper.confirm_at_once(&mut state.node) {
+            self.sleeper.delay_heartbeat(round.core(), wait);
+            self.sleeper.await_responses(round.core());
+            if self.has_new_promise && self.sleeper.confirm_at_once(round.core()) {
                 self.has_new_promise = false;
             }
         }
+        commit_notice_delay
     }
 
     /// Returns whether this replica is a sleeping follower, and nothing in this round can have woken it. A
@@ -444,15 +432,14 @@ impl OnHost {
     }
 
     /// Throttles the replica if it is awake, but has neither a request nor a turn.
-    fn plan_turn(&mut self, state: &State, duties: &Duties) {
+    fn plan_turn(&mut self, round: &Round<'_>) {
         let Published { is_asleep, is_throttled: was_throttled, .. } = self.published;
         // A replica that falls asleep ends its turn early, unless it may still lack entries. A follower
         // sleeps as soon as it has its leader's promise, possibly before it has caught up. If its turn ended
         // then, the permit would go to the next replica, which would begin a catch-up too. A restarted host
         // would thus begin catch-ups faster than the leaders can send the entries.
-        let is_behind = || duties.peers.as_ref().is_some_and(|it| it.may_be_behind(state));
-        let is_settled = is_asleep && !is_behind();
-        self.turn.end_if_due(is_settled, state.now);
+        let is_settled = is_asleep && !round.may_be_behind();
+        self.turn.end_if_due(is_settled, round.now);
         self.published.is_throttled = false;
         if is_asleep {
             // `shrink` evicts entries from memory only while the replica sleeps, so it evicted none while the
@@ -460,9 +447,9 @@ impl OnHost {
             self.has_worked |= was_throttled;
             return;
         }
-        let may_run_timers = self.turn.acquire(&self.link.host.awake, state);
+        let may_run_timers = self.turn.acquire(&self.link.host.awake, round);
         if !may_run_timers {
-            self.published.is_throttled = self.sleeper.throttle(&state.node);
+            self.published.is_throttled = self.sleeper.throttle(&round.node);
         }
     }
 
@@ -484,22 +471,22 @@ impl OnHost {
 
     /// Decides whether the replica sleeps, is throttled or runs its timers, and tells the host. This method
     /// runs after the driver has taken the effects of the round.
-    fn plan_sleep(&mut self, state: &mut State, duties: &Duties, has_callers: bool) {
+    fn plan_sleep(&mut self, round: &mut Round<'_>, has_callers: bool) {
         if has_callers {
             self.turn.exempt_briefly();
         }
         // Plan the first election only until the replica knows its peers. `published.peers` is updated below,
         // so it is still empty in the first driver round that sees other members of the group.
         if self.published.peers.is_empty() {
-            self.plan_first_election(state);
+            self.plan_first_election(round);
         }
-        self.plan_offers(state, duties);
+        self.plan_offers(round);
         let link = &*self.link;
         let session_of = |host| link.host.contacts.session(host);
-        self.sleeper.end_round(&state.node, session_of, send(link, self.published.priority));
+        self.sleeper.end_round(&round.node, session_of, send(link, self.published.priority));
         self.published.is_asleep = self.sleeper.is_asleep();
         self.published.peers = self.sleeper.peers().collect();
-        self.plan_turn(state, duties);
+        self.plan_turn(round);
         self.link.publish(self.published);
         // If a host session has changed during this round, the host may have read the values published in the
         // previous round, and wrongly decided not to wake this replica. So the replica wakes itself.
@@ -507,7 +494,7 @@ impl OnHost {
             self.returns.accept();
             self.link.wake(None);
         }
-        self.report_awaited_election(state);
+        self.report_awaited_election(round);
     }
 }
 

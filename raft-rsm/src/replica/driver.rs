@@ -38,7 +38,7 @@ mod callers;
 mod commit_notices;
 mod commit_schedule;
 mod date_clock;
-pub(crate) mod duties;
+mod duties;
 mod effects;
 mod fetches;
 #[cfg(test)]
@@ -68,7 +68,9 @@ use self::commit_notices::CommitNotices;
 use self::duties::Duties;
 pub(crate) use self::duties::was_member;
 use self::fetches::Fetches;
-pub(crate) use self::hosting::{Hosting, RoundSummary, SnapshotLimits};
+pub(crate) use self::hosting::{
+    DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits,
+};
 pub(crate) use self::io::{Io, Parts};
 use self::meter::Meter;
 use self::proposals::Proposals;
@@ -199,7 +201,7 @@ impl Driver {
         // The queue is empty, so `run` only stores the idle applier in it.
         applier.run(None);
         if let Some(hosting) = &mut hosting {
-            hosting.attach(&mut state);
+            state.settings = hosting.attach(&mut state.options, state.priority);
         }
         Box::new(Driver {
             meter: Meter::new(Arc::clone(&io.handle().metrics)),
@@ -296,7 +298,7 @@ impl Driver {
             has_reports || self.duties.are_due_at_once() || (has_work && self.has_futures());
         if needs_visit {
             cx.waker().wake_by_ref();
-        } else if self.hosting.as_ref().is_some_and(|it| it.has_many_replicas()) {
+        } else if self.state.settings.has_many_replicas {
             self.free_lists();
         }
         Ok(Visited { answered, deadline: self.next_deadline() })
@@ -322,7 +324,8 @@ impl Driver {
                 has_callers: queries.count + others > 0,
                 has_commit_notices: self.notices.are_waiting(),
             };
-            hosting.end_round(&mut self.state, &self.duties, summary);
+            let round = &mut Round::new(&mut self.state, &mut self.duties);
+            self.state.settings = hosting.end_round(round, summary);
         }
         if self.state.now >= self.shrink_at
             && self.hosting.as_ref().is_none_or(|it| it.may_shrink(&self.state))
@@ -351,7 +354,7 @@ impl Driver {
         self.meter.shrink();
         self.notices.shrink();
         if let Some(hosting) = &mut self.hosting {
-            hosting.shrink(&mut self.state);
+            hosting.shrink(&mut Round::new(&mut self.state, &mut self.duties));
         }
     }
 
@@ -392,9 +395,7 @@ impl Driver {
     /// poll a new future. A new future cannot wake the driver until it has been polled once. The round may
     /// have created a future for an I/O call or for a permit (a share of a host-wide limit).
     fn has_futures(&self) -> bool {
-        self.io.has_calls()
-            || self.io.has_written()
-            || self.hosting.as_ref().is_some_and(|it| it.awaits_permit())
+        self.io.has_calls() || self.io.has_written() || self.state.settings.awaits_permit
     }
 
     fn next_deadline(&self) -> Duration {
@@ -406,7 +407,7 @@ impl Driver {
         let Some(hosting) = &self.hosting else {
             return self.state.node.next_tick().min(self.duties.next_deadline());
         };
-        hosting.next_deadline(&self.state, &self.duties)
+        hosting.next_deadline(&self.state, DutyTimers(&self.duties))
     }
 
     /// Returns the next deadline that concerns no duty. At such a deadline, a light step suffices.

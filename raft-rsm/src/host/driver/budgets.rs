@@ -12,7 +12,7 @@ use raft_core::sleep::Sleeper;
 use raft_core::{Envelope, Message, NodeId};
 
 use super::OnHost;
-use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::Round;
 use crate::replica::driver::state::State;
 use crate::replica::intake::Batch;
 use crate::replica::request::{Refusal, Request};
@@ -25,33 +25,33 @@ const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const LOG_SHARE_BYTES_MIN: u64 = 8 * 1024;
 
 impl OnHost {
-    /// Gives the replica an equal share of [`LOG_BYTES_MAX`].
-    pub(super) fn update_log_share(&self, state: &mut State) {
+    /// Returns the replica's equal share of [`LOG_BYTES_MAX`].
+    pub(super) fn log_share_bytes(&self) -> u64 {
         let replicas = self.link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
-        state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
+        (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN)
     }
 
     /// Refuses new entries while the host's memory budget for entries is exceeded. Once there is room again,
     /// a follower that has dropped entries asks its leader to resend them.
-    pub(super) fn refuse_entries_over_budget(&mut self, state: &mut State, batch: &mut Batch) {
+    pub(super) fn refuse_entries_over_budget(&mut self, round: &mut Round<'_>, batch: &mut Batch) {
         let budget = &self.link.host.tail;
         if budget.is_exceeded() {
-            let sender = refuse_entries(batch, state.leads());
+            let sender = refuse_entries(batch, round.leads());
             self.resend_from = sender.or(self.resend_from);
             if self.resend_from.is_some() {
                 budget.await_room(&self.link);
             }
         } else if let Some(leader) = self.resend_from.take() {
-            state.send(leader, PeerMessage::Resend);
+            round.ask_to_resend(leader);
         }
     }
 
     /// Reports the size of this replica's tail to the host, and evicts entries if the budget runs low.
-    pub(super) fn limit_tail(&mut self, state: &mut State) {
-        self.count_tail(state.node.tail_bytes());
+    pub(super) fn limit_tail(&mut self, round: &mut Round<'_>) {
+        self.count_tail(round.node.tail_bytes());
         let budget = &self.link.host.tail;
-        if budget.is_nearly_full() || (budget.is_half_full() && has_queued_all(state)) {
-            self.evict(state);
+        if budget.is_nearly_full() || (budget.is_half_full() && has_queued_all(round)) {
+            self.evict(round);
         }
     }
 
@@ -59,9 +59,9 @@ impl OnHost {
         self.link.host.tail.set_share(&mut self.tail_bytes, bytes);
     }
 
-    pub(super) fn evict(&mut self, state: &mut State) {
-        Sleeper::evict(&mut state.node);
-        self.count_tail(state.node.tail_bytes());
+    pub(super) fn evict(&mut self, round: &mut Round<'_>) {
+        Sleeper::evict(round.core());
+        self.count_tail(round.node.tail_bytes());
     }
 }
 

@@ -65,7 +65,9 @@ impl CommitNotices {
 
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
         match self.are_waiting() {
-            true => self.send_at.max(self.added_at.saturating_add(state.commit_notice_delay)),
+            true => {
+                self.send_at.max(self.added_at.saturating_add(state.settings.commit_notice_delay))
+            }
             false => Duration::MAX,
         }
     }
@@ -82,7 +84,7 @@ mod tests {
     fn notice_of_a_slow_follower_does_not_delay_the_others() {
         let mut notices = CommitNotices::default();
         let mut state = follower();
-        state.commit_notice_delay = SECOND;
+        state.settings.commit_notice_delay = SECOND;
         let deadline = state.after(SECOND);
         for to in [NodeId(2), NodeId(3)] {
             let notice = Envelope {

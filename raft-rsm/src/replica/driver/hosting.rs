@@ -3,6 +3,12 @@
 //! A single node has no [`Hosting`], so if you only want to understand a single node, you can skip all calls
 //! of this trait. A host uses the calls to let idle groups sleep, and to keep all its replicas within common
 //! budgets.
+//!
+//! Invariant: a host may read the driver's [`State`], but changes the driver only through the [`Settings`]
+//! that it returns, and through the methods of [`Round`]. If a host could write to the state or to the duties,
+//! a reader of the driver would have to search the code of hosts for each field.
+
+mod round;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,7 +17,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raft_core::NodeId;
 
-use super::duties::Duties;
+pub(crate) use self::round::{DutyTimers, Round};
 use super::state::State;
 use crate::Options;
 use crate::replica::intake::{Batch, Intake};
@@ -23,6 +29,38 @@ pub(crate) struct SnapshotLimits {
     pub(crate) pace: Arc<Pace>,
     /// Limits the number of concurrent transfers, like a semaphore. Each transfer holds one permit.
     pub(crate) senders: Arc<Permits>,
+}
+
+/// The decisions of a host that the driver and its duties follow.
+#[derive(Copy, Clone)]
+pub(crate) struct Settings {
+    pub(crate) is_on_host: bool,
+    /// This replica's share of its host's budget for log bytes. It caps [`Options::snapshot_log_bytes`].
+    pub(crate) log_share_bytes: u64,
+    /// Whether the node may offer to take over the leadership. A host limits how many replicas do so at once.
+    pub(crate) may_offer: bool,
+    /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
+    pub(crate) commit_notice_delay: Duration,
+    /// Whether the replica waits for its turn on a host. If so, this round repeats no unanswered request. The
+    /// exception is a starting replica that waits for its peers: it still repeats its status requests.
+    pub(crate) is_throttled: bool,
+    /// Whether the replica is waiting for a permit from the host. If so, the driver must call
+    /// [`Hosting::poll`], because the request makes progress only when it is polled.
+    pub(crate) awaits_permit: bool,
+    /// Whether the host has so many replicas that they do not all fit into the processor's cache.
+    pub(crate) has_many_replicas: bool,
+}
+
+impl Settings {
+    pub(crate) const SINGLE_NODE: Settings = Settings {
+        is_on_host: false,
+        log_share_bytes: u64::MAX,
+        may_offer: true,
+        commit_notice_delay: Duration::ZERO,
+        is_throttled: false,
+        awaits_permit: false,
+        has_many_replicas: false,
+    };
 }
 
 /// The facts about a round that [`Hosting::end_round`] needs.
@@ -38,16 +76,18 @@ pub(crate) struct RoundSummary {
 
 /// The methods are in the order of a replica's life: its start, a round, the time between rounds, and its end.
 pub(crate) trait Hosting: Send + Sync {
-    /// Completes when the driver may begin: when the host lets this replica start, or when `intake` has an
-    /// input.
-    fn await_start(&self, intake: Arc<Intake>) -> BoxFuture<'static, ()>;
+    /// Returns a future that completes when the driver may begin: when the host lets this replica start, or
+    /// when `intake` has an input. Also returns the limits on snapshot transfers. The `options` of the host's
+    /// first replica set `snapshot_bytes_per_second_max` for all.
+    fn prepare(
+        &self,
+        options: &Options,
+        intake: Arc<Intake>,
+    ) -> (BoxFuture<'static, ()>, SnapshotLimits);
 
-    /// Returns the limits on snapshot transfers, which all replicas of the host share. The `options` of the
-    /// first replica that calls this method set `snapshot_bytes_per_second_max` for all.
-    fn snapshot_limits(&self, options: &Options) -> SnapshotLimits;
-
-    /// Is called once, before the first round.
-    fn attach(&mut self, state: &mut State);
+    /// Is called once, before the first round. May replace `options` by an equal value that other replicas
+    /// share.
+    fn attach(&mut self, options: &mut Arc<Options>, priority: u32) -> Settings;
 
     /// Returns the span that adds the group and the node to the log lines of the driver.
     fn span(&self, node: NodeId) -> tracing::Span;
@@ -57,7 +97,7 @@ pub(crate) trait Hosting: Send + Sync {
 
     /// Is called before the core gets the time. May remove inputs from `batch`, and adds each peer whose host
     /// session has ended to `batch.disconnected`.
-    fn begin_round(&mut self, state: &mut State, duties: &mut Duties, batch: &mut Batch);
+    fn begin_round(&mut self, round: &mut Round<'_>, batch: &mut Batch) -> Settings;
 
     /// Gives the host a packet that has arrived while the starting replica still waits for its peers'
     /// statuses (`StartCheck` in `duties/peers.rs`). The driver would drop the packet, but the host may keep
@@ -71,29 +111,19 @@ pub(crate) trait Hosting: Send + Sync {
     fn answered(&mut self, follower: NodeId, now: Duration);
 
     /// Is called after the core has got the packets of the round.
-    fn take_signals(&mut self, state: &mut State, duties: &mut Duties);
+    fn take_signals(&mut self, round: &mut Round<'_>) -> Settings;
 
-    /// Returns whether the host is in contact with `peer`.
-    fn has_session_with(&self, peer: NodeId) -> bool;
-
-    /// Returns when the current host session with `peer` began.
+    /// Returns when the current host session with `peer` began, or `None` if the hosts have no contact.
     fn in_contact_since(&self, peer: NodeId) -> Option<Duration>;
 
     /// Returns whether the driver must drop its messages to `peer` for now.
     fn ignores(&self, peer: NodeId) -> bool;
 
     /// Is called after the effects. Decides whether the replica sleeps.
-    fn end_round(&mut self, state: &mut State, duties: &Duties, summary: RoundSummary);
-
-    /// Returns whether the replica is waiting for a permit from the host. If so, the driver must call
-    /// [`Hosting::poll`], because the request makes progress only when it is polled.
-    fn awaits_permit(&self) -> bool;
-
-    /// Returns whether the host has so many replicas that they do not all fit into the processor's cache.
-    fn has_many_replicas(&self) -> bool;
+    fn end_round(&mut self, round: &mut Round<'_>, summary: RoundSummary) -> Settings;
 
     /// Returns the next deadline of the core, the duties and the host. A sleeping replica may have none.
-    fn next_deadline(&self, state: &State, duties: &Duties) -> Duration;
+    fn next_deadline(&self, state: &State, duties: DutyTimers<'_>) -> Duration;
 
     /// Returns whether the driver should free its unused memory now. This is so if the replica has been
     /// active since it last freed memory, and expects no follow-up work, such as applying an entry that is
@@ -101,7 +131,7 @@ pub(crate) trait Hosting: Send + Sync {
     fn may_shrink(&self, state: &State) -> bool;
 
     /// Frees the log entries that a sleeping replica holds in memory.
-    fn shrink(&mut self, state: &mut State);
+    fn shrink(&mut self, round: &mut Round<'_>);
 
     /// Releases the replica's permits and its shares of the host's budgets. It is safe to call this twice.
     fn stop(&mut self);

@@ -4,7 +4,7 @@
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
 use super::peer_message::{PeerMessage, Program};
-use super::{Driver, Lists, review};
+use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
 use crate::replica::applier::{Report, Summary, Work};
 use crate::replica::intake::Completion;
@@ -18,7 +18,8 @@ impl Driver {
         // that has expired during the pause.
         self.state.now = self.io.now();
         if let Some(hosting) = &mut self.hosting {
-            hosting.begin_round(&mut self.state, &mut self.duties, batch);
+            let round = &mut Round::new(&mut self.state, &mut self.duties);
+            self.state.settings = hosting.begin_round(round, batch);
         }
         self.take_time_and_write_result()?;
         self.state.update_clock();
@@ -45,7 +46,8 @@ impl Driver {
             self.state.node.step(Input::Disconnected(peer));
         }
         if let Some(hosting) = &mut self.hosting {
-            hosting.take_signals(&mut self.state, &mut self.duties);
+            let round = &mut Round::new(&mut self.state, &mut self.duties);
+            self.state.settings = hosting.take_signals(round);
         }
         self.state.update_clock();
         Ok(())
@@ -264,7 +266,7 @@ impl Driver {
             duties.health.heartbeat_answered(from, state);
             // A sleeping leader notices a failed follower by the missing beats of the follower's host.
             // Without a host session, this leader does not watch those beats. So it needs a timer.
-            if self.hosting.as_ref().is_some_and(|hosting| !hosting.has_session_with(from)) {
+            if self.hosting.as_ref().is_some_and(|it| it.in_contact_since(from).is_none()) {
                 duties.followers.watch_with_timer(from);
             }
             duties.transfers.alive_until(from, state.after(state.election_timeout()));

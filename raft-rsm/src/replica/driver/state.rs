@@ -7,6 +7,7 @@ use std::time::Duration;
 use raft_core::{EntryId, LogIndex, Member, Node, NodeId, Role, Term};
 
 use super::date_clock::DateClock;
+use super::hosting::Settings;
 use super::log_clock::LogClock;
 use super::peer_message::{PeerMessage, Program};
 use crate::codec::payload::Draft;
@@ -30,8 +31,6 @@ pub(crate) struct State {
     pub(crate) now: Duration,
     /// The result of [`crate::Storage::log_bytes`] when the current round began.
     pub(super) log_bytes: u64,
-    /// This replica's share of its host's budget for log bytes. It caps [`Options::snapshot_log_bytes`].
-    pub(crate) log_share_bytes: u64,
     /// When the write in progress began.
     pub(super) writing_since: Option<Duration>,
     /// The last entry that the state machine will have applied once the applier has finished its queue.
@@ -51,7 +50,7 @@ pub(crate) struct State {
     pub(super) own_version: u32,
     /// The version of the library that is in force at `applied`.
     pub(super) library_version: u32,
-    pub(crate) clock: LogClock,
+    pub(super) clock: LogClock,
     pub(super) date: DateClock,
     /// Whether the first commands of a new cluster wait briefly until the version of the library is in force.
     /// The commands of a database may need features of that version, such as the date.
@@ -64,16 +63,10 @@ pub(crate) struct State {
     pub(super) is_machine_behind: bool,
     /// Whether the node has founded this cluster by mistake: see `start/auto/claims.rs`.
     pub(super) is_claimed: bool,
-    pub(crate) is_on_host: bool,
     /// Whether [`crate::Storage::check`] has any files to check.
     pub(super) has_files: bool,
-    /// Whether the node may offer to take over the leadership. A host limits how many replicas do so at once.
-    pub(crate) may_offer: bool,
-    /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
-    pub(crate) commit_notice_delay: Duration,
-    /// Whether the replica waits for its turn on a host. If so, this round repeats no unanswered request. The
-    /// exception is a starting replica that waits for its peers: it still repeats its status requests.
-    pub(crate) is_throttled: bool,
+    /// The latest decisions of the host. A single node keeps [`Settings::SINGLE_NODE`].
+    pub(crate) settings: Settings,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
     pub(super) actions: Vec<Action>,
@@ -123,7 +116,6 @@ impl State {
             options: Arc::new(options),
             now,
             log_bytes: 0,
-            log_share_bytes: u64::MAX,
             writing_since: None,
             queued: LogIndex::ZERO,
             applied: LogIndex::ZERO,
@@ -136,11 +128,8 @@ impl State {
             is_founded: true,
             is_machine_behind: false,
             is_claimed: false,
-            is_on_host: false,
             has_files: true,
-            may_offer: true,
-            commit_notice_delay: Duration::ZERO,
-            is_throttled: false,
+            settings: Settings::SINGLE_NODE,
             refused: Refused::default(),
             actions: Vec::new(),
         }
@@ -238,7 +227,7 @@ impl State {
         self.queued > self.node.durable()
     }
 
-    pub(crate) fn is_member(&self, id: NodeId) -> bool {
+    pub(super) fn is_member(&self, id: NodeId) -> bool {
         self.node.configuration().contains(id)
     }
 
@@ -247,7 +236,7 @@ impl State {
         members.filter(|id| *id != self.node.id()).collect()
     }
 
-    pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
+    pub(super) fn send(&mut self, to: NodeId, message: PeerMessage) {
         self.actions.push(Action::Send(to, message));
     }
 

@@ -195,10 +195,10 @@ impl Starting {
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
         let Some((stop, worker)) = self.stop.take().zip(self.worker.take()) else { return Ok(()) };
         let hosting = self.hosting.take();
-        let permission = hosting.as_ref().map(|it| it.await_start(Arc::clone(&handle.intake)));
+        let prepared = hosting.as_ref().map(|it| it.prepare(&options, Arc::clone(&handle.intake)));
+        let (permission, shared_limits) = prepared.unzip();
         let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
         let stored = Stored { snapshot, database, home, free_bytes, was_member };
-        let shared_limits = hosting.as_ref().map(|it| it.snapshot_limits(&options));
         let io = Io::new(parts, stop, &options, shared_limits);
         let add = move || {
             worker.add(Driver::new(node, options, machine, own_version, stored, io, hosting));

@@ -172,7 +172,7 @@ impl DiskSpace {
         self.is_full = is_full;
         if has_changed && is_full {
             // If the disk of a host has no room at all, the host logs this once for all its replicas.
-            if !state.is_on_host || measured_bytes > 0 {
+            if !state.settings.is_on_host || measured_bytes > 0 {
                 tracing::error!(%node, "the disk is full; free some space");
             }
         } else if has_changed {

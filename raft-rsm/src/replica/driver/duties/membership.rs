@@ -95,7 +95,7 @@ impl Membership {
         }
         // On hosts, a node id names the same host for all groups, even after the host has got a new address.
         // So the addresses need not match.
-        let may_move = state.is_on_host;
+        let may_move = state.settings.is_on_host;
         let node = &mut state.node;
         // A node with a large state can take longer than `catch_up_max` to catch up. So each time that the
         // node repeats its `Rejoin` request, the leader extends the time limit of the change.

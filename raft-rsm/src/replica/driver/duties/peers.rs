@@ -200,7 +200,7 @@ impl Peers {
 
     /// Begins the calls that are due. Each call asks one node for its status.
     fn ask(&mut self, state: &mut State) {
-        let may_repeat = !state.is_throttled || self.check.is_waiting();
+        let may_repeat = !state.settings.is_throttled || self.check.is_waiting();
         let unanswered = if may_repeat { self.check.unanswered() } else { &[] };
         let due = self.calls.begin(unanswered, state.now);
         if due.is_empty() {

@@ -151,7 +151,7 @@ impl Snapshots {
     /// Returns the log's size, and the indexes that decide whether a snapshot is due. Also updates the log's
     /// growth limit, because each replica's share of the host's log budget changes over time.
     fn measure_log(&mut self, state: &State, disk: &DiskSpace) -> LogExtent {
-        let growth_bytes_max = state.options.snapshot_log_bytes.min(state.log_share_bytes);
+        let growth_bytes_max = state.options.snapshot_log_bytes.min(state.settings.log_share_bytes);
         self.compaction.set_growth_bytes_max(growth_bytes_max);
         LogExtent {
             bytes: state.log_bytes,

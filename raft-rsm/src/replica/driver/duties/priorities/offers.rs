@@ -46,13 +46,13 @@ impl Offers {
                 self.silent_until = end_of_silence(state);
                 self.next_at = self.silent_until;
             }
-            Some(leader) if state.may_offer && state.now >= self.next_at => {
+            Some(leader) if state.settings.may_offer && state.now >= self.next_at => {
                 self.next_at = state.after(state.election_timeout() / OFFERS_PER_TIMEOUT);
                 state.send(leader, PeerMessage::Offer { priority });
             }
             Some(_) => {}
         }
-        if state.may_offer { self.next_at } else { NEVER }
+        if state.settings.may_offer { self.next_at } else { NEVER }
     }
 }
 

@@ -1,0 +1,96 @@
+//! The calls that a host can make to a driver.
+
+use std::ops::Deref;
+use std::time::Duration;
+
+use raft_core::{Node, NodeId};
+
+use crate::replica::driver::duties::Duties;
+use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::state::State;
+
+/// A driver during one of its rounds. It dereferences to the [`State`], but only for reading.
+pub(crate) struct Round<'d> {
+    state: &'d mut State,
+    duties: &'d mut Duties,
+}
+
+impl Deref for Round<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        self.state
+    }
+}
+
+impl<'d> Round<'d> {
+    pub(in crate::replica::driver) fn new(state: &'d mut State, duties: &'d mut Duties) -> Self {
+        Round { state, duties }
+    }
+
+    /// Returns the core for the functions of `raft_core::sleep`, which move its timers and evict its entries.
+    pub(crate) fn core(&mut self) -> &mut Node {
+        &mut self.state.node
+    }
+
+    /// Like [`Round::core`]. Also returns a function that counts a beat of a peer's host, at the given time, as
+    /// an answer of that peer.
+    pub(crate) fn core_and_beats(&mut self) -> (&mut Node, impl FnMut(NodeId, Duration)) {
+        let State { node, clock, .. } = &mut *self.state;
+        let duties = &mut *self.duties;
+        let term = node.term();
+        let count_beat = move |peer, at| {
+            clock.led_until(term, at);
+            duties.heard_beat(peer, at);
+        };
+        (node, count_beat)
+    }
+
+    /// Reports that a host session has begun or ended.
+    pub(crate) fn contacts_changed(&mut self) {
+        self.duties.versions.ask_again(self.state.now);
+        self.duties.request_review();
+    }
+
+    pub(crate) fn forget_version_of(&mut self, peer: NodeId) {
+        self.duties.versions.forget(peer);
+    }
+
+    pub(crate) fn heard_of_full_disk(&mut self, host: NodeId) {
+        self.duties.disk_space.heard_of_disk(host, self.state.is_member(host), self.state);
+    }
+
+    /// Asks the leader for the entries that the host has dropped.
+    pub(crate) fn ask_to_resend(&mut self, leader: NodeId) {
+        self.state.send(leader, PeerMessage::Resend);
+    }
+
+    /// Returns whether a replica that has just started may still lack entries.
+    pub(crate) fn may_be_behind(&self) -> bool {
+        self.duties.peers.as_ref().is_some_and(|it| it.may_be_behind(self.state))
+    }
+
+    pub(crate) fn is_impaired(&self) -> bool {
+        self.duties.health.own().is_some()
+    }
+
+    /// Returns the earliest time at which this follower may offer to take over the leadership.
+    pub(crate) fn may_offer_at(&self) -> Duration {
+        self.duties.priorities.silent_until()
+    }
+}
+
+/// The next deadlines of a driver's duties.
+#[derive(Copy, Clone)]
+pub(crate) struct DutyTimers<'d>(pub(in crate::replica::driver) &'d Duties);
+
+impl DutyTimers<'_> {
+    pub(crate) fn awake(self) -> Duration {
+        self.0.next_deadline()
+    }
+
+    /// Leaves out the periodic checks. `reaches` tells whether the host of a member is in contact.
+    pub(crate) fn asleep(self, state: &State, reaches: impl Fn(NodeId) -> bool) -> Duration {
+        self.0.next_deadline_asleep(state, reaches)
+    }
+}
