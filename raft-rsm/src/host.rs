@@ -4,60 +4,33 @@
 //! of threads. A [`HostClient`] creates, moves and destroys groups. Each replica is an ordinary [`Raft`],
 //! and each group has an ordinary [`Client`](crate::Client).
 
-// | file | job |
+// | module | job |
 // |---|---|
-// | `options.rs` | `HostOptions` starts a host |
-// | `server.rs` | receives the requests of clients |
-// | `routes.rs`, `connector.rs` | one group's transport and connector, which wrap those of the host |
-// | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
-// | `beats.rs` | sends the beats to the other hosts, and wakes sleeping replicas |
-// | `log.rs` | the log that all replicas share, and the storage of each replica in it |
-// | `link.rs` | the contacts with other hosts, and the budgets that all replicas share |
-// | `driver.rs` | the host's part in each round of a replica's driver: sleep, turns and budgets |
-// | `copy.rs` | refuses to start a copy of a running host |
-// | `groups.rs` | adds and removes the replicas of this host |
-// | `reservations.rs` | the first phase of a creation |
-// | `replica.rs` | starts and stops one replica |
-// | `events.rs` | tells the program about its replicas |
-// | `record.rs` | the data that the host stores about each group that it has, or once had |
-// | `tombstones.rs` | deletes the replicas that have missed the destruction of their group |
-// | `healing.rs` | brings lost replicas back, and deletes those that a move has left behind |
-// | `health.rs`, `status.rs` | judge the health of one replica, and add up the totals of the host |
-// | `directory.rs` | reads the directory of a stopped host |
-// | `trial.rs` | tries to restore a group's data into its state machine |
-// | `upload.rs` | receives a backup from a client |
-// | `protocol.rs` | the requests to a host |
-// | `client.rs` | combines these requests into the operations on a group |
-// | `probe.rs` | lets the simulator watch the replicas |
+// | `options` | `HostOptions` starts a host, unless it is a copy of a running one |
+// | `server` | passes the requests of clients and the packets of other hosts to the replicas |
+// | `groups` | adds, starts, stops and removes the replicas of this host |
+// | `log` | the log that all replicas share, and the storage of each replica in it |
+// | `lanes` | the runtime of the replicas, on a few tasks and threads |
+// | `sleep` | beats between hosts, and the host's part in each round of a replica's driver |
+// | `healing` | brings lost replicas back, and deletes those of moved and destroyed groups |
+// | `status` | judges the health of each replica, and adds up the totals of the host |
+// | `protocol` | the requests to a host |
+// | `client` | combines these requests into the operations on a group |
+// | `directory` | reads the directory of a stopped host, and tries to restore its groups |
+// | `probe` | lets the simulator watch the replicas |
 
-mod beats;
 mod client;
-mod connector;
-mod copy;
 mod directory;
-mod driver;
-mod events;
 mod groups;
 mod healing;
-mod health;
 mod lanes;
-mod link;
 pub(crate) mod log;
 mod options;
-mod pool;
 mod probe;
 mod protocol;
-mod record;
-#[cfg(test)]
-mod released;
-mod replica;
-mod reservations;
-mod routes;
 mod server;
+mod sleep;
 mod status;
-mod tombstones;
-mod trial;
-mod upload;
 
 use std::fmt;
 use std::path::Path;
@@ -69,8 +42,8 @@ use serde::{Deserialize, Serialize};
 pub use self::client::HostClient;
 #[doc(hidden)]
 pub use self::directory::{HostDirectory, StoredReplica};
-pub use self::events::ReplicaEvent;
 use self::groups::Groups;
+pub use self::groups::events::ReplicaEvent;
 pub use self::options::HostOptions;
 #[doc(hidden)]
 pub use self::probe::Probe;

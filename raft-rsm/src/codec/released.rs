@@ -1,6 +1,6 @@
 //! Checks that nodes and clients of different releases send each other the same bytes. `released/0.1.0.txt`
 //! shows how release 0.1.0 encoded the values below. The file for each later release has the encodings that
-//! were new in that release. `host/released.rs` does the same for the requests to hosts.
+//! were new in that release. `host/protocol/released.rs` does the same for the requests to hosts.
 //!
 //! These tests only encode, because each codec's own tests show that decoding reverses encoding.
 

@@ -22,6 +22,7 @@
 //! newer reservations have invalidated all of the earlier attempt's tokens, so the earlier attempt can start
 //! no further founder.
 
+pub(super) mod connector;
 mod drain;
 mod restore;
 mod silence;
@@ -34,8 +35,8 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
+use self::connector::Hosts;
 use self::silence::Silence;
-use super::connector::Hosts;
 use super::groups::ids;
 use super::protocol::{Answer, Change, LISTED_MAX, Outcome, Request, Reservation, no_host};
 use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};

@@ -1,14 +1,16 @@
 //! Reads the directory of a stopped host. All methods block, and none changes the directory.
 
+mod trial;
+
 use std::fmt;
 use std::path::Path;
 
 use raft_core::{Entry, EntryId, LogIndex, Restored};
 
 use super::groups::Groups;
-use super::record::Record;
 use super::{GroupId, GroupLabel};
 use crate::Identity;
+use crate::host::groups::record::Record;
 use crate::host::log::StoppedLog;
 use crate::storage::{Inspection, StorageError};
 

@@ -14,6 +14,12 @@
 //!   second move adds it again, and only then does the first move's `Delete` request arrive. Carrying it out
 //!   would destroy entries that the replica has acknowledged as a voter. [`Groups::delete`] has the check.
 
+pub(super) mod events;
+pub(super) mod record;
+pub(super) mod replica;
+mod reservations;
+pub(super) mod upload;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,12 +30,12 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
-use super::events::ReplicaEvent;
+use self::events::ReplicaEvent;
+use self::record::{Record, Stored};
+use self::replica::{Age, Need, Parts, Replica};
+use self::reservations::Reservations;
 use super::healing::Healing;
 use super::protocol::{Answer, Change, Outcome, Reservation};
-use super::record::{Record, Stored};
-use super::replica::{Age, Need, Parts, Replica};
-use super::reservations::Reservations;
 use super::{GroupError, GroupId, GroupLabel, GroupStatus, check_machine, hash};
 use crate::host::log::{ReplicaStorage, SharedLog};
 use crate::panics::catch;

@@ -18,6 +18,7 @@
 //! host asks all other hosts about this group, and `healing/verdict.rs` decides from their answers.
 
 mod survey;
+pub(super) mod tombstones;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,10 +35,10 @@ use self::survey::Surveys;
 use self::verdict::{Findings, Own, Verdict};
 use super::groups::Groups;
 use super::protocol::Change;
-use super::replica::{Need, Replica};
 use super::{GroupError, GroupId, GroupStatus, HostClient};
 use crate::client::ask_once;
 use crate::codec::protocol::{Kind, encode_request};
+use crate::host::groups::replica::{Need, Replica};
 use crate::sync::lock;
 use crate::{Runtime, with_causes};
 

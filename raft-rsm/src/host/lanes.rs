@@ -5,6 +5,8 @@
 //! its own thread pool, so slow queries and snapshots cannot starve commands, and slow commands cannot starve
 //! disk I/O.
 
+mod pool;
+
 use std::future::poll_fn;
 use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -18,7 +20,7 @@ use futures::channel::mpsc;
 use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt};
 
-use super::pool::{Pool, Work};
+use self::pool::{Pool, Work};
 use super::{GroupId, hash};
 use crate::Runtime;
 use crate::replica::worker::{Worker, WorkerHandle};

@@ -4,6 +4,8 @@
 //! and opens the port. It then starts the stored replicas. Only afterwards does it accept connections, send
 //! beats, and start the healing task.
 
+mod copy;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -15,18 +17,18 @@ use futures::future::BoxFuture;
 use raft_core::NodeId;
 use tracing::Instrument;
 
-use super::connector::Hosts;
-use super::copy::refuse_copy;
-use super::events::{Listener, ReplicaEvent};
+use self::copy::refuse_copy;
 use super::groups::{Groups, WAIT_MAX};
 use super::lanes::{Lanes, Threads};
-use super::replica::{Factory, GroupOptions, Need, Parts};
-use super::routes::Routes;
 use super::server::Server;
 use super::{GroupId, Host, NO_NAME, Probe};
-use crate::host::link::HostParts;
-use crate::host::link::contacts::Contacts;
+use crate::host::client::connector::Hosts;
+use crate::host::groups::events::{Listener, ReplicaEvent};
+use crate::host::groups::replica::{Factory, GroupOptions, Need, Parts};
 use crate::host::log::SharedLog;
+use crate::host::server::routes::Routes;
+use crate::host::sleep::link::HostParts;
+use crate::host::sleep::link::contacts::Contacts;
 use crate::identity::node_span;
 use crate::runtime::{Job, within};
 #[cfg(feature = "tokio")]
@@ -370,8 +372,8 @@ impl HostOptions {
             runtime.spawn("host", Box::pin(watch.in_current_span()));
             within(&*runtime, silence, groups.all_tried()).await;
             groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
-            super::beats::start(&groups.parts, &runtime);
-            super::tombstones::start(&groups, &*runtime);
+            crate::host::sleep::beats::start(&groups.parts, &runtime);
+            crate::host::healing::tombstones::start(&groups, &*runtime);
             if heals {
                 super::healing::start(&groups, host.client(), &runtime);
             }

@@ -9,6 +9,9 @@
 //! these bytes. Hosts and clients of different releases work together, so the order of variants and fields
 //! must not change.
 
+#[cfg(test)]
+mod released;
+
 use bytes::Bytes;
 use raft_core::{Configuration, EntryId, Member, NodeId};
 use serde::de::DeserializeOwned;

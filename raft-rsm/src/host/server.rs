@@ -1,5 +1,7 @@
 //! Routes client requests to the host's replicas, and answers the requests that are for the host itself.
 
+pub(super) mod routes;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,9 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 
-use super::groups::Groups;
+use super::groups::{Groups, upload};
 use super::protocol::{self, Answer, LISTED_MAX, Outcome, Request};
-use super::{GroupError, GroupId, HostStatus, NO_NAME, upload};
+use super::{GroupError, GroupId, HostStatus, NO_NAME};
 use crate::codec::check::REMEDY;
 use crate::codec::protocol::{
     BackupRequest, Failure, Kind, decode_versioned, encode_response, is_for_machine, read_request,

@@ -4,6 +4,8 @@
 //! status to the totals in a `Count`. A scan reads only the statuses that the replicas have published, and so
 //! wakes none of them.
 
+pub(super) mod health;
+
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;

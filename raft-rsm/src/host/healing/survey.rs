@@ -15,7 +15,7 @@ use futures::{FutureExt, StreamExt};
 use raft_core::NodeId;
 
 use super::{Healer, MissingReason};
-use crate::host::replica::Need;
+use crate::host::groups::replica::Need;
 use crate::host::{GroupError, GroupId, GroupStatus};
 use crate::maps::map_of;
 use crate::runtime::within;

@@ -1,6 +1,6 @@
 //! Delays commit notices by up to `Options::batch_delay_max`. A commit notice is a heartbeat that carries
 //! only the commit index. Under load, the next message with entries carries this index too, so the notice is
-//! never sent. A busy host delays the notices further: see `OnHost::pace` in `host/driver.rs`.
+//! never sent. A busy host delays the notices further: see `OnHost::pace` in `host/sleep/driver.rs`.
 
 use std::time::Duration;
 

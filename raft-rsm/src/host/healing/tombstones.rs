@@ -20,11 +20,11 @@ use raft_core::NodeId;
 use raft_core::sleep::Contact;
 use tracing::Instrument;
 
-use super::groups::Groups;
-use super::protocol::Change;
-use super::{GroupError, GroupId};
 use crate::Runtime;
-use crate::host::link::beat::HostMessage;
+use crate::host::groups::Groups;
+use crate::host::protocol::Change;
+use crate::host::sleep::link::beat::HostMessage;
+use crate::host::{GroupError, GroupId};
 use crate::sync::lock;
 
 /// The capacity of the queue of [`Arrival`]s. While the queue is full, the host drops new arrivals. This is
@@ -35,14 +35,14 @@ const DELETING_MAX: usize = 64;
 
 /// An incoming message that `routes.rs` passes to this file's task. Each variant holds the ids of the sending
 /// host and of the group.
-pub(super) enum Arrival {
+pub(crate) enum Arrival {
     /// A packet for a group that has no running replica on this host.
     Packet(NodeId, GroupId),
     Tombstone(NodeId, GroupId),
 }
 
 /// Starts the task that handles [`Arrival`]s. It ends when the host closes its port.
-pub(super) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
+pub(crate) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
     let (sender, arrivals) = mpsc::channel(WAITING_MAX);
     let routes = &groups.parts.routes;
     *lock(&routes.tombstones) = Some(sender);

@@ -5,10 +5,10 @@
 use bytes::Bytes;
 use raft_core::{EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
-use super::protocol::{Answer, Change, Outcome, Request, Reservation, Upload, encode};
-use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::ClusterId;
 use crate::codec::released::{assert_same_bytes, configuration};
+use crate::host::protocol::{Answer, Change, Outcome, Request, Reservation, Upload, encode};
+use crate::host::{GroupError, GroupId, GroupStatus, HostStatus};
 
 const GROUP: GroupId = GroupId(300);
 const HOST: NodeId = NodeId(2);

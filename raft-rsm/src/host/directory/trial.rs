@@ -1,7 +1,7 @@
 //! Trial restores with the state machines of a host, for the command `inspect --try-restore`.
 
-use super::{GroupId, GroupLabel, HostDirectory, HostOptions};
 use crate::Quoted;
+use crate::host::{GroupId, GroupLabel, HostDirectory, HostOptions};
 use crate::panics::catch;
 use crate::replica::applier::trial::Trial;
 use crate::storage::export::Original;

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use crate::Runtime;
 use crate::sync::lock;
 
-pub(super) type Work = Box<dyn FnOnce() + Send>;
+pub(crate) type Work = Box<dyn FnOnce() + Send>;
 
-pub(super) struct Pool {
+pub(crate) struct Pool {
     runtime: Arc<dyn Runtime>,
     running_max: usize,
     state: Mutex<State>,
@@ -29,13 +29,13 @@ struct State {
 }
 
 impl Pool {
-    pub(super) fn new(runtime: &Arc<dyn Runtime>, running_max: usize) -> Arc<Pool> {
+    pub(crate) fn new(runtime: &Arc<dyn Runtime>, running_max: usize) -> Arc<Pool> {
         let state =
             Mutex::new(State { free: running_max, is_starting: false, waiting: VecDeque::new() });
         Arc::new(Pool { runtime: Arc::clone(runtime), running_max, state })
     }
 
-    pub(super) fn run(self: &Arc<Self>, name: &str, work: Work) {
+    pub(crate) fn run(self: &Arc<Self>, name: &str, work: Work) {
         let mut state = lock(&self.state);
         state.waiting.push_back((name.to_owned(), work));
         self.start_thread(state);

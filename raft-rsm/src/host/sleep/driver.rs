@@ -41,15 +41,15 @@ use self::budgets::has_queued_all;
 use self::offers::Offering;
 use self::returns::Returns;
 use self::turn::Turn;
-use super::link::{Delivered, HostInputs, HostLink, Published};
 use crate::Options;
+use crate::host::sleep::link::{Delivered, HostInputs, HostLink, Published};
 use crate::replica::driver::state::State;
 use crate::replica::driver::{DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits};
 use crate::replica::intake::{Batch, Completion, Intake};
 use crate::sync::{Pace, Permit, lock};
 use crate::transport::Packet;
 
-pub(super) struct OnHost {
+pub(crate) struct OnHost {
     link: Arc<HostLink>,
     sleeper: Sleeper,
     /// The signals and the wake-up that the host has delivered, and that no round has handled yet.
@@ -266,7 +266,7 @@ impl Hosting for OnHost {
 }
 
 impl OnHost {
-    pub(super) fn new(link: Arc<HostLink>) -> Box<OnHost> {
+    pub(crate) fn new(link: Arc<HostLink>) -> Box<OnHost> {
         let mut sleeper = Sleeper::default();
         if !link.host.contacts.reminds {
             sleeper.omit_reminders();
@@ -536,8 +536,8 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
-    use crate::host::link::HostParts;
-    use crate::host::link::contacts::Contacts;
+    use crate::host::sleep::link::HostParts;
+    use crate::host::sleep::link::contacts::Contacts;
     use crate::identity::GroupId;
     use crate::replica::driver::fixtures::leader;
     use crate::testing::fakes::{Manual, NoPeers};

@@ -11,23 +11,23 @@ use async_trait::async_trait;
 use futures::channel::mpsc;
 use raft_core::{Member, NodeId};
 
-use super::GroupId;
-use super::tombstones::Arrival;
-use crate::host::link::beat::HostMessage;
-use crate::host::link::{HostLink, HostParts};
+use crate::host::GroupId;
+use crate::host::healing::tombstones::Arrival;
+use crate::host::sleep::link::beat::HostMessage;
+use crate::host::sleep::link::{HostLink, HostParts};
 use crate::identity::GroupMap;
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::{Inbox, Packet, Service, TransportCounters};
 use crate::{Cluster, TlsStatus, Transport};
 
-pub(super) struct Routes {
-    pub(super) transport: Arc<dyn Transport>,
-    pub(super) host: Arc<HostParts>,
+pub(crate) struct Routes {
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) host: Arc<HostParts>,
     /// The channel to the task in `tombstones.rs`. `None` until that task has started.
-    pub(super) tombstones: Mutex<Option<mpsc::Sender<Arrival>>>,
+    pub(crate) tombstones: Mutex<Option<mpsc::Sender<Arrival>>>,
     /// Whether the host's disk hangs. The replicas then send nothing, because if a leader that cannot write
     /// kept sending heartbeats, its followers would not elect a new leader.
-    pub(super) disk_hangs: AtomicBool,
+    pub(crate) disk_hangs: AtomicBool,
     is_stopped: Arc<Watch<bool>>,
     /// The hosts in the user's host list, plus every host that has appeared in a group's configuration since
     /// this host started. The `Member`s carry no incarnation, because an incarnation belongs to one replica,
@@ -43,7 +43,7 @@ struct Receiver {
 }
 
 impl Routes {
-    pub(super) fn new(
+    pub(crate) fn new(
         transport: Arc<dyn Transport>,
         hosts: &Cluster,
         host: Arc<HostParts>,
@@ -59,32 +59,32 @@ impl Routes {
         })
     }
 
-    pub(super) fn start(self: &Arc<Self>, service: Arc<dyn Service>) {
+    pub(crate) fn start(self: &Arc<Self>, service: Arc<dyn Service>) {
         self.transport.start(Arc::clone(self) as _, service);
         lock(&self.peers).iter().for_each(|peer| self.host.contacts.add(peer.id));
     }
 
     /// Ends the host's own tasks, such as the beats and the healing, and closes the port.
-    pub(super) async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         self.is_stopped.set(true);
         self.transport.shutdown().await;
     }
 
-    pub(super) fn stopped(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + use<> {
         let watcher = Watcher::new(&self.is_stopped);
         async move { _ = watcher.until(|is_stopped| *is_stopped).await }
     }
 
     /// Returns the transport for the replica that `link` belongs to.
-    pub(super) fn transport_of(self: &Arc<Self>, link: Arc<HostLink>) -> Arc<dyn Transport> {
+    pub(crate) fn transport_of(self: &Arc<Self>, link: Arc<HostLink>) -> Arc<dyn Transport> {
         Arc::new(GroupTransport { routes: Arc::clone(self), group: link.group, link })
     }
 
-    pub(super) fn link(&self, group: GroupId) -> Option<Arc<HostLink>> {
+    pub(crate) fn link(&self, group: GroupId) -> Option<Arc<HostLink>> {
         lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.link))
     }
 
-    pub(super) fn service(&self, group: GroupId) -> Option<Arc<dyn Service>> {
+    pub(crate) fn service(&self, group: GroupId) -> Option<Arc<dyn Service>> {
         lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.service))
     }
 
@@ -94,7 +94,7 @@ impl Routes {
         }
     }
 
-    pub(super) fn remove(&self, group: GroupId) {
+    pub(crate) fn remove(&self, group: GroupId) {
         let removed = lock(&self.receivers).remove(&group);
         // The receiver is dropped only after the lock is released.
         drop(removed);

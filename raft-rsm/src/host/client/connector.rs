@@ -13,19 +13,19 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use raft_core::NodeId;
 
-use super::protocol::{self, Answer, Outcome, Request, no_host};
-use super::{GroupError, GroupId, GroupLabel};
 use crate::ClusterId;
 use crate::codec::protocol::{Failure, encode_response};
+use crate::host::protocol::{self, Answer, Outcome, Request, no_host};
+use crate::host::{GroupError, GroupId, GroupLabel};
 use crate::sync::lock;
 use crate::transport::{CallError, Connector};
 
 /// The connections to all hosts.
-pub(super) struct Hosts {
-    pub(super) connector: Arc<dyn Connector>,
+pub(crate) struct Hosts {
+    pub(crate) connector: Arc<dyn Connector>,
     /// The hosts in the user's host list. The connector ignores the addresses that the groups' configurations
     /// give for these hosts, because a configuration may be older than the list.
-    pub(super) listed: Vec<NodeId>,
+    pub(crate) listed: Vec<NodeId>,
     addresses: Mutex<Addresses>,
 }
 
@@ -39,12 +39,12 @@ struct Addresses {
 }
 
 impl Hosts {
-    pub(super) fn new(connector: Arc<dyn Connector>) -> Arc<Hosts> {
+    pub(crate) fn new(connector: Arc<dyn Connector>) -> Arc<Hosts> {
         Arc::new(Hosts { listed: connector.nodes(), connector, addresses: Mutex::default() })
     }
 
     /// Records the address that `host` has reported. Later calls to this host use it.
-    pub(super) fn follow(&self, host: NodeId, address: String) {
+    pub(crate) fn follow(&self, host: NodeId, address: String) {
         let mut addresses = lock(&self.addresses);
         if addresses.reported.get(&host) != Some(&address) {
             addresses.reported.insert(host, address);
@@ -60,7 +60,7 @@ impl Hosts {
     }
 
     /// Sends `request` to `host`. Returns the decoded answer, and the remaining bytes of the response.
-    pub(super) async fn ask(
+    pub(crate) async fn ask(
         &self,
         host: NodeId,
         request: &Request,
@@ -95,7 +95,7 @@ impl Hosts {
     }
 
     /// Returns a connector for `group`, for use by a replica or a client.
-    pub(super) fn of_group(self: &Arc<Self>, group: GroupId) -> Arc<dyn Connector> {
+    pub(crate) fn of_group(self: &Arc<Self>, group: GroupId) -> Arc<dyn Connector> {
         Arc::new(GroupConnector {
             hosts: Arc::clone(self),
             group,

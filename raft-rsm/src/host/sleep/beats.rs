@@ -23,11 +23,11 @@ use futures::future::{Either, select};
 use raft_core::NodeId;
 use tracing::Instrument;
 
-use super::GroupId;
-use super::replica::Parts;
-use super::routes::Routes;
 use crate::Runtime;
-use crate::host::link::HostSet;
+use crate::host::GroupId;
+use crate::host::groups::replica::Parts;
+use crate::host::server::routes::Routes;
+use crate::host::sleep::link::HostSet;
 use crate::sync::{Permits, Watcher, lock};
 
 /// How long the host slows down its wake-ups after a host session begins or ends, or after a leaderless
@@ -50,7 +50,7 @@ const STUCK_TIMEOUTS: u32 = 8;
 const HANGING_TIMEOUTS: u32 = 10;
 
 /// Starts both tasks. They end after [`Routes::stop`].
-pub(super) fn start(parts: &Arc<Parts>, runtime: &Arc<dyn Runtime>) {
+pub(crate) fn start(parts: &Arc<Parts>, runtime: &Arc<dyn Runtime>) {
     let beats = beat(Arc::downgrade(parts), Arc::clone(runtime)).boxed();
     let wakes = wake(Arc::clone(&parts.routes), Arc::clone(runtime)).boxed();
     for (name, task) in [("beats", beats), ("wakes", wakes)] {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{GroupError, GroupId};
 use crate::Runtime;
+use crate::host::{GroupError, GroupId};
 use crate::runtime::Job;
 
-/// A lifecycle event of a replica on this host: see [`super::HostOptions::on_replica`].
+/// A lifecycle event of a replica on this host: see [`crate::host::HostOptions::on_replica`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaEvent {
@@ -14,17 +14,17 @@ pub enum ReplicaEvent {
     /// application still keeps for the group. If the listener panics, the host does not create the replica.
     Creating,
     /// The replica has started, either after its creation or after a restart of the host.
-    /// [`super::Host::group`] now returns the replica.
+    /// [`crate::host::Host::group`] now returns the replica.
     Started,
     /// The replica has been deleted, because its group has moved or was destroyed. The replica's state
     /// machine has been dropped. If the process ends just before this event, the event is lost.
     Deleted,
 }
 
-pub(super) type Listener = Arc<dyn Fn(GroupId, ReplicaEvent) + Send + Sync>;
+pub(crate) type Listener = Arc<dyn Fn(GroupId, ReplicaEvent) + Send + Sync>;
 
 /// Calls the listener on a thread that may block.
-pub(super) async fn tell(
+pub(crate) async fn tell(
     listener: Option<&Listener>,
     runtime: &dyn Runtime,
     group: GroupId,

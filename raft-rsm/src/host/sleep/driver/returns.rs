@@ -2,7 +2,7 @@
 //! session with this host has begun.
 //!
 //! Invariant: a leader ignores a returned host only while a wake-up with a permit is certain to come from the
-//! leader's own host (`host/beats.rs`). That wake-up ends the delay. Without the wake-up, the leader could
+//! leader's own host (`host/sleep/beats.rs`). That wake-up ends the delay. Without the wake-up, the leader could
 //! sleep for ever although a follower lacks entries.
 //!
 //! The delay is needed because a catch-up costs as much as several writes. Suppose that a host returns while

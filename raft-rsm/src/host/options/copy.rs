@@ -14,7 +14,7 @@ use crate::{Identity, Runtime, ServeError};
 /// The original host may itself still be starting. Its port is then already open, but the host does not
 /// answer yet. `silence` is the longest time that this phase can last, so an `identify` call that times out
 /// is retried for that long.
-pub(super) async fn refuse_copy(
+pub(crate) async fn refuse_copy(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,
     silence: Duration,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::Identity;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Record {
+pub(crate) enum Record {
     /// The host has a replica of the group.
     Replica(Stored),
     /// The host has deleted its replica, because the group has moved to other hosts.
@@ -18,25 +18,25 @@ pub(super) enum Record {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Stored {
+pub(crate) struct Stored {
     /// The [`crate::StateMachine::service_name`] of the group's state machine.
-    pub(super) machine: String,
+    pub(crate) machine: String,
     /// A number that is chosen when the group is created, and shared by all its replicas. It distinguishes
     /// two groups that were given the same id by mistake.
-    pub(super) origin: u64,
-    pub(super) identity: Identity,
+    pub(crate) origin: u64,
+    pub(crate) identity: Identity,
     /// The first configuration of the group, if this replica is a *founder*: one of the voters with which the
     /// group was created.
-    pub(super) first: Option<Configuration>,
+    pub(crate) first: Option<Configuration>,
 }
 
 impl Record {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         // The serialization cannot fail for these types.
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
-    pub(super) fn decode(label: &[u8]) -> Option<Record> {
+    pub(crate) fn decode(label: &[u8]) -> Option<Record> {
         postcard::from_bytes(label).ok()
     }
 }

@@ -1,5 +1,5 @@
 //! Encodes the host-to-host messages: beats, promises, withdrawal notices and tombstones. `raft_core::sleep`
-//! and `host/tombstones.rs` explain them, and `docs/internals/formats.md` has the format.
+//! and `host/healing/tombstones.rs` explain them, and `docs/internals/formats.md` has the format.
 //!
 //! [`Packet`] is public, so adding a variant would be a breaking change. These messages are therefore encoded
 //! in the numeric fields of a [`SnapshotResponse`] for the reserved group [`GroupId::HOST`].

@@ -9,9 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::groups::Groups;
-use super::protocol::{Answer, Outcome, Upload};
-use super::{GroupError, GroupId};
+use crate::host::groups::Groups;
+use crate::host::protocol::{Answer, Outcome, Upload};
+use crate::host::{GroupError, GroupId};
 use crate::runtime::Job;
 use crate::storage::export::EXPORT;
 use crate::storage::fs::FileSystem;
@@ -21,7 +21,7 @@ use crate::storage::fs::FileSystem;
 const COPIES: u64 = 3;
 
 /// Handles one step of an upload. The last step creates the group, and removes the uploaded files.
-pub(super) async fn take(groups: &Groups, group: GroupId, machine: &str, step: Upload) -> Outcome {
+pub(crate) async fn take(groups: &Groups, group: GroupId, machine: &str, step: Upload) -> Outcome {
     let parts = &groups.parts;
     let host = groups.parts.identity.node;
     let refused = |problem: String| GroupError::Refused(format!("host {host}: {problem}"));

@@ -15,16 +15,16 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 use raft_core::{EntryId, LogIndex, Member, NodeId};
 
-use super::connector::Hosts;
-use super::driver::OnHost;
-use super::events::{self, Listener, ReplicaEvent};
-use super::health::{self, Health, Warning};
-use super::lanes::Lanes;
-use super::link::{HostLink, HostParts};
-use super::record::Stored;
-use super::routes::Routes;
-use super::{GroupError, GroupId, GroupStatus, Probe};
+use crate::host::client::connector::Hosts;
+use crate::host::groups::events::{self, Listener, ReplicaEvent};
+use crate::host::groups::record::Stored;
+use crate::host::lanes::Lanes;
 use crate::host::log::SharedLog;
+use crate::host::server::routes::Routes;
+use crate::host::sleep::driver::OnHost;
+use crate::host::sleep::link::{HostLink, HostParts};
+use crate::host::status::health::{self, Health, Warning};
+use crate::host::{GroupError, GroupId, GroupStatus, Probe};
 use crate::panics::{catch, describe};
 use crate::replica::backups::Backups;
 use crate::replica::driver;
@@ -51,47 +51,47 @@ const NO_SOURCE: &str = "no other voter that answers has the data; start the oth
                          or restore a backup under a new id";
 
 /// The components that a host shares among its replicas.
-pub(super) struct Parts {
-    pub(super) identity: Identity,
-    pub(super) address: String,
-    pub(super) log: Arc<SharedLog>,
+pub(crate) struct Parts {
+    pub(crate) identity: Identity,
+    pub(crate) address: String,
+    pub(crate) log: Arc<SharedLog>,
     /// A semaphore that limits how many replicas start concurrently. A replica holds one permit while it
     /// starts.
-    pub(super) starting: Arc<Permits>,
-    pub(super) fs: Arc<dyn FileSystem>,
-    pub(super) lanes: Lanes,
-    pub(super) routes: Arc<Routes>,
-    pub(super) hosts: Arc<Hosts>,
-    pub(super) machines: BTreeMap<&'static str, Factory>,
-    pub(super) options: GroupOptions,
-    pub(super) listener: Option<Listener>,
-    pub(super) probe: Option<Arc<dyn Probe>>,
+    pub(crate) starting: Arc<Permits>,
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) lanes: Lanes,
+    pub(crate) routes: Arc<Routes>,
+    pub(crate) hosts: Arc<Hosts>,
+    pub(crate) machines: BTreeMap<&'static str, Factory>,
+    pub(crate) options: GroupOptions,
+    pub(crate) listener: Option<Listener>,
+    pub(crate) probe: Option<Arc<dyn Probe>>,
 }
 
-pub(super) type GroupOptions = Arc<dyn Fn(GroupId) -> Options + Send + Sync>;
+pub(crate) type GroupOptions = Arc<dyn Fn(GroupId) -> Options + Send + Sync>;
 
 /// A function that creates the state machine of a group. There is one for each registered type.
-pub(super) type Factory = Arc<dyn Fn(GroupId) -> Box<dyn Machine> + Send + Sync>;
+pub(crate) type Factory = Arc<dyn Fn(GroupId) -> Box<dyn Machine> + Send + Sync>;
 
 impl Parts {
-    pub(super) fn lane(&self, group: GroupId) -> &Arc<dyn Runtime> {
+    pub(crate) fn lane(&self, group: GroupId) -> &Arc<dyn Runtime> {
         self.lanes.runtime_of(group)
     }
 
-    pub(super) async fn tell(&self, group: GroupId, event: ReplicaEvent) -> Result<(), GroupError> {
+    pub(crate) async fn tell(&self, group: GroupId, event: ReplicaEvent) -> Result<(), GroupError> {
         events::tell(self.listener.as_ref(), &**self.lane(group), group, event).await
     }
 
-    pub(super) fn member(&self, incarnation: Incarnation) -> Member {
+    pub(crate) fn member(&self, incarnation: Incarnation) -> Member {
         Member::of_incarnation(self.identity.node, incarnation, &self.address)
     }
 }
 
-pub(super) struct Replica {
-    pub(super) group: GroupId,
-    pub(super) stored: Stored,
+pub(crate) struct Replica {
+    pub(crate) group: GroupId,
+    pub(crate) stored: Stored,
     /// A random number that changes each time the host starts this replica.
-    pub(super) run: u64,
+    pub(crate) run: u64,
     age: Age,
     state: Mutex<State>,
     progress: Arc<Watch<Progress>>,
@@ -100,7 +100,7 @@ pub(super) struct Replica {
 
 /// Whether a replica's data might come from an old copy of the host's directory.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Age {
+pub(crate) enum Age {
     /// This process has created the replica with a new incarnation. So the replica cannot have forgotten
     /// anything, and needs no [`Options::verify_start`].
     New,
@@ -112,7 +112,7 @@ pub(super) enum Age {
 /// majority. If they do, this host reports that it is ready only once this replica is healthy and has caught
 /// up. The order of the variants matters: see [`Replica::raise_need`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Need {
+pub(crate) enum Need {
     /// The host has just started, and the other hosts have not answered yet.
     Unknown,
     /// No running replica on another host needs this replica's vote.
@@ -151,7 +151,7 @@ struct Progress {
 
 impl Replica {
     /// Starts the replica from its stored data, in the background.
-    pub(super) fn start(
+    pub(crate) fn start(
         parts: &Arc<Parts>,
         group: GroupId,
         stored: Stored,
@@ -188,13 +188,13 @@ impl Replica {
     }
 
     /// Completes when the first attempt to start has ended.
-    pub(super) fn tried(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn tried(&self) -> impl Future<Output = ()> + use<> {
         self.until(|it| it.is_tried || it.has_ended)
     }
 
     /// Initiates the replica's shutdown, even if the returned future is never polled. The future completes
     /// when the replica has stopped.
-    pub(super) fn stop(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn stop(&self) -> impl Future<Output = ()> + use<> {
         self.reach(|it| it.must_stop = true);
         if let Some(AnyRaft { raft, .. }) = &lock(&self.state).raft {
             raft.begin_shutdown();
@@ -204,23 +204,23 @@ impl Replica {
 
     /// Lets the replica look for its leader without waiting for a turn, because an operation on the group is
     /// waiting for a leader.
-    pub(super) fn mark_awaited(&self) {
+    pub(crate) fn mark_awaited(&self) {
         if let Some(AnyRaft { raft, .. }) = &lock(&self.state).raft {
             raft.mark_awaited();
         }
     }
 
-    pub(super) fn mark_joined(&self, now: Duration) {
+    pub(crate) fn mark_joined(&self, now: Duration) {
         lock(&self.state).joined_at = Some(now);
     }
 
-    pub(super) fn joined_at(&self) -> Option<Duration> {
+    pub(crate) fn joined_at(&self) -> Option<Duration> {
         lock(&self.state).joined_at
     }
 
     /// Raises the replica's [`Need`] to at least `need`. Other hosts report their commit indexes as
     /// `Need::UpTo`, and the replica must catch up to the highest one.
-    pub(super) fn raise_need(&self, need: Need) {
+    pub(crate) fn raise_need(&self, need: Need) {
         let mut state = lock(&self.state);
         state.need = state.need.max(need);
     }
@@ -229,7 +229,7 @@ impl Replica {
     /// method may also lower the [`Need`], because an examination has asked all hosts and not just one.
     /// `Need::Unknown` stays as it is, because only the surveys that the host runs at startup are allowed to
     /// replace that value.
-    pub(super) fn set_needed(&self, is_needed: bool) {
+    pub(crate) fn set_needed(&self, is_needed: bool) {
         let mut state = lock(&self.state);
         state.need = match state.need {
             Need::Unknown => Need::Unknown,
@@ -238,22 +238,22 @@ impl Replica {
         };
     }
 
-    pub(super) fn other_leader(&self) -> Option<NodeId> {
+    pub(crate) fn other_leader(&self) -> Option<NodeId> {
         lock(&self.state).other_leader
     }
 
-    pub(super) fn set_other_leader(&self, host: Option<NodeId>) {
+    pub(crate) fn set_other_leader(&self, host: Option<NodeId>) {
         lock(&self.state).other_leader = host;
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(crate) fn runs(&self) -> bool {
         lock(&self.state).problem.is_none()
     }
 
     /// Returns whether the replica has an empty log and is waiting for other nodes. A running replica is
     /// waiting if its `Status::waits_for` is set. A replica that is not running is waiting if it cannot start
     /// until another voter replaces its damaged data.
-    pub(super) fn waits_without_data(&self, log: &SharedLog) -> bool {
+    pub(crate) fn waits_without_data(&self, log: &SharedLog) -> bool {
         if !self.runs() && self.progress.read(|it| it.lacked_source) {
             return log.end_of(self.group).is_some_and(|(last, _)| last == EntryId::ZERO);
         }
@@ -263,7 +263,7 @@ impl Replica {
     }
 
     /// Returns the handler that serves backup requests while the replica is not running.
-    pub(super) fn backups(&self, parts: &Parts) -> Result<Arc<Backups>, GroupError> {
+    pub(crate) fn backups(&self, parts: &Parts) -> Result<Arc<Backups>, GroupError> {
         let group = self.group;
         let log = Arc::downgrade(&parts.log);
         let options = catch("the function for the options", || (parts.options)(group));
@@ -286,14 +286,14 @@ impl Replica {
         Watcher::new(&self.progress).until(is_reached).map(drop).boxed()
     }
 
-    pub(super) fn raft<M: StateMachine>(&self) -> Result<Raft<M>, GroupError> {
+    pub(crate) fn raft<M: StateMachine>(&self) -> Result<Raft<M>, GroupError> {
         let found = lock(&self.state).raft.as_ref().map(AnyRaft::downcast);
         let other =
             || GroupError::other_machine(self.group, &self.stored.machine, type_name::<M>());
         found.ok_or_else(|| self.not_running())?.ok_or_else(other)
     }
 
-    pub(super) fn not_running(&self) -> GroupError {
+    pub(crate) fn not_running(&self) -> GroupError {
         let group = self.group;
         let host = self.stored.identity.node;
         let state = lock(&self.state);
@@ -301,7 +301,7 @@ impl Replica {
         GroupError::Unavailable(format!("group {group} does not run on host {host}: {problem}"))
     }
 
-    pub(super) fn status(&self) -> GroupStatus {
+    pub(crate) fn status(&self) -> GroupStatus {
         let state = lock(&self.state);
         let mut status = GroupStatus {
             id: self.group,
@@ -339,7 +339,7 @@ impl Replica {
 
     /// Like [`Replica::status`]. If the replica has not started, reads its configuration and its last entry
     /// from the shared log.
-    pub(super) fn status_or_stored(&self, log: &SharedLog) -> GroupStatus {
+    pub(crate) fn status_or_stored(&self, log: &SharedLog) -> GroupStatus {
         let status = self.status();
         let is_blank = status.problem.is_some() && status.configuration.members().is_empty();
         match is_blank.then(|| log.end_of(self.group)).flatten() {
@@ -358,7 +358,7 @@ impl Replica {
 
     /// Returns the health of the replica. If the replica has ever started, also calls `read` with the
     /// replica's status, and a flag that tells whether the replica is asleep.
-    pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
+    pub(crate) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
         let state = lock(&self.state);
         let mut health = Health::of_stopped(state.need);
         if let Some(AnyRaft { raft, .. }) = &state.raft {

@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::channel::oneshot;
 
-use crate::host::link::HostLink;
+use crate::host::sleep::link::HostLink;
 use crate::replica::driver::state::State;
 use crate::replica::intake::Intake;
 use crate::sync::{Permit, Permits};

@@ -20,7 +20,7 @@ use raft_core::sleep::{Contact, Session, Signal};
 
 use super::{Delivered, HostSet};
 use crate::Runtime;
-use crate::host::link::beat::HostMessage;
+use crate::host::sleep::link::beat::HostMessage;
 use crate::identity::GroupId;
 use crate::sync::{Watch, lock};
 use crate::transport::{Packet, Transport};

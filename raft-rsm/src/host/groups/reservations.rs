@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::GroupId;
+use crate::host::GroupId;
 
 /// The maximum number of reservations. Beyond this number, the host evicts the oldest reservation, and the
 /// client that made that reservation must start over.
@@ -19,7 +19,7 @@ const RESERVATIONS_MAX: usize = 4096;
 
 /// The latest reservation of each group.
 #[derive(Default)]
-pub(super) struct Reservations(BTreeMap<GroupId, Latest>);
+pub(crate) struct Reservations(BTreeMap<GroupId, Latest>);
 
 struct Latest {
     /// A random number, which the client must present in the second phase.
@@ -30,7 +30,7 @@ struct Latest {
 
 impl Reservations {
     /// Records a reservation, which invalidates any earlier one for this group.
-    pub(super) fn insert(&mut self, group: GroupId, token: u64, now: Duration) {
+    pub(crate) fn insert(&mut self, group: GroupId, token: u64, now: Duration) {
         self.0.insert(group, Latest { token, made_at: now });
         if self.0.len() > RESERVATIONS_MAX
             && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, it)| it.made_at)
@@ -39,15 +39,15 @@ impl Reservations {
         }
     }
 
-    pub(super) fn remove(&mut self, group: GroupId) {
+    pub(crate) fn remove(&mut self, group: GroupId) {
         self.0.remove(&group);
     }
 
-    pub(super) fn token(&self, group: GroupId) -> Option<u64> {
+    pub(crate) fn token(&self, group: GroupId) -> Option<u64> {
         self.0.get(&group).map(|it| it.token)
     }
 
-    pub(super) fn made_at(&self, group: GroupId) -> Option<Duration> {
+    pub(crate) fn made_at(&self, group: GroupId) -> Option<Duration> {
         self.0.get(&group).map(|it| it.made_at)
     }
 }

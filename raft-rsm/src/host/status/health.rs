@@ -10,26 +10,26 @@ use std::fmt;
 
 use raft_core::NodeId;
 
-use super::replica::Need;
+use crate::host::groups::replica::Need;
 use crate::{Status, Trouble};
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Health {
-    /// Whether the replica has a [problem](super::GroupStatus::problem).
-    pub(super) has_problem: bool,
-    pub(super) warning: Option<Warning>,
+pub(crate) struct Health {
+    /// Whether the replica has a [problem](crate::host::GroupStatus::problem).
+    pub(crate) has_problem: bool,
+    pub(crate) warning: Option<Warning>,
     /// Whether the replica keeps its host from being ready. This is the case if the replica is unhealthy or
     /// has not caught up, while replicas on other hosts may need its vote. Its group might then lose its
     /// majority if an operator stopped another host.
-    pub(super) delays_readiness: bool,
+    pub(crate) delays_readiness: bool,
     /// Whether the healing task should examine the group. This is set if the replica is not a healthy voter,
     /// because the cause may be that the group has removed the replica.
-    pub(super) is_suspect: bool,
+    pub(crate) is_suspect: bool,
 }
 
-/// The value of [`super::GroupStatus::warning`].
+/// The value of [`crate::host::GroupStatus::warning`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Warning {
+pub(crate) enum Warning {
     Trouble(Trouble),
     NoVoter,
     /// The replica lacks entries that its group has committed, or has not applied them.
@@ -47,14 +47,14 @@ pub(super) enum Warning {
 
 impl Health {
     /// Returns the health of a replica that has not started, or has stopped.
-    pub(super) fn of_stopped(need: Need) -> Health {
+    pub(crate) fn of_stopped(need: Need) -> Health {
         let delays_readiness = need != Need::None;
         Health { has_problem: true, warning: None, delays_readiness, is_suspect: true }
     }
 
     /// Returns the health of a replica that has started. `runs(host)` tells whether `host` is in contact with
     /// this host.
-    pub(super) fn of(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Health {
+    pub(crate) fn of(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Health {
         let mut health = Health { is_suspect: !is_voter(status), ..Health::default() };
         let mut own_trouble = None;
         let mut is_unfit = is_behind(status, need);
@@ -84,7 +84,7 @@ impl Health {
     }
 }
 
-pub(super) fn is_voter(status: &Status) -> bool {
+pub(crate) fn is_voter(status: &Status) -> bool {
     status.configuration.is_voter_as(status.id, status.incarnation)
 }
 
@@ -124,7 +124,7 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
 
 impl Warning {
     /// Returns the warning's text, with the details that only the replica's `status` has.
-    pub(super) fn describe(self, status: &Status) -> String {
+    pub(crate) fn describe(self, status: &Status) -> String {
         match &status.snapshot_refusal {
             Some(refusal) => format!("{self}; {refusal}"),
             None => self.to_string(),
