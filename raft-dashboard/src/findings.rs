@@ -145,7 +145,12 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(kind: Kind, nodes: Vec<NodeId>, problem: &str, remedy: &'static str) -> Finding {
+    pub(crate) fn new(
+        kind: Kind,
+        nodes: Vec<NodeId>,
+        problem: &str,
+        remedy: &'static str,
+    ) -> Finding {
         // The problem may quote a text of another node.
         let problem = problem.replace(char::is_control, " ");
         Finding { kind, severity: kind.severity(), nodes, problem, remedy }

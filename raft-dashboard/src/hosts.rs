@@ -1,21 +1,20 @@
 //! The state of hosts and of their groups. The page `hosts.html`, the routes and the commands of
 //! `raft-service` all use this module. None of its requests wakes a sleeping group.
 
+mod findings;
 mod group;
 mod samples;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use raft_rsm::NodeId;
 use raft_rsm::host::{GroupError, Host, HostClient, HostStatus};
 use serde_json::{Value, json};
 
+pub use self::findings::{own_findings, unlisted};
 pub use self::group::{Group, replica_json, trouble};
-use crate::labels::warnings_of_tls;
-
-/// A host gets a warning if the room on its disk falls below this number of bytes.
-const ROOM_WARNING_BYTES: u64 = 64 * 1024 * 1024;
+use crate::findings::Finding;
 
 /// Calls [`Host::status`] on a thread that may block.
 pub async fn own_status(host: &Host) -> HostStatus {
@@ -92,6 +91,7 @@ pub fn host_json(status: &HostStatus) -> Value {
         "ready": unready(status).is_none(),
         "waits_for": status.waits_for,
         "missing": status.missing,
+        "drained": status.details.is_drained,
         "log_bytes": status.log_bytes,
         "log_live_bytes": status.log_live_bytes,
         "log_syncs": status.log_syncs,
@@ -121,40 +121,6 @@ impl Survey {
         sum(self.statuses().map(figure))
     }
 
-    /// Returns a warning if the hosts belong to several clusters.
-    #[must_use]
-    pub fn mixed_clusters(&self) -> Option<String> {
-        let first = self.statuses().next()?;
-        let other = self.statuses().find(|it| it.cluster != first.cluster)?;
-        Some(format!(
-            "host {} belongs to cluster {}, but host {} to cluster {}; correct --cluster, or the \
-             --cluster-id of that host",
-            first.id, first.cluster, other.id, other.cluster
-        ))
-    }
-
-    /// Returns the warnings that concern a whole host rather than a single group.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.mixed_clusters());
-        let named = self.statuses().flat_map(|it| it.voters.keys().chain(it.leaders.keys()));
-        for id in BTreeSet::from_iter(named.chain(self.0.keys())) {
-            let voters = self.voters_on(*id);
-            let texts = match self.0.get(id) {
-                Some(Ok(status)) => self.warnings_of(status),
-                Some(Err(error)) if voters == 0 => vec![format!("gives no status: {error}")],
-                Some(Err(error)) => vec![format!(
-                    "gives no status, and is a voter of {}; {}: {error}",
-                    counted(voters, "group"),
-                    self.remedy_for_silence()
-                )],
-                None => vec!["has replicas, but is not listed; add it to --cluster".to_owned()],
-            };
-            warnings.extend(texts.iter().map(|text| format!("host {id} {text}")));
-        }
-        warnings
-    }
-
     /// Returns whether some groups probably lack a majority. That is the case if a replica knows no leader
     /// while a host does not answer, or while several hosts have lost replicas.
     #[must_use]
@@ -179,51 +145,9 @@ impl Survey {
         named.fold(self.led_voters_on(host), usize::max)
     }
 
-    /// Returns the advice for a host that does not answer. A drain needs the groups' leaders, so it is not
-    /// advised during an outage. A drain also needs an answer from every host that is not being drained, so
-    /// the suggested command drains all silent hosts together.
-    fn remedy_for_silence(&self) -> String {
-        if self.has_outage() {
-            return "start it, because groups have no majority; if it is lost for ever, start it with an empty \
-                    directory, and see `group show` for each group that still has no leader"
-                .to_owned();
-        }
-        let silent = self.0.iter().filter(|(_, answer)| answer.is_err());
-        let silent = Vec::from_iter(silent.map(|(host, _)| host.to_string()));
-        format!("start it, or run `drain {}`", silent.join(","))
-    }
-
-    fn warnings_of(&self, status: &HostStatus) -> Vec<String> {
-        let mut texts = Vec::from_iter(unready(status).map(|(_, text)| text));
-        // A host of release 0.1.2 does not know that it lacks replicas, so `missing` is always 0 there. Such
-        // a host lacks replicas if the leaders count more voters on the host than the host has replicas.
-        let voters = self.led_voters_on(status.id);
-        if voters > status.replicas && status.missing == 0 {
-            texts.push(format!(
-                "is a voter of {}, but has {}; if this lasts, run `group repair`",
-                counted(voters, "group"),
-                counted(status.replicas, "replica")
-            ));
-        }
-        let runs = |other: &&NodeId| matches!(self.0.get(other), Some(Ok(_)));
-        for other in status.without_contact.iter().filter(runs) {
-            texts.push(format!(
-                "has no contact with host {other}; check the network and their logs"
-            ));
-        }
-        if status.room_bytes < ROOM_WARNING_BYTES {
-            texts.push(
-                "has a full or nearly full disk; free some space, or move or destroy groups"
-                    .to_owned(),
-            );
-        }
-        texts.extend(warnings_of_tls(status.tls.as_ref()));
-        texts
-    }
-
-    /// Returns the hosts, their totals and the warnings.
+    /// Returns the hosts and their totals, with these findings.
     #[must_use]
-    pub fn json(&self) -> Value {
+    pub fn json(&self, findings: &[Finding]) -> Value {
         let hosts = self.0.iter().map(|(id, answer)| match answer {
             Ok(status) => host_json(status),
             Err(error) => json!({ "id": id, "reachable": false, "error": error.to_string() }),
@@ -236,7 +160,8 @@ impl Survey {
             "without_leader": self.total(without_leader),
             "need_attention": self.total(need_attention),
             "outage": self.has_outage(),
-            "warnings": self.warnings(),
+            "warnings": Value::from_iter(findings.iter().map(Finding::to_string)),
+            "findings": Value::from_iter(findings.iter().map(Finding::json)),
         })
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use raft_rsm::{CatchUp, NodeId, Role, Status, TlsStatus};
+use raft_rsm::{CatchUp, NodeId, Role, Status};
 
 use crate::findings::of_tls;
 
@@ -74,10 +74,6 @@ pub fn stall_warnings(status: &Status) -> impl Iterator<Item = (NodeId, String)>
 /// the text.
 #[must_use]
 pub fn tls_warnings(status: &Status) -> Vec<String> {
-    warnings_of_tls(status.tls.as_ref())
-}
-
-pub(crate) fn warnings_of_tls(tls: Option<&TlsStatus>) -> Vec<String> {
-    let all = of_tls(tls, SystemTime::now()).into_iter();
+    let all = of_tls(status.tls.as_ref(), SystemTime::now()).into_iter();
     all.map(|(_, problem, remedy)| format!("{problem}; {remedy}")).collect()
 }

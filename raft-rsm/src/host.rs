@@ -48,6 +48,8 @@ pub use self::options::HostOptions;
 #[doc(hidden)]
 pub use self::probe::Probe;
 pub use self::status::HostStatus;
+#[doc(hidden)]
+pub use self::status::details::{Concern, Details};
 pub use crate::identity::{GroupId, GroupLabel};
 use crate::runtime::random::hash;
 use crate::{ClientOptions, Quoted, Raft, StateMachine};
@@ -195,6 +197,13 @@ impl GroupStatus {
     pub fn is_founder(&self) -> bool {
         self.first.is_some()
     }
+
+    /// Returns the number that distinguishes two groups with the same id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn origin(&self) -> u64 {
+        self.origin
+    }
 }
 
 /// Why an operation on a group failed. After any error, a [`HostClient`] operation may be partly complete. To
@@ -220,6 +229,13 @@ impl GroupError {
     fn same_id(id: GroupId) -> GroupError {
         GroupError::Refused(format!(
             "two groups have the id {id}; back up both, restore them under new ids, and destroy this id"
+        ))
+    }
+
+    fn id_in_use(id: GroupId, host: NodeId) -> GroupError {
+        GroupError::Refused(format!(
+            "the id {id} belongs to a destroyed group, but host {host} has a group with this id; back that group \
+             up, restore it under a new id, and destroy this id"
         ))
     }
 

@@ -62,6 +62,18 @@ impl Group {
         self.answers.iter().filter_map(|(host, it)| Some((*host, it.as_ref().ok()?)))
     }
 
+    /// Returns advice for the operator if the replicas belong to several groups with this id.
+    #[must_use]
+    pub fn same_id(&self) -> Option<String> {
+        let id = self.freshest.id;
+        let (first, one) = self.replicas().next()?;
+        let (other, _) = self.replicas().find(|(_, it)| it.origin() != one.origin())?;
+        Some(format!(
+            "hosts {first} and {other} have different groups with the id {id}; save each with `group backup {id} \
+             --host HOST`, restore them under new ids, and destroy this id"
+        ))
+    }
+
     /// Returns the hosts of the voters.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
@@ -103,18 +115,23 @@ impl Group {
                     "has no replica".to_owned()
                 }
                 Some(Err(GroupError::Unknown(_))) => {
-                    "has no replica yet; if this lasts, see `hosts`, or run `group repair`"
+                    "has no replica yet"
                         .to_owned()
                 }
                 Some(Err(GroupError::Destroyed(_))) => {
-                    "has destroyed the group; repeat `group destroy`".to_owned()
+                    "has destroyed a group with this id; unless you need the data, repeat `group destroy`".to_owned()
                 }
                 Some(Err(error)) => format!("gives no status: {error}"),
                 None => "is not listed; add it to --cluster".to_owned(),
             };
             Some(format!("host {host} is a voter, but {text}"))
         };
-        self.voters().into_iter().filter_map(warning).chain(self.lack_of_majority()).collect()
+        self.voters()
+            .into_iter()
+            .filter_map(warning)
+            .chain(self.same_id())
+            .chain(self.lack_of_majority())
+            .collect()
     }
 
     /// Returns the group with its replicas and warnings.

@@ -41,7 +41,7 @@ async fn sample(host: Host, page: Page) {
         let values = values(&own, now, previous.replace(now));
         let mut survey = Survey::of(&client).await;
         survey.0.insert(id, Ok(own));
-        let mut state = survey.json();
+        let mut state = survey.json(&survey.findings());
         state["id"] = json!(id);
         state["stopped"] = json!(has_stopped);
         quote_large_numbers(&mut state);

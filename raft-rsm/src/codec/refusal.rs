@@ -61,6 +61,8 @@ pub(crate) const REQUIRES_TLS: &str = "this node requires TLS";
 /// Why a data directory has no state that a backup could copy.
 pub(crate) const IN_DATABASE: &str = "its state is in the state machine's own database; ask the node \
                                       for a snapshot, and then begin the backup within a minute";
+/// Why a node refuses a handshake during its shutdown.
+pub(crate) const SHUTS_DOWN: &str = "the node is shutting down";
 /// A host's answer to a request that is meant for a single node.
 pub(crate) const NO_GROUP: &str = "this is a host of many groups, and the request names none of them or is too \
                                    new; use `ConnectOptions::connect_hosts`";
@@ -108,6 +110,15 @@ impl<'r> NotSent<'r> {
             NotSent::Other
         }
     }
+}
+
+/// Returns whether the text of a failed call shows that a process has answered, and that it will refuse this
+/// caller until an operator corrects an id, an address or a certificate.
+pub(crate) fn is_lasting_refusal(text: &str) -> bool {
+    let passes = text.contains(BUSY) || text.contains(SHUTS_DOWN);
+    (text.contains(REFUSED) && !passes)
+        || Symptom::TlsRefusal.is_in(text)
+        || Symptom::OtherProtocol.is_in(text)
 }
 
 /// The error that a node has sent as a `Failure::NotAdmitted`.

@@ -23,6 +23,8 @@
 //! no further founder.
 
 pub(super) mod connector;
+mod destroy;
+mod discovery;
 mod drain;
 mod restore;
 mod silence;
@@ -38,7 +40,9 @@ use raft_core::{Configuration, EntryId, Member, NodeId};
 use self::connector::Hosts;
 use self::silence::Silence;
 use super::groups::ids;
-use super::protocol::{Answer, Change, LISTED_MAX, Outcome, Request, Reservation, no_host};
+use super::protocol::{
+    Answer, Change, LISTED_MAX, Outcome, Request, Reservation, Terms, encode, no_host,
+};
 use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};
 use crate::transport::Connector;
 use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
@@ -213,7 +217,11 @@ impl HostClient {
                     // The group already exists. Continue anyway, because an interrupted creation may not have
                     // started the founder on one of the other hosts.
                     Answer::Moved => has_moved = true,
-                    Answer::Done | Answer::Statuses(_) | Answer::Joined(_) | Answer::Host(_) => {
+                    Answer::Done
+                    | Answer::Statuses(_)
+                    | Answer::Joined(_)
+                    | Answer::Host(_)
+                    | Answer::Tombstones(_) => {
                         return Err(no_host(*host));
                     }
                 }
@@ -223,7 +231,7 @@ impl HostClient {
                     self.skip_removed_founders(id, &stored, has_moved, &mut reserved).await?;
                     stored
                 }
-                None if has_moved => return Ok(()),
+                None if has_moved => return self.refuse_vanished(id).await,
                 None => {
                     self.refuse_used_id(id, hosts).await?;
                     Configuration::of_members(reserved.iter().map(|it| it.member.clone()), [], [])
@@ -238,6 +246,17 @@ impl HostClient {
             }
             Ok(())
         })
+    }
+
+    /// Fails if a group that has moved away from its first hosts is destroyed, or if no host has it any more.
+    async fn refuse_vanished(&self, id: GroupId) -> Result<(), GroupError> {
+        let (replicas, silent) = self.replicas(id).await?;
+        if replicas.is_empty() && silent.is_empty() {
+            return Err(GroupError::Refused(format!(
+                "the id {id} was used for a group that no host has any more; choose a new id"
+            )));
+        }
+        Ok(())
     }
 
     /// Removes from `reserved` each founder that is no longer a voter of the group.
@@ -309,25 +328,30 @@ impl HostClient {
 
     /// Moves a group so that its voters are on exactly these hosts. The group keeps serving requests
     /// meanwhile. All other hosts delete their replicas, including learners. A host that is unreachable, or
-    /// whose disk hangs, deletes its replica on its own once it has recovered.
+    /// whose disk hangs, deletes its replica on its own once it has recovered. A host in `hosts` that was
+    /// [drained](HostClient::drain) takes replicas again from now on.
     ///
     /// # Errors
     /// The group does not exist or has no leader, a new replica cannot start or catch up in time, a new
     /// host's disk is full, or one of `hosts` does not answer.
     pub async fn place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
         let hosts = self.sorted(hosts)?;
-        self.repeat(|| self.try_place(id, &hosts)).await
+        let attempt =
+            || async { self.try_place(id, self.leader(id).await?, &hosts, Terms::default()).await };
+        self.repeat(attempt).await
     }
 
     /// One attempt at a move. It starts a replica on each new host, changes the membership, and then deletes
-    /// the replicas on all other hosts.
+    /// the replicas on all other hosts. `found` is the result of [`HostClient::leader`].
     fn try_place<'a>(
         &'a self,
         id: GroupId,
+        found: (NodeId, Replicas, Silent),
         hosts: &'a [NodeId],
+        terms: Terms,
     ) -> BoxFuture<'a, Result<(), GroupError>> {
         Box::pin(async move {
-            let (leader, mut replicas, silent) = self.leader(id).await?;
+            let (leader, mut replicas, silent) = found;
             let known = replicas[&leader].clone();
             let mut voters = Vec::new();
             for host in hosts {
@@ -347,12 +371,9 @@ impl HostClient {
                         return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
                     }
                     (None, _) => {
-                        self.change(
-                            *host,
-                            id,
-                            Change::Join { machine: known.machine.clone(), origin: known.origin },
-                        )
-                        .await?
+                        let join =
+                            Change::Join { machine: known.machine.clone(), origin: known.origin };
+                        self.change_on(terms, *host, id, join).await?
                     }
                 };
                 let Answer::Joined(member) = answer else { return Err(no_host(*host)) };
@@ -451,17 +472,6 @@ impl HostClient {
         }
     }
 
-    /// Deletes a group with all its data. Each host remembers the id forever, and refuses to reuse it.
-    ///
-    /// # Errors
-    /// A host in the client's list does not answer. The other hosts have deleted their replicas; repeat the
-    /// call when that host is back.
-    pub async fn destroy(&self, id: GroupId) -> Result<(), GroupError> {
-        let hosts = self.sorted(&self.hosts.listed)?.into_iter();
-        let destroy = |host| self.repeat(move || self.change(host, id, Change::Destroy));
-        join_all(hosts.map(destroy)).await.into_iter().try_for_each(|outcome| outcome.map(drop))
-    }
-
     /// Returns the leader's host, together with the result of [`HostClient::replicas`].
     async fn leader(&self, id: GroupId) -> Result<(NodeId, Replicas, Silent), GroupError> {
         let (replicas, silent) = self.replicas(id).await?;
@@ -500,17 +510,18 @@ impl HostClient {
         Box::pin(async move {
             let mut replicas = Replicas::new();
             let mut silent = Silent::new();
-            let ask = |host| async move { (host, self.describe(host, id).await) };
-            for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await
-            {
+            let mut destroyers = Vec::new();
+            for (host, answer) in self.describe_on_all(id).await {
                 match answer {
                     Ok(status) => drop(replicas.insert(host, status)),
                     Err(GroupError::Unknown(_)) => {}
                     Err(GroupError::Unavailable(problem)) => drop(silent.insert(host, problem)),
-                    Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
-                        return Err(error);
-                    }
+                    Err(GroupError::Destroyed(_)) => destroyers.push(host),
+                    Err(error @ GroupError::Refused(_)) => return Err(error),
                 }
+            }
+            if !destroyers.is_empty() {
+                return Err(self.explain_tombstones(id, &destroyers, &replicas).await);
             }
             let origins = BTreeSet::from_iter(replicas.values().map(|it| it.origin));
             if origins.len() > 1 { Err(GroupError::same_id(id)) } else { Ok((replicas, silent)) }
@@ -593,15 +604,23 @@ impl HostClient {
             match outcome? {
                 Answer::Statuses(statuses) => Ok(statuses),
                 Answer::Moved => Ok(Vec::new()),
-                Answer::Done | Answer::Reserved(_) | Answer::Joined(_) | Answer::Host(_) => {
-                    Err(no_host(host))
-                }
+                Answer::Done
+                | Answer::Reserved(_)
+                | Answer::Joined(_)
+                | Answer::Host(_)
+                | Answer::Tombstones(_) => Err(no_host(host)),
             }
         })
     }
 
     async fn change(&self, host: NodeId, id: GroupId, change: Change) -> Outcome {
-        self.ask(host, Request::Change(id, change), self.options.deadline).await
+        self.change_on(Terms::default(), host, id, change).await
+    }
+
+    async fn change_on(&self, terms: Terms, host: NodeId, id: GroupId, change: Change) -> Outcome {
+        let request = encode(&(Request::Change(id, change), terms), &[]);
+        let answer = self.hosts.send(host, request, self.options.deadline).await?;
+        answer.map(|(answer, _)| answer).ok_or_else(|| no_host(host))
     }
 
     fn ask(&self, host: NodeId, request: Request, timeout: Duration) -> BoxFuture<'_, Outcome> {

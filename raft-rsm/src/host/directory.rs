@@ -20,6 +20,8 @@ pub struct HostDirectory {
     pub identity: Identity,
     /// The groups with a replica here, in ascending order.
     pub groups: Vec<GroupLabel>,
+    /// The destroyed groups that the host remembers, in ascending order.
+    pub destroyed: Vec<GroupId>,
     pub(super) stopped: StoppedLog,
 }
 
@@ -47,10 +49,13 @@ impl HostDirectory {
             Record::Replica(it) => {
                 Some(GroupLabel { cluster: identity.cluster, id, machine: it.machine })
             }
-            Record::Moved | Record::Destroyed => None,
+            Record::Moved | Record::Destroyed(_) => None,
         };
-        let groups = Groups::records(&stopped.log, dir)?.into_iter().filter_map(label).collect();
-        Ok(Some(HostDirectory { identity, groups, stopped }))
+        let records = Groups::records(&stopped.log, dir)?;
+        let destroyed = records.iter().filter(|(_, record)| matches!(record, Record::Destroyed(_)));
+        let destroyed = destroyed.map(|(id, _)| *id).collect();
+        let groups = records.into_iter().filter_map(label).collect();
+        Ok(Some(HostDirectory { identity, groups, destroyed, stopped }))
     }
 
     /// Verifies the checksums of all of a replica's data, except its database. No state machine reads the data.
@@ -88,7 +93,21 @@ impl HostDirectory {
         to: &Path,
         staging: &Path,
     ) -> Result<Inspection, StorageError> {
-        self.stopped.back_up(group.clone(), to, staging)
+        self.stopped.back_up(group.clone(), to, staging, false)
+    }
+
+    /// Like [`HostDirectory::back_up`], but leaves out the first damaged entry and all later ones, unless an intact
+    /// snapshot covers them.
+    ///
+    /// # Errors
+    /// No part of the state is intact, or the backup cannot be written.
+    pub fn back_up_intact_part(
+        &self,
+        group: &GroupLabel,
+        to: &Path,
+        staging: &Path,
+    ) -> Result<Inspection, StorageError> {
+        self.stopped.back_up(group.clone(), to, staging, true)
     }
 }
 

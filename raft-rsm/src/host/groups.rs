@@ -14,14 +14,17 @@
 //!   second move adds it again, and only then does the first move's `Delete` request arrive. Carrying it out
 //!   would destroy entries that the replica has acknowledged as a voter. [`Groups::delete`] has the check.
 
+mod destruction;
+mod drained;
 pub(super) mod events;
 pub(super) mod record;
 pub(super) mod replica;
 mod reservations;
+mod restore;
 pub(super) mod upload;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -31,19 +34,18 @@ use futures::{FutureExt, StreamExt, stream};
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
 use self::events::ReplicaEvent;
-use self::record::{Record, Stored};
+use self::record::{Record, Stored, Tombstone};
 use self::replica::{Age, Need, Parts, Replica};
 use self::reservations::Reservations;
 use super::healing::Healing;
-use super::protocol::{Answer, Change, Outcome, Reservation};
-use super::{GroupError, GroupId, GroupLabel, GroupStatus, check_machine, hash};
+use super::protocol::{Answer, Change, Outcome, Reservation, Terms};
+use super::{GroupError, GroupId, GroupStatus, hash};
 use crate::host::log::{ReplicaStorage, SharedLog};
 use crate::panics::catch;
 use crate::replica::raft::start::check_options;
 use crate::runtime::{Job, blocking, within};
+use crate::storage::StorageError;
 use crate::storage::export::EXPORT;
-use crate::storage::fs::ReadOnly;
-use crate::storage::{Recovery, Restore, StorageError};
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
@@ -74,6 +76,8 @@ pub(super) struct Groups {
     /// locked, and `follow_with` reads it under the same lock before it starts a replica. So no replica
     /// starts after `stop_replicas` has listed the replicas to stop.
     is_stopping: AtomicBool,
+    /// Mirrors the durable mark of `drained.rs`.
+    is_drained: AtomicBool,
     reservations: Mutex<Reservations>,
 }
 
@@ -82,12 +86,13 @@ pub(super) struct Groups {
 enum Slot {
     Replica(Arc<Replica>),
     Moved,
-    Destroyed,
+    Destroyed(Tombstone),
 }
 
 impl Groups {
     pub(super) fn new(parts: Parts, groups_max: usize) -> Groups {
         Groups {
+            is_drained: drained::is_marked(&parts.log).into(),
             parts: Arc::new(parts),
             groups_max,
             latest_count: Default::default(),
@@ -108,7 +113,7 @@ impl Groups {
         let decode = |(group, label): (_, Box<[u8]>)| {
             Ok((group, Record::decode(&label).ok_or_else(|| StorageError::refused(dir, unknown))?))
         };
-        log.labels().into_iter().map(decode).collect()
+        log.labels().into_iter().filter(|(group, _)| *group != GroupId::HOST).map(decode).collect()
     }
 
     /// Completes any deletions that a crash interrupted, and starts the stored replicas in the background.
@@ -200,7 +205,7 @@ impl Groups {
     pub(super) fn replica(&self, group: GroupId) -> Result<Arc<Replica>, GroupError> {
         match self.slot(group) {
             Some(Slot::Replica(replica)) => Ok(replica),
-            Some(Slot::Destroyed) => Err(GroupError::Destroyed(group)),
+            Some(Slot::Destroyed(_)) => Err(GroupError::Destroyed(group)),
             Some(Slot::Moved) | None => Err(GroupError::Unknown(group)),
         }
     }
@@ -213,7 +218,7 @@ impl Groups {
     pub(super) fn replicas(&self, from: GroupId, count: usize) -> Vec<Arc<Replica>> {
         let replica = |(_, slot): (_, &Slot)| match slot {
             Slot::Replica(replica) => Some(Arc::clone(replica)),
-            Slot::Moved | Slot::Destroyed => None,
+            Slot::Moved | Slot::Destroyed(_) => None,
         };
         lock(&self.slots).range(from..).filter_map(replica).take(count).collect()
     }
@@ -229,7 +234,12 @@ impl Groups {
 
     /// Carries out one step of creating, moving or destroying a group. If the host then has a replica of the
     /// group, also waits until that replica's first attempt to start has finished.
-    pub(super) async fn change(self: &Arc<Self>, group: GroupId, change: Change) -> Outcome {
+    pub(super) async fn change(
+        self: &Arc<Self>,
+        group: GroupId,
+        change: Change,
+        terms: Terms,
+    ) -> Outcome {
         let guard = self.lock_group(group).await?;
         let done = |()| Answer::Done;
         let outcome = match change {
@@ -238,13 +248,13 @@ impl Groups {
                 self.bootstrap(group, machine, first, token).await.map(done)
             }
             Change::Join { machine, origin } => {
-                self.join(group, machine, origin).await.map(|replica| {
+                self.join_on(terms, group, machine, origin).await.map(|replica| {
                     replica.mark_joined(self.parts.lane(group).now());
                     Answer::Joined(self.parts.member(replica.stored.identity.incarnation))
                 })
             }
             Change::Delete { run, at } => self.delete(group, run, at).await.map(done),
-            Change::Destroy => self.destroy(group).await.map(done),
+            Change::Destroy => self.destroy(group, terms).await.map(done),
         };
         drop(guard);
         self.tried(group).await;
@@ -318,9 +328,16 @@ impl Groups {
         time.is_some_and(|time| now < time.saturating_add(CALLER_RETURNS_WITHIN))
     }
 
-    async fn destroy(self: &Arc<Self>, group: GroupId) -> Result<(), GroupError> {
-        self.stop(group).await?;
-        self.remove(group, Record::Destroyed).await
+    /// Stops a replica, and starts it again, so that it verifies and repairs its data.
+    pub(super) async fn restart(&self, replica: &Replica) -> Result<(), GroupError> {
+        let group = replica.group;
+        let _guard = self.lock_group(group).await?;
+        if self.replica(group)?.run == replica.run {
+            self.stop(group).await?;
+            let record = Record::Replica(replica.stored.clone());
+            self.follow_with(group, record, replica.need(), replica.age);
+        }
+        Ok(())
     }
 
     /// Waits until no other change to the group is in progress. The caller may change the group while it
@@ -438,7 +455,12 @@ impl Groups {
         // chosen. The old founder may have voted, so the host must not start it again.
         if first.is_voter_as(self.parts.identity.node, incarnation) {
             let origin = hash(first.voters().iter().filter_map(|voter| Some(voter.incarnation?.0)));
+            let is_first = ids(&first).first() == Some(&self.parts.identity.node);
             self.add(group, machine, origin, incarnation, Some(first)).await?;
+            // The client's list may lack a host that knows another group with this id.
+            if is_first {
+                self.healing.suspect(group);
+            }
         }
         Ok(())
     }
@@ -491,64 +513,6 @@ impl Groups {
         ))
     }
 
-    /// Creates a group from the directory `backup`, with this host as its only voter.
-    pub(super) fn restore<'a>(
-        &'a self,
-        group: GroupId,
-        machine: &'a str,
-        backup: PathBuf,
-    ) -> BoxFuture<'a, Result<(), GroupError>> {
-        Box::pin(async move {
-            let _guard = self.lock_group(group).await?;
-            let host = self.parts.identity.node;
-            self.admit(group, machine)?;
-            if self.slot(group).is_some() {
-                return Err(GroupError::Refused(format!(
-                    "group {group} exists already; choose a new id"
-                )));
-            }
-            let _place = self.take_place()?;
-            let storage = self.without_files(group).await?;
-            self.parts.tell(group, ReplicaEvent::Creating).await?;
-            let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
-            let members =
-                crate::Cluster::new([(host, &self.parts.address)]).map_err(|it| refused(&it))?;
-            let fs = &self.parts.fs;
-            let lane = self.parts.lane(group);
-            let dir = self.parts.log.dir_of(group);
-            let source =
-                self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
-            let reader = Arc::clone(&source);
-            let path = backup.clone();
-            let label = self.backup_work(group, move || GroupLabel::read(&*reader, &path));
-            check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
-            let restored = async {
-                let target = Arc::clone(fs);
-                let to = dir.clone();
-                let copy = move || {
-                    Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target)
-                };
-                self.backup_work(group, copy).await?;
-                let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
-                let identity = recovery.begin_cluster_as(host, &members).await?.identity;
-                let machine = machine.to_owned();
-                let origin = identity.incarnation.0;
-                let record = Record::Replica(Stored { machine, origin, identity, first: None });
-                self.backup_work(group, move || storage.import(&record.encode()).map(|()| record))
-                    .await
-            };
-            let restored = restored.await;
-            // If restoring the backup has failed, remove the group's files, but only if the shared log still
-            // works. If the log has failed, the group label may have become durable despite the error, and the
-            // replica would need its files after a restart.
-            if restored.is_err() && self.parts.log.problem().is_none() {
-                let _ = self.without_files(group).await;
-            }
-            self.follow(group, restored.map_err(|error| refused(&error))?);
-            Ok(())
-        })
-    }
-
     /// Deletes a replica that was not a member of its group as of the committed entry `at`.
     ///
     /// Another operation may have added the replica again since `at`. But a leader makes a replica a voter
@@ -584,7 +548,9 @@ impl Groups {
     /// Deletes a stopped replica's data, and stores `record` as the group label.
     async fn remove(self: &Arc<Self>, group: GroupId, record: Record) -> Result<(), GroupError> {
         let had_replica = self.replica(group).is_ok();
-        if !matches!(self.slot(group), Some(Slot::Destroyed)) {
+        let is_stored =
+            matches!(record, Record::Destroyed(it) if self.tombstone(group) == Some(it));
+        if !is_stored {
             let deleted = self.parts.log.delete(group, &record.encode()).await;
             deleted.map_err(|error| self.failed(&error))?;
             self.follow(group, record);
@@ -651,7 +617,7 @@ impl Groups {
                 Slot::Replica(Replica::start(&self.parts, group, stored, need, age))
             }
             Record::Moved => Slot::Moved,
-            Record::Destroyed => Slot::Destroyed,
+            Record::Destroyed(tombstone) => Slot::Destroyed(tombstone),
         };
         let replaced = slots.insert(group, slot);
         if let Some(Slot::Replica(_)) = replaced {
@@ -665,14 +631,6 @@ impl Groups {
         let remove = move || log.storage(group).and_then(|it| it.remove_files().map(|()| it));
         let removed = blocking(&**self.parts.lane(group), "remove segments", remove).await;
         removed.unwrap_or(Err(StorageError::Stopped)).map_err(|error| self.failed(&error))
-    }
-
-    async fn backup_work<T: Send + 'static>(
-        &self,
-        group: GroupId,
-        work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-    ) -> Result<T, StorageError> {
-        Job::Backup.run(&**self.parts.lane(group), work).await.map_err(|_| StorageError::Stopped)?
     }
 
     fn failed(&self, error: &StorageError) -> GroupError {

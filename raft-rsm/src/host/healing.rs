@@ -14,27 +14,35 @@
 //! - A packet arrives for a replica that the host does not have (`tombstones.rs`).
 //! - One of the host's replicas is not running, is not a voter, or is otherwise unhealthy (`health.rs`).
 //!
+//! Tombstones heal in the same way, because hosts that are wiped in turn would otherwise forget a used id.
+//!
 //! None of these signs is proof. A sign only makes the group a *suspect*, and causes an *examination*: the
 //! host asks all other hosts about this group, and `healing/verdict.rs` decides from their answers.
 
+mod repair;
+mod state;
+mod successors;
 mod survey;
 pub(super) mod tombstones;
 mod verdict;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::mpsc;
-use futures::future::{join, join_all, select};
+use futures::future::{join_all, join3, select};
 use futures::{FutureExt, StreamExt};
 use raft_core::{Configuration, NodeId};
 use tracing::Instrument;
 
+pub(super) use self::state::{Healing, HealingStatus};
+use self::state::{MissingReason, State};
 use self::survey::Surveys;
 use self::verdict::{Findings, Own, Verdict};
 use super::groups::Groups;
-use super::protocol::Change;
+use super::groups::record::Tombstone;
+use super::protocol::{Change, Terms};
 use super::{GroupError, GroupId, GroupStatus, HostClient};
 use crate::client::ask_once;
 use crate::codec::protocol::{Kind, encode_request};
@@ -64,100 +72,8 @@ const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 /// to another, because the host heals at most [`HEALING_MAX`] groups at once.
 const RETURN_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Why a voter that a group expects on this host is still missing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MissingReason {
-    /// The group is waiting for its examination, or the new replica is catching up.
-    Returning,
-    /// The group has no leader with a live majority, so a new replica cannot be added.
-    NoMajority,
-    /// The latest attempt has failed with this error.
-    Obstacle(String),
-}
-
-/// The state that the healing task shares with the rest of the host.
-#[derive(Default)]
-pub(super) struct Healing(Mutex<State>);
-
-#[derive(Default)]
-struct State {
-    /// The hosts that have been surveyed since startup. `None` if healing is disabled on this host.
-    surveyed: Option<BTreeSet<NodeId>>,
-    /// The hosts that have not been surveyed yet, except those that are considered down.
-    unsurveyed: Vec<NodeId>,
-    /// The groups that expect a voter on this host, but whose replica the host does not have.
-    missing: BTreeMap<GroupId, MissingReason>,
-    /// The groups that the next tick examines.
-    suspects: BTreeSet<GroupId>,
-    /// The groups whose examinations are queued or in progress.
-    examining: BTreeSet<GroupId>,
-}
-
-/// The healing work that is still outstanding. The host is not ready while any of it remains.
-#[derive(Clone, Default)]
-pub(super) struct HealingStatus {
-    /// One of the hosts that have yet to be surveyed.
-    pub(super) unsurveyed: Option<NodeId>,
-    /// The number of lost voters that are not back yet.
-    pub(super) missing: usize,
-    /// How many of the `missing` voters belong to groups without a live majority.
-    pub(super) without_majority: usize,
-    /// One of the errors that keep lost replicas from returning.
-    pub(super) obstacle: Option<String>,
-}
-
-impl Healing {
-    /// Returns the outstanding work. `contacts` are the hosts that are in contact with this one. Any of them
-    /// that has not been surveyed is reported as unsurveyed, even if the healing task has not noticed it yet.
-    pub(super) fn status(&self, contacts: &[NodeId]) -> HealingStatus {
-        let state = lock(&self.0);
-        let mut healing = HealingStatus::default();
-        if let Some(surveyed) = &state.surveyed {
-            let new = contacts.iter().filter(|host| !surveyed.contains(host));
-            healing.unsurveyed = state.unsurveyed.iter().chain(new).next().copied();
-        }
-        for reason in state.missing.values() {
-            healing.missing += 1;
-            match reason {
-                MissingReason::Returning => {}
-                MissingReason::NoMajority => healing.without_majority += 1,
-                MissingReason::Obstacle(text) => {
-                    _ = healing.obstacle.get_or_insert_with(|| text.clone())
-                }
-            }
-        }
-        healing
-    }
-
-    /// Asks for an examination of the group. It does nothing if the replica is known to be missing, because
-    /// the healing task re-examines such groups periodically anyway.
-    pub(super) fn suspect(&self, group: GroupId) {
-        let mut state = lock(&self.0);
-        if state.suspects.len() < WAITING_MAX && !state.missing.contains_key(&group) {
-            state.suspects.insert(group);
-        }
-    }
-
-    /// Records why the group's voter on this host is missing. `None` clears the record.
-    fn set_missing(&self, group: GroupId, reason: Option<MissingReason>) {
-        let missing = &mut lock(&self.0).missing;
-        match reason {
-            Some(reason) if missing.len() < WAITING_MAX => _ = missing.insert(group, reason),
-            Some(_) => {}
-            None => _ = missing.remove(&group),
-        }
-    }
-
-    fn note_obstacle(&self, group: GroupId, text: String) {
-        if let Some(reason) = lock(&self.0).missing.get_mut(&group) {
-            *reason = MissingReason::Obstacle(text);
-        }
-    }
-
-    fn is_missing(&self, group: GroupId) -> bool {
-        lock(&self.0).missing.contains_key(&group)
-    }
-}
+/// How long a replica must have been without a vote before the host suspects an interrupted move.
+const LEFT_OVER_AFTER: Duration = Duration::from_secs(2 * 60);
 
 /// Starts the healing task. It ends when the host closes its port.
 pub(super) fn start(groups: &Arc<Groups>, client: HostClient, runtime: &Arc<dyn Runtime>) {
@@ -194,6 +110,7 @@ impl Healer {
             let mut next_missing = GroupId(0);
             loop {
                 surveys.run_for(self, TICK).await;
+                self.suspect_damaged();
                 next_replica = self.suspect_troubled(next_replica);
                 next_missing = self.queue_suspects(next_missing, &queue);
             }
@@ -201,7 +118,7 @@ impl Healer {
         let healer = self.clone();
         let heal = move |group| healer.clone().heal(group);
         let examinations = queued.for_each_concurrent(HEALING_MAX, heal).boxed();
-        join(ticks, examinations).await;
+        join3(ticks, examinations, self.pin_hosts().boxed()).await;
     }
 
     /// Checks the health of the next batch of replicas, starting at group `from`, and marks the groups of the
@@ -253,16 +170,10 @@ impl Healer {
         // configuration in the leader's later answer includes the replica, unless the group has removed it.
         // In the opposite order, the leader could add the replica and send it entries between the two steps.
         // The replica would then have entries but be absent from the answer, and so would look removed.
-        let replica = match self.groups.replica(group) {
-            Err(GroupError::Destroyed(_)) => {
-                self.healing().set_missing(group, None);
-                return Ok(Next::Rest);
-            }
-            found => found.ok(),
-        };
+        let replica = self.groups.replica(group).ok();
         let findings = self.ask(group, replica.as_deref()).await;
         let verdict = findings.verdict();
-        let was_missing = self.healing().is_missing(group);
+        let was_missing = self.healing().missing(group).is_some();
         if let (Verdict::Member { leader: Some(leader) }, true) = (&verdict, was_missing) {
             // The replica is a member again. But the host must not report that it is ready until the replica
             // has stored the entry that made it a voter. So require the replica to reach the leader's last
@@ -275,25 +186,26 @@ impl Healer {
         if let Some(replica) = &replica {
             self.update(replica, &findings);
         }
-        let reason = match (findings.lacks_voter(), &verdict) {
-            // If no host that knows the group has answered, a replica that was missing still counts as
-            // missing. Otherwise a brief network failure would make a host with an empty disk look ready.
-            (false, Verdict::Undecided) if findings.is_blind() => {
-                was_missing.then_some(MissingReason::NoMajority)
-            }
-            (true, _) if self.groups.awaits_creation(group, findings.voters()) => {
-                self.healing().set_missing(group, None);
-                return Ok(Next::Rest);
-            }
-            (true, Verdict::Undecided) => Some(MissingReason::NoMajority),
-            (true, _) => Some(MissingReason::Returning),
-            (false, _) => None,
-        };
-        self.healing().set_missing(group, reason);
+        if findings.lacks_voter() && self.groups.awaits_creation(group, findings.voters()) {
+            self.healing().set_missing(group, None);
+            return Ok(Next::Rest);
+        }
+        self.healing().set_missing(group, self.missing_reason(group, &findings));
+        if let Some(replica) = &replica
+            && !matches!(verdict, Verdict::Destroyed(_) | Verdict::Removed { .. })
+            && self.repair(replica, findings.has_source()).await?
+        {
+            return Ok(Next::Rest);
+        }
         match (verdict, replica) {
-            (Verdict::Destroyed, Some(_)) => {
-                tracing::info!(%host, %group, "deleting the replica of a destroyed group");
-                self.groups.change(group, Change::Destroy).await.map(|_| Next::Rest)
+            (Verdict::Destroyed(tombstone), replica) => {
+                self.bury(group, tombstone, replica.is_some(), &findings).await.map(|()| Next::Rest)
+            }
+            // The learner of an interrupted move does not return to a drained host.
+            (Verdict::Awaited { .. }, None)
+                if self.groups.is_drained() && !findings.lacks_voter() =>
+            {
+                Ok(Next::Rest)
             }
             (Verdict::Removed { leader }, Some(replica)) => {
                 let at = self.client.await_commit(leader.host, leader.status).await?;
@@ -317,19 +229,89 @@ impl Healer {
                 self.come_back(leader.host, leader.status).await
             }
             (Verdict::Awaited { leader }, _) => self.come_back(leader.host, leader.status).await,
-            (Verdict::Destroyed | Verdict::Removed { .. }, None)
-            | (Verdict::Member { .. } | Verdict::Undecided, _) => Ok(Next::Rest),
+            (Verdict::Removed { .. }, None) | (Verdict::Member { .. } | Verdict::Undecided, _) => {
+                Ok(Next::Rest)
+            }
         }
+    }
+
+    /// Returns what this host still lacks of the group after an examination.
+    fn missing_reason(&self, group: GroupId, findings: &Findings) -> Option<MissingReason> {
+        let before = self.healing().missing(group);
+        let since = if let Some(MissingReason::NoMajority(since)) = before {
+            since
+        } else {
+            self.runtime.now()
+        };
+        let has_tombstone = self.groups.tombstone(group).is_some();
+        let awaits_tombstone = matches!(before, Some(MissingReason::Tombstone(_)));
+        match (findings.lacks_voter(), findings.verdict()) {
+            _ if findings.is_disputed() => Some(MissingReason::Disputed),
+            (_, Verdict::Destroyed(_)) => {
+                before.filter(|_| !has_tombstone || !self.have_all_answered(findings))
+            }
+            (false, Verdict::Undecided) if awaits_tombstone => {
+                before.filter(|_| !self.have_all_answered(findings))
+            }
+            // If no host that knows the group has answered, a replica that was missing still counts as
+            // missing. Otherwise a brief network failure would make a host with an empty disk look ready.
+            (false, Verdict::Undecided) if findings.is_blind() => {
+                before.map(|_| MissingReason::NoMajority(since))
+            }
+            (true, Verdict::Undecided) if !findings.can_elect() => {
+                Some(MissingReason::NoMajority(since))
+            }
+            (true, _) => Some(MissingReason::Returning),
+            (false, _) => None,
+        }
+    }
+
+    /// Stores the tombstone of a destroyed group, and deletes the replica that it covers.
+    async fn bury(
+        &self,
+        group: GroupId,
+        tombstone: Tombstone,
+        has_replica: bool,
+        findings: &Findings,
+    ) -> Result<(), GroupError> {
+        if has_replica {
+            tracing::info!(host = %self.host(), %group, "deleting the replica of a destroyed group");
+        } else if self.groups.tombstone(group).is_some() || !self.have_all_answered(findings) {
+            return Ok(());
+        } else if self.groups.parts.log.usage().room_bytes == 0 {
+            // Many tombstones would use up the reserve, which the host needs for votes and deletions.
+            return Err(self.groups.unavailable("its disk is full; free some space"));
+        }
+        self.groups.change(group, Change::Destroy, Terms { tombstone, ..Terms::AUTOMATIC }).await?;
+        self.healing().set_missing(group, None);
+        Ok(())
+    }
+
+    fn is_in_contact(&self, host: NodeId) -> bool {
+        self.groups.parts.routes.host.contacts.session(host).is_open
+    }
+
+    /// Returns whether all hosts that are in contact have answered.
+    fn have_all_answered(&self, findings: &Findings) -> bool {
+        !findings.silent().any(|host| self.is_in_contact(host))
     }
 
     /// Passes the results of an examination on to the replica, whose health depends on them.
     fn update(&self, replica: &Replica, findings: &Findings) {
-        replica.set_other_leader(findings.other_leader(replica.other_leader()));
-        let contacts = &self.groups.parts.routes.host.contacts;
+        let now = self.runtime.now();
+        let is_idle_learner = !replica.status().is_voter && !findings.lacks_voter();
+        let conflict = findings
+            .conflict(replica.with_notes(|it| it.conflict), |host| self.is_in_contact(host));
+        replica.with_notes(|notes| {
+            notes.other_leader = findings.other_leader(notes.other_leader);
+            notes.conflict = conflict;
+            let since = notes.without_vote_since.unwrap_or(now);
+            notes.without_vote_since = is_idle_learner.then_some(since);
+            notes.is_left_over = is_idle_learner && now.saturating_sub(since) >= LEFT_OVER_AFTER;
+        });
         // A host that is in contact but has not answered may have a replica that needs the local replica's
         // vote. So `set_needed(false)` is called only if all hosts that are in contact have answered.
-        let is_certain = !findings.silent().any(|host| contacts.session(host).is_open);
-        if findings.is_needed() || is_certain {
+        if findings.is_needed() || self.have_all_answered(findings) {
             replica.set_needed(findings.is_needed());
         }
     }
@@ -344,14 +326,24 @@ impl Healer {
         others.retain(|other| *other != host);
         let describe =
             |other| async move { (other, self.client.describe_unless_moved(other, group).await) };
-        let answers = join_all(others.into_iter().map(describe)).await;
-        Findings::new(host, own, self.groups.has_left(group), answers)
+        let mut answers = join_all(others.into_iter().map(describe)).await;
+        let mut tombstones = BTreeMap::new();
+        tombstones.extend(self.groups.tombstone(group).map(|it| (host, it)));
+        for (other, answer) in &mut answers {
+            if let Err(GroupError::Destroyed(_)) = answer {
+                match self.client.tombstone(*other, group).await {
+                    Ok(tombstone) => _ = tombstones.insert(*other, tombstone),
+                    Err(error) => *answer = Err(error),
+                }
+            }
+        }
+        Findings::new(host, own, self.groups.has_left(group), answers, tombstones)
     }
 
     /// Starts an empty replica if the host has none, and asks the leader to replace the lost member with it.
     async fn come_back(&self, leader: NodeId, status: &GroupStatus) -> Result<Next, GroupError> {
         let group = status.id;
-        self.refuse_twin(&status.configuration).await?;
+        self.refuse_twin(leader, &status.configuration).await?;
         let replica = self.groups.bring_back(group, status).await?;
         if !replica.runs() {
             return Err(replica.not_running());
@@ -369,7 +361,7 @@ impl Healer {
             // address.
             Ok(_) => {
                 return Err(GroupError::Unavailable(format!(
-                    "the leader of group {group} does not admit this host at its address; run `group repair`"
+                    "the leader of group {group} does not admit this host at its address; if this lasts, run `group repair`"
                 )));
             }
             Err(error) => {
@@ -386,13 +378,16 @@ impl Healer {
         Ok(Next::Examine)
     }
 
-    /// Fails if the group's configuration has a different address for this host, and another process with
-    /// this host's id answers at that address. Without this check, each of the two processes would keep
+    /// Fails if another process with this host's id answers at the address that the group's configuration
+    /// has for this host. Without this check, each of the two processes would keep
     /// replacing the other's replicas with its own.
-    async fn refuse_twin(&self, members: &Configuration) -> Result<(), GroupError> {
+    async fn refuse_twin(&self, leader: NodeId, members: &Configuration) -> Result<(), GroupError> {
         let parts = &self.groups.parts;
         let known = members.member(self.host()).map(|member| &member.address);
-        let Some(address) = known.filter(|address| **address != parts.address) else {
+        // A host name may now lead to this host's successor. The leader's host then refuses the contact.
+        let Some(address) =
+            known.filter(|address| **address != parts.address || !self.is_in_contact(leader))
+        else {
             return Ok(());
         };
         match parts.hosts.connector.identify(address, ADMISSION_WAIT).await {

@@ -29,6 +29,7 @@
 //! | `images.rs` | the snapshots of a replica: small ones in the log, and large ones in files |
 //! | `damage.rs` | finds and removes the damaged data of one replica |
 //! | `copies.rs` | turns a replica into an ordinary data directory and back, for backups |
+//! | `salvage.rs` | reads the intact part of a damaged replica |
 //! | `stopped.rs` | reads the log of a stopped host |
 
 mod copies;
@@ -42,6 +43,7 @@ mod moves;
 mod record;
 mod replay;
 mod request;
+mod salvage;
 mod segments;
 mod space;
 mod stopped;
@@ -49,7 +51,7 @@ mod stopped;
 mod tests;
 mod writer;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::mem;
 use std::path::{Path, PathBuf};
@@ -59,7 +61,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::channel::oneshot;
-use raft_core::{Configuration, EntryId};
+use raft_core::{Configuration, EntryId, NodeId};
 use tracing::Instrument;
 
 use self::group::Flags;
@@ -68,6 +70,7 @@ use self::index::{Index, Log, base};
 use self::record::{BYTES_MAX, Change, Sections};
 use self::replay::{Mending, Replay};
 use self::request::{IfFull, Request};
+pub(crate) use self::salvage::SALVAGE;
 use self::segments::Segments;
 use self::space::Purpose;
 pub(crate) use self::stopped::StoppedLog;
@@ -116,6 +119,8 @@ pub(crate) struct SharedLog {
     exporting_bytes: AtomicU64,
     /// When the log's task began its current write or check. `None` while the task is idle.
     busy_since: Mutex<Option<Duration>>,
+    /// The groups in whose data a read has met damage, until the healing task takes them.
+    damaged: Mutex<BTreeSet<GroupId>>,
     /// Why the log has stopped, if an error was the cause.
     failure: Arc<Watch<Option<String>>>,
 }
@@ -213,6 +218,7 @@ impl SharedLog {
             room: Arc::default(),
             exporting_bytes: AtomicU64::new(0),
             busy_since: Mutex::default(),
+            damaged: Mutex::default(),
             failure: Arc::default(),
         }
     }
@@ -387,6 +393,34 @@ impl SharedLog {
         let mut labels = Vec::from_iter(bases.map(|(id, base)| (id, base.label.clone())));
         labels.sort_unstable();
         labels
+    }
+
+    pub(crate) fn label(&self, group: GroupId) -> Option<Box<[u8]>> {
+        Some(lock(&self.index).groups.get(&group)?.base.as_ref()?.label.clone())
+    }
+
+    pub(crate) fn report_damage(&self, group: GroupId) {
+        lock(&self.damaged).insert(group);
+    }
+
+    pub(crate) fn take_damaged(&self) -> BTreeSet<GroupId> {
+        mem::take(&mut *lock(&self.damaged))
+    }
+
+    /// Returns for each host the address at which most of its voters are recorded. Reads the configurations of
+    /// at most `replicas_max` replicas, because writes wait meanwhile.
+    pub(crate) fn usual_addresses(&self, replicas_max: usize) -> BTreeMap<NodeId, String> {
+        let index = lock(&self.index);
+        let logs = index.groups.values().filter_map(|group| group.log()).take(replicas_max);
+        let mut counts = BTreeMap::<_, usize>::new();
+        for voter in logs.flat_map(|log| log.state.configuration().voters()) {
+            *counts.entry((voter.id, &voter.address)).or_default() += 1;
+        }
+        let mut counts = Vec::from_iter(counts);
+        counts.sort_by_key(|(_, count)| *count);
+        let mut usual = BTreeMap::new();
+        usual.extend(counts.into_iter().map(|((host, address), _)| (host, address.clone())));
+        usual
     }
 
     /// Returns the last entry and the latest configuration in a replica's log.

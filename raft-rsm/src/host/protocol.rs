@@ -5,9 +5,9 @@
 //! answer  = [MARK][Result<Answer, GroupError>: postcard], or the answer of the replica
 //! ```
 //!
-//! `Answer::Host` is followed by the fields of `HostStatus` that release 0.1.2 lacks. That release ignores
-//! these bytes. Hosts and clients of different releases work together, so the order of variants and fields
-//! must not change.
+//! Hosts and clients of different releases work together, so the order of variants and fields must not change.
+//! Each release ignores the bytes after a message that it knows. So `Answer::Host` is followed by the newer
+//! fields of `HostStatus`, and `Request::Change` by its [`Terms`].
 
 #[cfg(test)]
 mod released;
@@ -17,6 +17,7 @@ use raft_core::{Configuration, EntryId, Member, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::groups::record::Tombstone;
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::codec::budget::Budget;
 use crate::codec::refusal::IS_SINGLE_NODE;
@@ -45,6 +46,30 @@ pub(super) enum Request {
     Upload(GroupId, String, Upload),
     /// Lets a replica look for its leader at once, because an operation on the group is waiting for a leader.
     Wake(GroupId),
+    /// Marks the host as drained: see `groups/drained.rs`. Unknown to release 0.1.3.
+    Drain,
+    /// Asks for up to [`LISTED_MAX`] tombstones with ids from `first` to `last`, in ascending order. Unknown to
+    /// release 0.1.3.
+    Tombstones {
+        first: GroupId,
+        last: GroupId,
+    },
+}
+
+/// The conditions of a [`Change`]. A client of release 0.1.3 sends none, which means the default values.
+#[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Terms {
+    /// Whether a program has chosen this step by itself, as opposed to an operator who has named the host or
+    /// the group. A drained host refuses an automatic `Join`, and an automatic `Destroy` deletes only a replica
+    /// that `tombstone` covers.
+    pub(super) is_automatic: bool,
+    /// The tombstone that a host without a replica stores at a `Destroy`.
+    pub(super) tombstone: Tombstone,
+}
+
+impl Terms {
+    pub(super) const AUTOMATIC: Terms =
+        Terms { is_automatic: true, tombstone: Tombstone { origin: None } };
 }
 
 /// The steps in which a client sends a backup for the host to restore. `names` are the components of a path
@@ -98,6 +123,7 @@ pub(super) enum Answer {
     Reserved(Reservation),
     Joined(Member),
     Host(Box<HostStatus>),
+    Tombstones(Vec<(GroupId, Tombstone)>),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -66,10 +66,14 @@ impl Server {
             return Ok(());
         };
         let access = match request {
-            Request::Replica(_) | Request::Describe(_) | Request::List(_) | Request::Status => {
-                Access::Read
+            Request::Replica(_)
+            | Request::Describe(_)
+            | Request::List(_)
+            | Request::Status
+            | Request::Tombstones { .. } => Access::Read,
+            Request::Change(..) | Request::Upload(..) | Request::Wake(_) | Request::Drain => {
+                Access::Operator
             }
-            Request::Change(..) | Request::Upload(..) | Request::Wake(_) => Access::Operator,
         };
         if let Some(Err(problem)) = client.map(|client| client.require(access)) {
             answer(reply, &Err(GroupError::Refused(problem.clone())));
@@ -112,8 +116,18 @@ impl Server {
                 answer(reply, &replica.map(|_| Answer::Done));
             }
             Request::Status => self.status(reply),
-            Request::Change(group, change) => self
-                .change(group, reply, |groups| async move { groups.change(group, change).await }),
+            Request::Tombstones { first, last } => {
+                answer(reply, &Ok(Answer::Tombstones(groups.tombstones(first, last))));
+            }
+            Request::Drain => self.change(GroupId::HOST, reply, |groups| async move {
+                groups.set_drained(true).await.map(|()| Answer::Done)
+            }),
+            Request::Change(group, change) => {
+                let terms = postcard::from_bytes(&rest).unwrap_or_default();
+                self.change(group, reply, |groups| async move {
+                    groups.change(group, change, terms).await
+                });
+            }
             Request::Upload(group, machine, step) => {
                 self.change(group, reply, |groups| async move {
                     upload::take(&groups, group, &machine, step).await
@@ -133,7 +147,13 @@ impl Server {
         reply: Reply,
     ) -> Result<(), String> {
         let parts = &self.groups.parts;
-        let replica = self.groups.replica(group);
+        let replica = match self.groups.replica(group) {
+            // The client would give up, although another group with this id serves on the other hosts.
+            Err(GroupError::Destroyed(_)) if self.groups.healing.is_disputed(group) => {
+                Err(GroupError::Unknown(group))
+            }
+            found => found,
+        };
         let Some(request) = backup_in(request) else {
             answer(reply, &replica.and_then(|it| Err(it.not_running())));
             return Ok(());
@@ -178,7 +198,7 @@ impl Server {
         let waiting = Arc::clone(&self.status_requests);
         let count = move || {
             let status = HostStatus::of(&groups);
-            let additions = status.additions();
+            let additions = [status.additions(), status.details.encode()].concat();
             let answer = protocol::encode(&Outcome::Ok(Answer::Host(status.into())), &additions);
             let replies = std::mem::take(&mut *lock(&waiting));
             replies.into_iter().for_each(|reply| reply.send(answer.clone()));

@@ -4,9 +4,10 @@
 //! status to the totals in a `Count`. A scan reads only the statuses that the replicas have published, and so
 //! wakes none of them.
 
+pub(super) mod details;
 pub(super) mod health;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use raft_core::NodeId;
 use serde::{Deserialize, Serialize};
 
+use self::details::{Concern, Details};
 use super::groups::Groups;
 use super::healing::HealingStatus;
 use super::{GroupId, GroupStatus};
@@ -32,6 +34,10 @@ const STEP: usize = 256;
 /// The longer a scan takes, the longer its result is thus reused. So the host spends a bounded share of its
 /// time on scans, however many groups it has and however often clients ask.
 const REUSE_PER_STEP: Duration = Duration::from_millis(5);
+
+const WITHOUT_MAJORITY: &str = "; start the other hosts, or repeat an interrupted creation; if the majority is lost \
+                                for ever, take a backup of each such group, restore it under a new id, and destroy \
+                                the old one";
 
 /// Summary statistics for a host. The size of this value does not grow with the number of groups.
 ///
@@ -83,7 +89,8 @@ pub struct HostStatus {
     /// ready. Do not stop another host unless this one is ready. Hosts of release 0.1.2 always report `None`.
     ///
     /// At startup, a host asks all other running hosts which of their groups expect it to have a voter. The
-    /// host is ready once it is healthy, and all these voters exist and have caught up.
+    /// host is ready once it is healthy, and all these voters exist and have caught up. A host without
+    /// replicas is not ready while a listed host answers and refuses it.
     #[serde(skip)]
     pub waits_for: Option<String>,
     /// How many voters this host should have but does not, for example because it has lost its disk.
@@ -99,6 +106,10 @@ pub struct HostStatus {
     /// Whether the host is stuck, because its disk hangs or a state machine blocks a lane.
     #[serde(skip)]
     pub(super) hangs: bool,
+    /// The evidence for the findings about this host.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub details: Details,
 }
 
 /// The fields of [`HostStatus`] that release 0.1.2 lacks, in the order in which they are sent.
@@ -129,6 +140,7 @@ struct Count {
     first_unfit: Option<GroupId>,
     problems: usize,
     warnings: usize,
+    concerns: BTreeMap<Concern, (usize, GroupId)>,
     attention: Vec<GroupStatus>,
 }
 
@@ -180,7 +192,26 @@ impl HostStatus {
             named_voters: count.named_voters,
             in_contact: parts.routes.host.contacts.open(),
             hangs,
+            details: Details {
+                is_drained: groups.is_drained(),
+                refusals: count.healing.refusals,
+                unheard: count.healing.unheard,
+                addresses: parts.routes.addresses(),
+                concerns: count.concerns,
+            },
         }
+    }
+
+    /// Returns the hosts that are in contact with this one, or have a voter in one of its groups.
+    pub(super) fn other_hosts(&self) -> BTreeSet<NodeId> {
+        // Release 0.1.2 sends neither `named_voters` nor `in_contact`.
+        let named = self.named_voters.keys().chain(self.voters.keys()).chain(self.leaders.keys());
+        named
+            .chain(&self.in_contact)
+            .chain(&self.without_contact)
+            .copied()
+            .filter(|it| *it != self.id)
+            .collect()
     }
 
     /// Encodes the [`Additions`], which follow the status in an answer.
@@ -191,23 +222,25 @@ impl HostStatus {
         postcard::to_allocvec(&fields).unwrap_or_default()
     }
 
-    /// Fills in the fields that [`HostStatus::additions`] has encoded. They keep their default values if
-    /// `bytes` is empty, as it is from a host of release 0.1.2.
+    /// Fills in the fields that [`HostStatus::additions`] has encoded, and the [`Details`] after them. The
+    /// fields that an earlier release has not sent keep their default values.
     pub(super) fn with_additions(self, bytes: &[u8]) -> HostStatus {
-        let fields: Additions = postcard::from_bytes(bytes).unwrap_or_default();
+        let (fields, rest) = postcard::take_from_bytes::<Additions>(bytes).unwrap_or_default();
+        let details = postcard::from_bytes(rest).unwrap_or_default();
         let (waits_for, missing, named_voters, in_contact, hangs) = fields;
-        HostStatus { waits_for, missing, named_voters, in_contact, hangs, ..self }
+        HostStatus { waits_for, missing, named_voters, in_contact, hangs, details, ..self }
     }
 
-    /// Returns whether the host is healthy, and has disk space for another replica.
+    /// Returns whether the host is healthy, is not drained, and has disk space for another replica.
     pub(super) fn takes_replicas(&self) -> bool {
-        self.failure.is_none() && !self.hangs && self.room_bytes > 0
+        self.failure.is_none() && !self.hangs && self.room_bytes > 0 && !self.details.is_drained
     }
 }
 
 impl Count {
     fn of(groups: &Groups) -> Count {
-        let healing = groups.healing.status(&groups.parts.routes.host.contacts.open());
+        let now = groups.parts.lane(GroupId(0)).now();
+        let healing = groups.healing.status(&groups.parts.routes.host.contacts.open(), now);
         let mut count = Count { healing, ..Count::default() };
         let mut warned = Vec::new();
         let mut next = Some(0);
@@ -220,7 +253,10 @@ impl Count {
                     count.unfit += 1;
                     count.first_unfit.get_or_insert(replica.group);
                 }
-                let (number, list) = match (health.has_problem, health.warning.is_some()) {
+                if let Some(concern) = health.concern() {
+                    count.concerns.entry(concern).or_insert((0, replica.group)).0 += 1;
+                }
+                let (number, list) = match (health.problem.is_some(), health.warning.is_some()) {
                     (true, _) => (&mut count.problems, &mut count.attention),
                     (false, true) => (&mut count.warnings, &mut warned),
                     (false, false) => continue,
@@ -260,13 +296,28 @@ impl Count {
 
     /// Returns the text of [`HostStatus::waits_for`].
     fn waits_for(&self) -> Option<String> {
-        let HealingStatus { unsurveyed, missing, without_majority, obstacle } = &self.healing;
+        let HealingStatus {
+            unsurveyed,
+            missing,
+            without_majority,
+            obstacle,
+            refusals,
+            tombstones,
+            ..
+        } = &self.healing;
+        // A host with replicas has evidently belonged to this cluster. If a refusal made it unready, one mistyped
+        // host would take all others out of service.
+        if let Some((host, error)) = refusals.first_key_value().filter(|_| self.replicas == 0) {
+            return Some(format!(
+                "host {host}, which refuses it; compare the cluster ids, the lists of hosts and the certificates, \
+                 and start with an empty directory after a wrong cluster id: {error}"
+            ));
+        }
         if *without_majority > 0 {
+            let advice = if self.healing.has_lasting_outage { WITHOUT_MAJORITY } else { "" };
             return Some(format!(
                 "its lost replicas, {missing} in all; groups without a leader and a majority hold up \
-                 {without_majority} of them; start the other hosts, or repeat an interrupted \
-                 creation; if the majority is lost for ever, take a backup of each such group, restore it under \
-                 a new id, and destroy the old one"
+                 {without_majority} of them{advice}"
             ));
         }
         if *missing > 0 {
@@ -275,6 +326,10 @@ impl Count {
         }
         if let Some(host) = unsurveyed {
             return Some(format!("the answer of host {host}, which may count on its replicas"));
+        }
+        if *tombstones > 0 {
+            let cause = obstacle.as_ref().map_or(String::new(), |text| format!("; {text}"));
+            return Some(format!("the ids of destroyed groups, {tombstones} in all{cause}"));
         }
         let count = self.unfit;
         let group = self.first_unfit?;

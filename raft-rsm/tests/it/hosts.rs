@@ -1,6 +1,6 @@
 //! Hosts with real sockets and files. `raft-sim` runs them with faults.
 
-mod care;
+mod failures;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use futures::future::join_all;
-use raft_rsm::host::{GroupError, GroupId, Host, HostClient, HostOptions};
+use raft_rsm::host::{Concern, GroupError, GroupId, Host, HostClient, HostOptions};
 use raft_rsm::storage::Inspection;
 use raft_rsm::testing::Counter;
 use raft_rsm::{
@@ -332,6 +332,9 @@ fn id_of_a_group_is_not_used_twice() {
     let client = connect_options(&site.list).connect_hosts();
     for hosts in [ids(&[2]), ids(&[3]), ids(&[2, 3])] {
         assert_fails(block_on(client.place(ONE, &hosts)), "two groups have the id 1");
+    }
+    for host in site.hosts.values() {
+        eventually("the report", || host.status().details.concerns.remove(&Concern::SameId));
     }
 }
 

@@ -111,11 +111,11 @@ pub(crate) struct Common {
 }
 
 impl Common {
-    /// Asks each host for its status. Fails if no host answers.
+    /// Asks each host for its status, also those that `--cluster` lacks. Fails if no host answers.
     async fn survey(&self) -> Result<(HostClient, Survey), Failure> {
         let options = self.trust.options(self.cluster.clone().into())?;
         let client = for_command(options, self.timeout).connect_hosts();
-        let survey = Survey::of(&client).await;
+        let survey = Survey(client.discover().await);
         match survey.0.values().find_map(|answer| answer.as_ref().err()) {
             Some(error) if survey.statuses().next().is_none() => Err(Failure::environment(
                 format!("no host of {} has given its status: {error}", self.cluster),
@@ -129,7 +129,7 @@ impl Common {
     /// separately for each group.
     async fn connect(&self, needed: &[NodeId]) -> Result<(HostClient, Survey), Failure> {
         let (client, survey) = self.survey().await?;
-        let problem = |host| match survey.0.get(host) {
+        let problem = |host: &NodeId| match survey.0.get(host).filter(|_| self.lists(*host)) {
             _ if needed.iter().filter(|it| *it == host).count() > 1 => {
                 Some(format!("host {host} is named twice"))
             }
@@ -137,10 +137,18 @@ impl Common {
             Some(Err(error)) => Some(format!("host {host} must run for this command: {error}")),
             None => Some(format!("host {host} is not in --cluster; add it as {host}=HOST:PORT")),
         };
-        match survey.mixed_clusters().or_else(|| needed.iter().find_map(problem)) {
+        match survey
+            .mixed_clusters()
+            .map(|it| it.to_string())
+            .or_else(|| needed.iter().find_map(problem))
+        {
             Some(problem) => Err(Failure::environment(problem)),
             None => Ok((client, survey)),
         }
+    }
+
+    fn lists(&self, host: NodeId) -> bool {
+        self.cluster.address(host).is_some()
     }
 
     fn print(&self, text: &str, json: &Value) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! The routes of a host of many groups. They are read-only, and wake no group.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::Router;
 use axum::extract::{Path, Request, State};
@@ -8,11 +8,11 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use raft_dashboard::hosts::{Group, host_json, own_status, unready};
+use raft_dashboard::hosts::{Group, host_json, own_findings, own_status, unready};
 use raft_dashboard::{Exporter, Page};
 use raft_rsm::Access;
 use raft_rsm::host::Host;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::http::HttpError;
 use crate::http::checks::{Port, RouteName, finish};
@@ -24,20 +24,41 @@ use crate::http::probes::healthz;
 use crate::http::routes::{no_method, no_route};
 use crate::http::status::{events, wants_events};
 
+/// A host that has started, and its page.
+pub(crate) struct Started {
+    pub(crate) host: Host,
+    pub(crate) page: Page,
+}
+
 /// The state that all requests share.
 pub(crate) struct Served {
-    pub(crate) host: Host,
+    /// Empty while the host starts.
+    pub(crate) started: OnceLock<Started>,
     pub(crate) port: Port,
-    pub(crate) page: Page,
+    /// The maximum number of browsers that watch the page.
+    pub(crate) streams_max: usize,
     /// The name and the version of the program.
     pub(crate) program: Option<(String, String)>,
+}
+
+impl Served {
+    pub(crate) fn attach(&self, host: &Host) {
+        let page = Page::of_host(host);
+        page.limit_streams(self.streams_max);
+        let _ = self.started.set(Started { host: host.clone(), page });
+    }
+
+    fn started(&self) -> Result<&Started, HttpError> {
+        let text = "the host reads its data, or waits for room on its disk; see its log";
+        self.started.get().ok_or_else(|| HttpError::unavailable("waiting", text))
+    }
 }
 
 type Shared = State<Arc<Served>>;
 
 pub(crate) fn router(served: &Arc<Served>) -> Router {
     let router = Router::new()
-        .route("/", get(async |served: Shared| served.page.html()))
+        .route("/", get(async |served: Shared| served.started().map(|it| it.page.html())))
         .route("/v1/status", get(status))
         .route("/v1/groups/{id}", get(group))
         .route("/v1/version", get(version))
@@ -73,10 +94,14 @@ async fn status(
     _: Parameters<NoParameters>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
-    match wants_events(&headers) {
-        true => events(&served.page),
-        false => Ok(json_response(StatusCode::OK, &host_json(&own_status(&served.host).await))),
+    let Started { host, page } = served.started()?;
+    if wants_events(&headers) {
+        return events(page);
     }
+    let status = own_status(host).await;
+    let mut json = host_json(&status);
+    json["findings"] = Value::from_iter(own_findings(&status).iter().map(|it| it.json()));
+    Ok(json_response(StatusCode::OK, &json))
 }
 
 async fn group(
@@ -84,7 +109,7 @@ async fn group(
     _: Parameters<NoParameters>,
     Path(id): Path<String>,
 ) -> Result<Response, HttpError> {
-    match Group::get(&served.host.client(), &id).await {
+    match Group::get(&served.started()?.host.client(), &id).await {
         Ok(group) => Ok(json_response(StatusCode::OK, &group)),
         Err((status, code, message)) => Err(HttpError::new(status, code, message)),
     }
@@ -100,14 +125,21 @@ async fn version(served: Shared, _: Parameters<NoParameters>) -> Response {
 }
 
 async fn readyz(served: Shared) -> Result<Response, HttpError> {
-    if let Some((code, text)) = unready(&own_status(&served.host).await) {
+    let status = own_status(&served.started()?.host).await;
+    if let Some((code, text)) = unready(&status) {
         return Err(HttpError::unavailable(code, format!("the host {text}")));
     }
-    Ok(json_response(StatusCode::OK, &json!({ "ready": true })))
+    let mut json = json!({ "ready": true });
+    if let Some(other) = status.details.unheard.first() {
+        json["warning"] = json!(format!(
+            "host {other} has not answered, and may count on replicas that this host lacks"
+        ));
+    }
+    Ok(json_response(StatusCode::OK, &json))
 }
 
-async fn metrics(served: Shared) -> Exporter {
-    let mut text = Exporter::of_host(&served.host).await;
+async fn metrics(served: Shared) -> Result<Exporter, HttpError> {
+    let mut text = Exporter::of_host(&served.started()?.host).await;
     of_port(&mut text, &served.port, "raft");
-    text
+    Ok(text)
 }

@@ -3,16 +3,19 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raft_dashboard::hosts::{counted, own_status};
-use raft_rsm::host::{HostOptions, HostStatus};
-use raft_rsm::{ClusterId, with_causes};
+use raft_rsm::host::{Host, HostOptions, HostStatus};
+use raft_rsm::{ClusterId, ServeError, with_causes};
 use serde_json::json;
 
 use crate::NodeArgs;
 use crate::command_line::named;
 use crate::failure::Failure;
+use crate::http::{Server, Serving};
 use crate::node::process::{NodeProcess, warn_of_plain_http};
 use crate::node::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
 use crate::node::systemd::notify;
@@ -27,6 +30,9 @@ const ONLY_FOR_NODES: [(&[&str], &str); 4] = [
     (&["priority"], "hosts share the leaders evenly"),
     (&["idempotency_key_age", "idempotency_keys_max"], "a host takes no commands over HTTP"),
 ];
+
+/// How long HTTP requests wait for the start of the host, before they get the answer that it is starting.
+const STARTS_WITHIN: Duration = Duration::from_secs(2);
 
 const HELP: &str = "\
 Example, for the first start and for all later ones:
@@ -89,12 +95,12 @@ pub(crate) async fn run(
     let Some(process) = NodeProcess::prepare(settings).await? else { return Ok(()) };
     let http = process.http_address();
     let NodeProcess { settings, mut signals, server } = process;
-    let host = tokio::select! {
-        host = options.serve() => host.map_err(|error| Failure::environment(with_causes(&error)))?,
+    let started = start(options, server, matches.get_flag("tls_accept_plain"), program);
+    let (host, serving) = tokio::select! {
+        started = started => started.map_err(|error| Failure::environment(with_causes(&error)))?,
         _ = signals.next() => return Ok(()),
     };
     let status = own_status(&host).await;
-    let serving = server.map(|server| server.serve_host(&host, status.tls.as_ref(), program));
     say_ready(&settings, &status, http);
     tokio::select! {
         _ = host.stopped() => {}
@@ -114,6 +120,25 @@ pub(crate) async fn run(
     Err(Failure::environment(format!(
         "host {id} with data directory {data} has stopped: {failure}"
     )))
+}
+
+/// Starts the host and its HTTP server. If the host takes long, the server begins first. Otherwise a supervisor
+/// would get no answer from `/healthz`, and would keep restarting a host that waits for room on its disk.
+async fn start(
+    options: HostOptions,
+    server: Option<Server>,
+    accepts_plain: bool,
+    program: Option<(String, String)>,
+) -> Result<(Host, Option<Serving>), ServeError> {
+    let mut starting = pin!(options.serve());
+    let Some(server) = server else { return Ok((starting.await?, None)) };
+    let host = tokio::time::timeout(STARTS_WITHIN, &mut starting).await.ok().transpose()?;
+    let (serving, served) = server.serve_host(host.as_ref(), accepts_plain, program);
+    let host = match host {
+        Some(host) => host,
+        None => starting.await.inspect(|host| served.attach(host))?,
+    };
+    Ok((host, Some(serving)))
 }
 
 fn refuse_options_of_nodes(matches: &ArgMatches) -> Result<(), Failure> {

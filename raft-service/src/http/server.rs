@@ -20,7 +20,7 @@ use axum::response::IntoResponse;
 use raft_dashboard::Page;
 use raft_rsm::host::Host;
 use raft_rsm::transport::{self, BindError, ConnectionBudget, Tls};
-use raft_rsm::{Client, Cluster, NodeId, Raft, StateMachine, TlsStatus, host_in};
+use raft_rsm::{Client, Cluster, NodeId, Raft, StateMachine, host_in};
 use tokio::net::lookup_host;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -117,7 +117,7 @@ impl Options {
         }
     }
 
-    fn port(&self, budget: ConnectionBudget, guard: Guard, tls: Option<&TlsStatus>) -> Port {
+    fn port(&self, budget: ConnectionBudget, guard: Guard, accepts_plain: bool) -> Port {
         let policy =
             if self.keeps_first_connections { Policy::FirstCome } else { Policy::ReplaceIdle };
         let fit = budget.connections_max();
@@ -130,7 +130,7 @@ impl Options {
         Port {
             connections: Arc::new(Connections::new(wanted, policy, budget, guard)),
             metrics: Arc::default(),
-            accepts_plain: tls.is_some_and(|tls| tls.accepts_plain),
+            accepts_plain,
             origins: self.origins(),
         }
     }
@@ -278,7 +278,8 @@ impl Server {
         page.limit_streams(fit / 4);
         let Bound { router, shortcuts, added_metrics, program, extras } = routes;
         options.keeps_first_connections |= extras.keeps_first_connections;
-        let port = options.port(budget, guard, replica.status().tls.as_ref());
+        let port =
+            options.port(budget, guard, replica.status().tls.is_some_and(|it| it.accepts_plain));
         let connections = Arc::clone(&port.connections);
         let node = Arc::new(Node {
             port,
@@ -304,23 +305,24 @@ impl Server {
         Serving { stop, accepting }
     }
 
-    /// Starts to serve the routes of a host. `program` is the name and the version of the program.
+    /// Starts to serve the routes of a host, which may still be starting: see [`Served::attach`]. `program` is the
+    /// name and the version of the program.
     pub(crate) fn serve_host(
         self,
-        host: &Host,
-        tls: Option<&TlsStatus>,
+        host: Option<&Host>,
+        accepts_plain: bool,
         program: Option<(String, String)>,
-    ) -> Serving {
+    ) -> (Serving, Arc<Served>) {
         let Server { listener, budget, guard, options, .. } = self;
-        let page = Page::of_host(host);
-        page.limit_streams(budget.connections_max() / 4);
-        let port = options.port(budget, guard, tls);
+        let streams_max = budget.connections_max() / 4;
+        let port = options.port(budget, guard, accepts_plain);
         let connections = Arc::clone(&port.connections);
         let (stop, stopping) = watch::channel(false);
-        let router = host::router(&Arc::new(Served { host: host.clone(), port, page, program }));
-        let accepting =
-            tokio::spawn(connections.accept(listener, Dispatcher::new(router), stopping));
-        Serving { stop, accepting }
+        let served = Arc::new(Served { started: Default::default(), port, streams_max, program });
+        host.inspect(|host| served.attach(host));
+        let dispatcher = Dispatcher::new(host::router(&served));
+        let accepting = tokio::spawn(connections.accept(listener, dispatcher, stopping));
+        (Serving { stop, accepting }, served)
     }
 
     /// Serves only `router`, for a program that shows a page but has no replica. The server checks no role,

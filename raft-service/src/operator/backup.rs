@@ -66,6 +66,10 @@ pub(super) struct BackupArgs {
     /// Copy only these groups, if --data is the directory of a stopped host: 7, or 1-100,250 [default: all]
     #[arg(long, value_name = "GROUPS", value_parser = groups, requires = "data")]
     group: Option<GroupList>,
+    /// Copy the intact part of one damaged group of a stopped host. The backup lacks the first damaged entry and
+    /// all later ones
+    #[arg(long, requires = "group")]
+    accept_loss: bool,
     /// The place for the backup, which must be empty or absent
     #[arg(long, value_name = "DIR|URL")]
     to: PathBuf,
@@ -111,7 +115,8 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
                 "--plain cannot read the directory of a host; back up a group, and give that backup to --data",
             ));
         }
-        return stopped_host::backup(&host, args.group.as_ref(), to, args.json).await;
+        return stopped_host::backup(&host, args.group.as_ref(), to, args.accept_loss, args.json)
+            .await;
     }
     // If the target is a plain file or an object store, write the backup to a temporary directory first.
     let plain = args.plain.then(|| prepare_export(to, tools.as_ref())).transpose()?;

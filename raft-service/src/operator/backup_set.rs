@@ -1,7 +1,8 @@
 //! A directory with the backups of several groups. Each backup is in a folder named after its group's id.
 //!
 //! The file `groups` lists the ids, one in each line. That file is written last. Otherwise an interrupted
-//! backup would look complete, and a restore could silently miss groups.
+//! backup would look complete, and a restore could silently miss groups. The file `destroyed` lists the ids of the
+//! destroyed groups in the same way, if there are any.
 //!
 //! A backup locks the directory. Otherwise two commands could each take the other's folders for those of an
 //! interrupted run, and both would succeed with a mixture of their copies.
@@ -17,6 +18,7 @@ use raft_rsm::storage::fs::{FileSystem, Lock, StdFileSystem};
 use crate::failure::Failure;
 
 const INDEX: &str = "groups";
+const DESTROYED: &str = "destroyed";
 /// The backup of a single node locks a file of the same name, so it cannot run in the directory either.
 const LOCK: &str = "lock";
 
@@ -71,7 +73,7 @@ impl BackupSet {
             let name = entry.map_err(|error| self.failed(&error))?.file_name();
             let name = name.to_string_lossy();
             let is_clutter = name.starts_with('.') || name == "lost+found" || name == LOCK;
-            if name.parse::<u64>().is_err() && !is_clutter {
+            if name.parse::<u64>().is_err() && !is_clutter && name != DESTROYED {
                 let dir = self.dir.display();
                 return Err(Failure::environment(format!(
                     "{dir} holds {name:?} already; choose a new directory"
@@ -92,13 +94,24 @@ impl BackupSet {
         found.and_then(|it| it.group).is_some_and(|it| it.cluster == cluster && it.id == id)
     }
 
-    pub(crate) fn complete(&self, groups: &[GroupId]) -> Result<(), Failure> {
+    pub(crate) fn complete(
+        &self,
+        groups: &[GroupId],
+        destroyed: &[GroupId],
+    ) -> Result<(), Failure> {
+        if !destroyed.is_empty() || self.dir.join(DESTROYED).exists() {
+            self.write_ids(DESTROYED, destroyed)?;
+        }
+        self.write_ids(INDEX, groups)
+    }
+
+    fn write_ids(&self, name: &str, groups: &[GroupId]) -> Result<(), Failure> {
         let text = String::from_iter(groups.iter().map(|id| format!("{id}\n")));
         let write = || {
             let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
-            file.persist(self.dir.join(INDEX))?;
+            file.persist(self.dir.join(name))?;
             StdFileSystem.sync_dir(&self.dir)
         };
         write().map_err(|error| self.failed(&error))
@@ -106,7 +119,18 @@ impl BackupSet {
 
     /// Returns the groups of a complete set.
     pub(crate) fn groups(&self) -> Result<Vec<GroupId>, Failure> {
-        let path = self.dir.join(INDEX);
+        self.read_ids(INDEX)
+    }
+
+    pub(crate) fn destroyed(&self) -> Result<Vec<GroupId>, Failure> {
+        match self.dir.join(DESTROYED).try_exists() {
+            Ok(false) => Ok(Vec::new()),
+            Ok(true) | Err(_) => self.read_ids(DESTROYED),
+        }
+    }
+
+    fn read_ids(&self, name: &str) -> Result<Vec<GroupId>, Failure> {
+        let path = self.dir.join(name);
         let text = std::fs::read_to_string(&path).map_err(|error| {
             Failure::environment(format!(
                 "cannot read {}: {error}; check --from, and that its backup has succeeded; to restore a part, \
@@ -159,7 +183,8 @@ fn set_is_complete_only_with_its_index() {
     std::fs::write(dir.path().join(LOCK), "").unwrap();
     let set = BackupSet::begin(dir.path()).unwrap();
     assert!(set.groups().is_err());
-    set.complete(&[7, 9].map(GroupId)).unwrap();
+    set.complete(&[7, 9].map(GroupId), &[GroupId(8)]).unwrap();
+    assert_eq!(set.destroyed().unwrap(), [GroupId(8)]);
     assert!(set.refuse_other_files().is_err());
     assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
     std::fs::write(dir.path().join(INDEX), "\u{feff}7\r\n\r\n9").unwrap();

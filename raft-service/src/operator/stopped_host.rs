@@ -21,7 +21,8 @@ use crate::stdio::{one_line, tell};
 
 const REPORT_EACH: Duration = Duration::from_secs(3);
 
-const OUTDATED: &str = "other hosts may have later entries, because this host does not run";
+const OUTDATED: &str =
+    "other hosts may have later entries and further groups, because this host does not run";
 
 /// Opens a host's directory. Returns `None` if `dir` does not belong to a host. That case is an error instead
 /// if the user has given `--group`, as `names_groups` indicates.
@@ -143,16 +144,31 @@ pub(super) async fn backup(
     host: &HostDirectory,
     wanted: Option<&GroupList>,
     to: &Path,
+    accepts_loss: bool,
     as_json: bool,
 ) -> Result<(), Failure> {
     let labels = select(host, wanted)?;
     let ([label], Some(_)) = (&labels[..], wanted.and_then(|list| list.single)) else {
-        return back_up_several(host, &labels, to, as_json);
+        if accepts_loss {
+            return Err(Failure::environment("--accept-loss takes one group; use --group ID"));
+        }
+        let destroyed = if wanted.is_none() { &host.destroyed[..] } else { &[] };
+        return back_up_several(host, &labels, destroyed, to, as_json);
     };
     let bucket = bucket_at(to)?;
     let dir = bucket.as_ref().map_or(to, |(_, staged)| staged.path());
-    let copy = host.back_up(label, dir, staging_beside(dir)?.path()).map_err(Failure::caused)?;
+    let back_up =
+        if accepts_loss { HostDirectory::back_up_intact_part } else { HostDirectory::back_up };
+    let copy = back_up(host, label, dir, staging_beside(dir)?.path()).map_err(Failure::caused)?;
     let mut warnings = vec![OUTDATED.to_owned()];
+    if accepts_loss {
+        let stored = host.verify(label.id).map_err(Failure::caused)?;
+        let last = stored.lost.unwrap_or(stored.state.terms.last()).index;
+        let first = copy.last().index.next();
+        warnings.extend(
+            (first <= last).then(|| format!("the backup lacks the entries {first} to {last}")),
+        );
+    }
     warnings.extend((!copy.database.is_empty()).then(|| NOT_VERIFIED.to_owned()));
     conclude(copy, &Checked::Bytes, to, bucket, &warnings, as_json).await
 }
@@ -162,6 +178,7 @@ pub(super) async fn backup(
 fn back_up_several(
     host: &HostDirectory,
     labels: &[&GroupLabel],
+    destroyed: &[GroupId],
     to: &Path,
     as_json: bool,
 ) -> Result<(), Failure> {
@@ -191,7 +208,7 @@ fn back_up_several(
             labels.len()
         )));
     }
-    set.complete(&done)?;
+    set.complete(&done, destroyed)?;
     tell(&format!("warning: {OUTDATED}"));
     print_line(&match as_json {
         true => json!({ "backed_up": done.len(), "warnings": [OUTDATED] }).to_string(),

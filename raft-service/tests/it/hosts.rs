@@ -1,5 +1,7 @@
 //! Tests hosts as processes, with `raftctl` and over HTTP.
 
+mod evidence;
+
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
@@ -21,6 +23,9 @@ use crate::processes::{LINE, Site, exit_after};
 
 /// The replicas of this group cannot start. JavaScript's numbers cannot hold its id.
 const BROKEN: u64 = (1 << 60) + 1;
+
+/// While this file exists, the replicas of the second machine do not start.
+const BLOCKS_START: &str = "blocks-start";
 
 /// Adds up the lengths of its commands.
 pub(crate) struct Lengths<const NAME: usize>(usize);
@@ -58,6 +63,7 @@ fn host_main() {
     let Ok(line) = std::env::var(LINE) else { return };
     let other = |group| {
         assert_ne!(group, GroupId(BROKEN), "a planned panic");
+        eventually("the permission", || fs::metadata(BLOCKS_START).err());
         Lengths::<1>(0)
     };
     exit_after(Service::host(move |host| host.machine(|_| Lengths::<0>(0)).machine(other)), &line);
@@ -150,7 +156,9 @@ fn host_heals_a_lost_disk_and_raftctl_drains_a_dead_one() {
     eventually("no readiness", || (fourth.1.get("/readyz").status == 503).then_some(()));
     hosts.shows("hosts", "it knows no leader");
     hosts.shows("hosts", r#""outage":true"#);
-    hosts.shows("hosts", "host 3 gives no status, and is a voter of 4 groups; start it, because");
+    hosts.shows("hosts", "host 3 gives no status, and is a voter of 4 groups");
+    hosts.shows("hosts", "; start it, because");
+    hosts.shows("hosts", r#""kind":"no-majority""#);
 }
 
 #[test]
@@ -255,6 +263,8 @@ fn two_commands_bring_all_groups_to_new_hosts() {
     for id in 1..=count {
         block_on(hosts.group(id).session().propose(&"x".repeat(id.try_into().unwrap()))).unwrap();
     }
+    hosts.json("group create 5000 --machine lengths --on 1");
+    hosts.json("group destroy 5000 --yes");
     assert_eq!(hosts.json("group backup --all --to all"), json!({ "backed_up": count + 1 }));
     hosts.fails("group backup 1-2 --to all", 2, "choose a new directory");
     assert_eq!(hosts.json("inspect --data all/0")["group"]["machine"], "<b>other");
@@ -278,6 +288,7 @@ fn two_commands_bring_all_groups_to_new_hosts() {
     for id in 1..=count {
         assert_eq!(block_on(hosts.group(id).query(&())).unwrap() as u64, id);
     }
+    hosts.fails("group create 5000 --machine lengths --on 2", 1, "was destroyed");
     assert_eq!(hosts.json("group show 0")["voters"], json!([2]));
     assert_eq!(hosts.json("group show 1")["voters"], json!([1, 2]));
 }
@@ -316,7 +327,8 @@ fn host_has_the_same_metrics_with_any_number_of_groups() {
     hosts.json("group create 1-260 --machine lengths --on 1");
     hosts.fails(&format!("group create {BROKEN} --machine <b>other --on 1"), 2, "no leader");
     hosts.fails("group create 0 --machine lengths --on 1", 1, "--groups-max");
-    hosts.shows("hosts", r#""asleep":260,"groups_with_leader":260"#);
+    let are_idle = |it: &Value| it["asleep"] == 260 && it["groups_with_leader"] == 260;
+    eventually("sleeping leaders", || Some(hosts.json("hosts")).filter(are_idle));
     hosts.shows("hosts", "has panicked");
     assert_eq!(names(), without_groups);
     let manual = include_str!("../../../docs/operating-hosts.md");
@@ -424,6 +436,9 @@ fn wrong_options_for_hosts_get_advice() {
     let _first = hosts.start(1, " --verify-start");
     hosts.fails("group create 1 --machine length --on 1", 1, "it has: <b>other, lengths");
     hosts.fails("group restore 1 --from backup --machine lengths --on 1,1", 2, "named twice");
-    let _foreign = hosts.start(2, " --cluster-id 00000000000000bb");
+    let (_foreign, http) = hosts.start(2, " --cluster-id 00000000000000bb");
+    hosts.shows("hosts", "host 2 is refused by host 1");
+    hosts.shows("hosts", r#""kind":"foreign-node""#);
+    eventually("no readiness", || http.get("/readyz").text().contains("refuses it").then_some(()));
     hosts.fails("group create 1 --machine lengths --on 1,2", 2, "cluster 00000000000000");
 }

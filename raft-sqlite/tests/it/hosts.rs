@@ -1,5 +1,6 @@
 //! SQLite in the groups of hosts.
 
+use std::io::{Seek, SeekFrom, Write};
 use std::time::Duration;
 
 use raft_rsm::host::{GroupId, HostOptions};
@@ -46,6 +47,38 @@ fn group_keeps_its_rows_in_a_backup_a_move_and_a_restart() {
         first.shutdown().await;
         second.shutdown().await;
     });
+}
+
+#[test]
+fn running_host_rebuilds_a_damaged_database() {
+    let list = test_support::free_members(1).parse().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path())
+        .machine(|_| <Machine>::default());
+    let host = block_on(options.clone().serve()).unwrap();
+    let client = ConnectOptions::new(&list).deadline(Duration::from_secs(60)).connect_hosts();
+    block_on(client.create::<Machine>(GroupId(1), &[NodeId(1)])).unwrap();
+    let group = client.group::<Machine>(GroupId(1));
+    let read = |sql: &str| {
+        test_support::eventually(sql, || block_on(group.query(&sql.to_owned())).ok()?.ok())
+    };
+    let insert = "INSERT INTO notes (text) VALUES ('kept')".to_owned();
+    block_on(group.propose_once(b"a", &insert)).unwrap().unwrap();
+    assert_eq!(read("SELECT text FROM notes"), "kept");
+    // The restart moves all pages into the main file, and empties the cache.
+    block_on(host.shutdown());
+    let host = block_on(options.serve()).unwrap();
+    let page: u64 =
+        read("SELECT rootpage FROM sqlite_schema WHERE name = 'notes'").parse().unwrap();
+    let first = host.group::<Machine>(GroupId(1)).unwrap();
+    let path = dir.path().join("groups/1/state/state.db");
+    let mut file = std::fs::File::options().write(true).open(path).unwrap();
+    file.seek(SeekFrom::Start((page - 1) * 4096)).unwrap();
+    file.write_all(&[0x55; 4096]).unwrap();
+    drop(file);
+    assert_eq!(read("SELECT text FROM notes NOT INDEXED"), "kept");
+    assert!(!first.status().running);
+    block_on(host.shutdown());
 }
 
 /// Returns the number of this process's descriptors for files of databases below `dir`.

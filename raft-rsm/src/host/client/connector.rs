@@ -52,6 +52,19 @@ impl Hosts {
         }
     }
 
+    /// Records the addresses of those hosts that are not in the user's list.
+    pub(crate) fn learn(&self, hosts: &[(NodeId, String)]) {
+        let mut addresses = lock(&self.addresses);
+        let is_new = |(id, address): &&(_, String)| {
+            !self.listed.contains(id) && addresses.named.get(id) != Some(address)
+        };
+        let new: Vec<_> = hosts.iter().filter(is_new).cloned().collect();
+        if !new.is_empty() {
+            addresses.named.extend(new);
+            self.teach(&addresses);
+        }
+    }
+
     /// Passes all learned addresses to the connector.
     fn teach(&self, Addresses { named, reported }: &Addresses) {
         let mut all = named.clone();
@@ -66,10 +79,21 @@ impl Hosts {
         request: &Request,
         timeout: Duration,
     ) -> Result<(Answer, Bytes), GroupError> {
-        let called = self.connector.call(host, protocol::encode(request, &[]), timeout).await;
+        self.send(host, protocol::encode(request, &[]), timeout).await?.ok_or_else(|| no_host(host))
+    }
+
+    /// Like [`Hosts::ask`], for an encoded request. Returns `None` if the receiver does not understand the request,
+    /// because it runs an earlier release or is no host.
+    pub(crate) async fn send(
+        &self,
+        host: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Option<(Answer, Bytes)>, GroupError> {
+        let called = self.connector.call(host, request, timeout).await;
         let answer = called.map_err(|error| GroupError::Unavailable(error.to_string()))?;
-        let (outcome, rest) = protocol::decode::<Outcome>(&answer).ok_or_else(|| no_host(host))?;
-        Ok((outcome?, rest))
+        let Some((outcome, rest)) = protocol::decode::<Outcome>(&answer) else { return Ok(None) };
+        Ok(Some((outcome?, rest)))
     }
 
     /// Asks `host` for a group's backup label.
@@ -162,15 +186,7 @@ impl Connector for GroupConnector {
     }
 
     fn learn(&self, nodes: &[(NodeId, String)]) {
-        let mut addresses = lock(&self.hosts.addresses);
-        let is_new = |(id, address): &&(_, String)| {
-            !self.hosts.listed.contains(id) && addresses.named.get(id) != Some(address)
-        };
-        let new: Vec<_> = nodes.iter().filter(is_new).cloned().collect();
-        if !new.is_empty() {
-            addresses.named.extend(new);
-            self.hosts.teach(&addresses);
-        }
+        self.hosts.learn(nodes);
     }
 
     async fn group_label(

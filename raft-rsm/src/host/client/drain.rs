@@ -1,7 +1,10 @@
 //! Moves all groups away from some hosts. A drain *searches* for the affected groups by listing the replicas
 //! of all hosts, moves these groups, and searches again until it finds no further one.
 //!
-//! Invariant: a drain succeeds only if each drained host has either returned its list of replicas or is down.
+//! Invariant: a drain succeeds only if its last search has found each drained host marked and empty, or down.
+//! The mark (`groups/drained.rs`) keeps other drains from filling the host again. A host that hangs can neither
+//! delete nor add replicas, so there it is enough that each of its groups has moved.
+//!
 //! After a successful drain, the operator wipes the host. Suppose that only the link from the client to this
 //! host has failed, and that the host has the only replica of some group. No other host knows this group, so
 //! the drain cannot find it. If the drain still succeeded, the group's data would be lost. A *silent* host,
@@ -17,8 +20,10 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use raft_core::NodeId;
 
-use super::HostClient;
+use super::{HostClient, Replicas};
+use crate::codec::refusal::Symptom;
 use crate::host::groups::ids;
+use crate::host::protocol::{Request, Terms, encode};
 use crate::host::{GroupError, GroupId, GroupStatus, HostStatus, hash};
 use crate::sync::lock;
 
@@ -49,7 +54,13 @@ type Targets = BTreeMap<NodeId, HostStatus>;
 struct Search {
     /// The groups with a member or a replica on a drained host.
     affected: BTreeSet<GroupId>,
+    /// Those of `affected` with a replica on a drained host that could delete it.
+    remaining: BTreeSet<GroupId>,
     targets: Targets,
+    /// The hosts that have answered, and are not drained by this call.
+    witnesses: Vec<NodeId>,
+    /// The further hosts that are not in the client's list and have not answered, each with the error.
+    unlisted: BTreeMap<NodeId, GroupError>,
     /// The drained hosts that did not return their list of replicas, each with the error.
     silent: BTreeMap<NodeId, GroupError>,
     /// The first error from a host that is not being drained.
@@ -59,9 +70,12 @@ struct Search {
 impl HostClient {
     /// Moves all groups away from these hosts, which need not be up. A remaining host can receive a replica
     /// if it is healthy, has the group's state machine, and has enough capacity. Each replica goes to the
-    /// suitable host with the fewest replicas. Replicas can end up on any host that is not in `hosts`, so
-    /// include every host that must stay empty. Up to 128 groups move at the same time, and the deadline
-    /// applies to each group.
+    /// suitable host with the fewest replicas. Up to 128 groups move at the same time, and the deadline applies
+    /// to each group.
+    ///
+    /// The call first marks the hosts as drained, even if it fails later. No drain moves a replica to such a
+    /// host, until its directory is emptied or [`HostClient::place`] names it. The call succeeds only after
+    /// it has seen that no group needs these hosts.
     ///
     /// A drained host is considered down if it does not answer for 10 seconds (or for the deadline, if that
     /// is shorter), and no other host is in contact with it. The call cannot find a group whose hosts are all
@@ -88,17 +102,22 @@ impl HostClient {
         let patience = DOWN_AFTER.min(self.options.deadline);
         let mut silent_since = BTreeMap::new();
         let mut tried: BTreeSet<GroupId> = BTreeSet::new();
+        let mut moves = 0;
         for _ in 0..SEARCHES_MAX {
-            let Search { affected, targets, silent, error } = self.search(hosts).await?;
+            let Search { affected, remaining, targets, witnesses, unlisted, mut silent, error } =
+                self.search(hosts).await?;
             let now = self.runtime.now();
             silent_since.retain(|host, _| silent.contains_key(host));
             for host in silent.keys() {
                 silent_since.entry(*host).or_insert(now);
             }
-            let new = Vec::from_iter(affected.into_iter().filter(|id| !tried.contains(id)));
+            // Another operation may have brought a group back since this call has moved it.
+            let is_due = |id: &GroupId| remaining.contains(id) || !tried.contains(id);
+            let new = Vec::from_iter(affected.into_iter().filter(is_due));
+            moves += new.len();
             tried.extend(new.iter().copied());
             if !new.is_empty() {
-                let report = |moved: &_| progress(moved, tried.len());
+                let report = |moved: &_| progress(moved, moves);
                 let moved = self.move_all(new, hosts, targets, report).await;
                 // An error from the search takes precedence over an error from a move. The search's error is
                 // not returned earlier, so that the groups that were found still get moved.
@@ -111,44 +130,79 @@ impl HostClient {
             let Some(since) = silent_since.values().max() else { return Ok(()) };
             let down_at = since.saturating_add(patience);
             if !self.any_returns(&silent, down_at).await {
-                return self.refuse_running(silent, targets.into_keys()).await;
+                // Only the other hosts know the groups of a host that is down, so all running ones must answer.
+                silent.extend(unlisted);
+                return self.refuse_running(silent, &witnesses).await;
             }
         }
         Err(GroupError::Unavailable(
-            "the drained hosts keep getting groups, or keep failing".to_owned(),
+            "the drained hosts keep getting groups, or keep failing; do not empty them yet, and stop the programs \
+             that place groups there".to_owned(),
         ))
     }
 
     fn search<'a>(&'a self, drained: &'a [NodeId]) -> BoxFuture<'a, Result<Search, GroupError>> {
         Box::pin(async move {
+            let listed = self.sorted(&self.hosts.listed)?;
             let mut search = Search::default();
-            for host in self.sorted(&self.hosts.listed)? {
-                let is_drained = drained.contains(&host);
-                let mut count = 0;
-                let visit = |it: GroupStatus| {
-                    count += 1;
-                    if is_drained || drained.iter().any(|host| it.configuration.contains(*host)) {
-                        search.affected.insert(it.id);
-                    }
-                };
-                let listed = self.visit_groups(host, !is_drained, visit).await;
-                if is_drained {
-                    if let Err(error) = listed {
-                        search.silent.insert(host, error);
-                    }
+            let answers = self.discover_also(drained).await;
+            let (leaving, staying): (Vec<_>, Vec<_>) =
+                answers.into_iter().partition(|(host, _)| drained.contains(host));
+            for (host, status) in leaving {
+                let searched = async { self.search_drained(&status?, &mut search).await };
+                if let Err(error) = searched.await {
+                    search.silent.insert(host, error);
+                }
+            }
+            for (host, status) in staying {
+                let is_listed = listed.contains(&host);
+                if !is_listed && let Err(error) = status {
+                    search.unlisted.insert(host, error);
                     continue;
                 }
-                let status = match listed {
-                    Ok(()) => self.repeat(|| self.status(host)).await,
-                    Err(error) => Err(error),
-                };
-                match status {
-                    Ok(it) => _ = search.targets.insert(host, HostStatus { replicas: count, ..it }),
+                match self.search_other(host, drained, &mut search).await {
+                    // The operator may have left a host out of the list because it is about to go.
+                    Ok(status) => search.targets.extend(is_listed.then_some((host, status))),
                     Err(error) => _ = search.error.get_or_insert(error),
                 }
             }
             Ok(search)
         })
+    }
+
+    /// Marks a host as drained, and then lists its replicas. A host of an earlier release has no mark.
+    async fn search_drained(
+        &self,
+        host: &HostStatus,
+        search: &mut Search,
+    ) -> Result<(), GroupError> {
+        if !host.details.is_drained && !host.hangs && host.failure.is_none() {
+            self.hosts.send(host.id, encode(&Request::Drain, &[]), self.options.deadline).await?;
+        }
+        let visit = |it: GroupStatus| {
+            search.affected.insert(it.id);
+            search.remaining.extend((!host.hangs).then_some(it.id));
+        };
+        self.visit_groups(host.id, false, visit).await
+    }
+
+    /// Finds the groups on `host` with a member on a drained host. Returns the status of `host`.
+    async fn search_other(
+        &self,
+        host: NodeId,
+        drained: &[NodeId],
+        search: &mut Search,
+    ) -> Result<HostStatus, GroupError> {
+        let mut replicas = 0;
+        let visit = |it: GroupStatus| {
+            replicas += 1;
+            if drained.iter().any(|host| it.configuration.contains(*host)) {
+                search.affected.insert(it.id);
+            }
+        };
+        self.visit_groups(host, true, visit).await?;
+        search.witnesses.push(host);
+        Ok(HostStatus { replicas, ..self.repeat(|| self.status(host)).await? })
     }
 
     /// Returns whether one of the silent hosts answers before the time `until`.
@@ -164,16 +218,17 @@ impl HostClient {
         false
     }
 
-    /// Fails if a silent host may still be running: one of the `others` is in contact with it, or there is no
-    /// other host that could tell.
+    /// Fails if a silent host may still be running: one of the `others` is in contact with it, there is no other
+    /// host that could tell, or only TLS keeps the client from reaching it.
     async fn refuse_running(
         &self,
         silent: BTreeMap<NodeId, GroupError>,
-        others: impl Iterator<Item = NodeId>,
+        others: &[NodeId],
     ) -> Result<(), GroupError> {
-        let mut has_witness = false;
-        for other in others {
-            has_witness = true;
+        if let Some(error) = silent.values().find(|it| Symptom::TlsRefusal.is_in(&it.to_string())) {
+            return Err(error.clone());
+        }
+        for &other in others {
             let contacts = self.repeat(|| self.status(other)).await?.in_contact;
             if let Some((host, error)) = silent.iter().find(|(host, _)| contacts.contains(host)) {
                 return Err(GroupError::Unavailable(format!(
@@ -181,7 +236,7 @@ impl HostClient {
                 )));
             }
         }
-        silent.into_values().next().filter(|_| !has_witness).map_or(Ok(()), Err)
+        silent.into_values().next().filter(|_| others.is_empty()).map_or(Ok(()), Err)
     }
 
     async fn move_all(
@@ -221,34 +276,63 @@ impl HostClient {
         targets: &'a Mutex<Targets>,
     ) -> BoxFuture<'a, Result<(), GroupError>> {
         Box::pin(async move {
-            let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
-            let mut voters = ids(&replicas[&leader].configuration);
-            while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
-                let mut targets = lock(targets);
-                // Choose the target. The first choice is a host that already has a replica of the group,
-                // which an interrupted call may have started. After that, ready hosts come before unready
-                // ones, and then hosts with fewer replicas before those with more.
-                let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
-                let free = targets.values_mut().filter(|it| {
-                    !voters.contains(&it.id)
-                        && it.takes_replicas()
-                        && it.machines.contains(&replicas[&leader].machine)
-                        && (it.replicas < it.replicas_max || has_replica(it))
-                });
-                let best =
-                    free.min_by_key(|it| (!has_replica(it), it.waits_for.is_some(), it.replicas));
-                let target = best.ok_or_else(|| {
-                    GroupError::Refused(format!(
-                        "no other host works, and has the machine and the room for group {id}; \
-                         add a host"
-                    ))
-                })?;
-                if !has_replica(target) {
-                    target.replicas += 1;
+            // Each attempt plans anew, because another drain may have changed the voters meanwhile.
+            let attempt = || async {
+                let (leader, replicas, silent) = self.leader(id).await?;
+                let voters = choose(&replicas[&leader], &replicas, hosts, &mut lock(targets))?;
+                let placed =
+                    self.try_place(id, (leader, replicas, silent), &voters, Terms::AUTOMATIC).await;
+                if placed.is_err() {
+                    self.drop_drained_targets(&voters, targets).await;
                 }
-                voters[at] = target.id;
-            }
-            self.place(id, &voters).await
+                placed
+            };
+            self.repeat(attempt).await
         })
     }
+
+    /// Removes those of `hosts` from the targets that another drain has marked since the search.
+    async fn drop_drained_targets(&self, hosts: &[NodeId], targets: &Mutex<Targets>) {
+        for host in hosts {
+            if self.status(*host).await.is_ok_and(|it| it.details.is_drained) {
+                lock(targets).remove(host);
+            }
+        }
+    }
+}
+
+/// Returns the voters of `leader`, sorted, with a target in the place of each drained host.
+fn choose(
+    leader: &GroupStatus,
+    replicas: &Replicas,
+    drained: &[NodeId],
+    targets: &mut Targets,
+) -> Result<Vec<NodeId>, GroupError> {
+    let mut voters = ids(&leader.configuration);
+    while let Some(at) = voters.iter().position(|voter| drained.contains(voter)) {
+        // The first choice is a host that already has a replica of the group, which an interrupted call may
+        // have started. After that, ready hosts come before unready ones, and then hosts with fewer replicas
+        // before those with more.
+        let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
+        let free = targets.values_mut().filter(|it| {
+            !voters.contains(&it.id)
+                && it.takes_replicas()
+                && it.machines.contains(&leader.machine)
+                && (it.replicas < it.replicas_max || has_replica(it))
+        });
+        let best = free.min_by_key(|it| (!has_replica(it), it.waits_for.is_some(), it.replicas));
+        let target = best.ok_or_else(|| {
+            GroupError::Refused(format!(
+                "no other host works, and has the machine and the room for group {}; add a host, or name a \
+                 drained one in `place` to use it again",
+                leader.id
+            ))
+        })?;
+        if !has_replica(target) {
+            target.replicas += 1;
+        }
+        voters[at] = target.id;
+    }
+    voters.sort_unstable();
+    Ok(voters)
 }

@@ -1,6 +1,7 @@
 //! The host's own data about each group that it has, or once had. The shared log stores this data as the
 //! *group label*, encoded with postcard. So the order of the variants and fields is part of the on-disk
-//! format.
+//! format. Each release ignores the bytes after a [`Record`], so newer data follows there, and a host can still
+//! be rolled back.
 
 use raft_core::Configuration;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,23 @@ pub(crate) enum Record {
     /// The host has deleted its replica, because the group has moved to other hosts.
     Moved,
     /// The group was destroyed, so the host never accepts this group id again.
-    Destroyed,
+    Destroyed(#[serde(skip)] Tombstone),
+}
+
+/// A host's memory of a destroyed group.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tombstone {
+    /// The [`Stored::origin`] of the destroyed group. It is unknown if the tombstone comes from a backup or from
+    /// release 0.1.3 or earlier, or if no replica answered at the destruction.
+    pub(crate) origin: Option<u64>,
+}
+
+impl Tombstone {
+    /// Returns whether this tombstone proves that the group with this origin was destroyed, and not merely
+    /// another group with the same id.
+    pub(crate) fn covers(self, origin: u64) -> bool {
+        self.origin == Some(origin)
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,10 +50,27 @@ pub(crate) struct Stored {
 impl Record {
     pub(crate) fn encode(&self) -> Vec<u8> {
         // The serialization cannot fail for these types.
-        postcard::to_allocvec(self).unwrap_or_default()
+        match self {
+            Record::Destroyed(tombstone) => postcard::to_allocvec(&(self, tombstone)),
+            Record::Replica(_) | Record::Moved => postcard::to_allocvec(self),
+        }
+        .unwrap_or_default()
     }
 
     pub(crate) fn decode(label: &[u8]) -> Option<Record> {
-        postcard::from_bytes(label).ok()
+        Some(match postcard::take_from_bytes(label).ok()? {
+            (Record::Destroyed(_), rest) => {
+                Record::Destroyed(postcard::from_bytes(rest).unwrap_or_default())
+            }
+            (record @ (Record::Replica(_) | Record::Moved), _) => record,
+        })
     }
+}
+
+#[test]
+fn tombstone_extends_the_label_of_earlier_releases() {
+    let tombstone = Tombstone { origin: Some(9) };
+    assert_eq!(Record::Destroyed(tombstone).encode(), [2, 1, 9]);
+    assert!(matches!(Record::decode(&[2, 1, 9]), Some(Record::Destroyed(it)) if it == tombstone));
+    assert!(matches!(Record::decode(&[2]), Some(Record::Destroyed(Tombstone { origin: None }))));
 }

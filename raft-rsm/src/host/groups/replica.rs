@@ -5,14 +5,15 @@
 //! replica is not running. The node's storage, transport, connector and runtime are all backed by the host's
 //! shared [`Parts`].
 
+mod launch;
+
 use std::any::type_name;
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Either, select};
+use futures::future::BoxFuture;
 use raft_core::{EntryId, LogIndex, Member, NodeId};
 
 use crate::host::client::connector::Hosts;
@@ -21,34 +22,19 @@ use crate::host::groups::record::Stored;
 use crate::host::lanes::Lanes;
 use crate::host::log::SharedLog;
 use crate::host::server::routes::Routes;
-use crate::host::sleep::driver::OnHost;
-use crate::host::sleep::link::{HostLink, HostParts};
+use crate::host::sleep::link::HostParts;
+use crate::host::status::details::Concern;
 use crate::host::status::health::{self, Health, Warning};
 use crate::host::{GroupError, GroupId, GroupStatus, Probe};
-use crate::panics::{catch, describe};
+use crate::panics::catch;
 use crate::replica::backups::Backups;
-use crate::replica::driver;
 use crate::replica::machine::Machine;
-use crate::replica::raft::database::last_in;
-use crate::replica::raft::{AnyRaft, Starting};
-use crate::runtime::{Job, within};
-use crate::start::restart::{await_source, other_nodes};
+use crate::replica::raft::AnyRaft;
 use crate::storage::StorageError;
 use crate::storage::backup::OpenSource;
 use crate::storage::fs::FileSystem;
-use crate::storage::group::SharedStorage;
-use crate::sync::{OnDrop, Permit, Permits, Watch, Watcher, lock};
-use crate::{
-    Identity, Incarnation, Options, Raft, Runtime, ServeError, StateMachine, Status, Storage,
-    with_causes,
-};
-
-/// The delay before the host retries a failed start. A start fails, for example, if the disk is full, or if
-/// the replica's data is damaged and no other voter can send it again.
-const START_AGAIN: Duration = Duration::from_secs(5);
-
-const NO_SOURCE: &str = "no other voter that answers has the data; start the other hosts of the group, \
-                         or restore a backup under a new id";
+use crate::sync::{OnDrop, Permits, Watch, Watcher, lock};
+use crate::{Identity, Incarnation, Options, Raft, Runtime, StateMachine, Status, StopReason};
 
 /// The components that a host shares among its replicas.
 pub(crate) struct Parts {
@@ -92,7 +78,7 @@ pub(crate) struct Replica {
     pub(crate) stored: Stored,
     /// A random number that changes each time the host starts this replica.
     pub(crate) run: u64,
-    age: Age,
+    pub(crate) age: Age,
     state: Mutex<State>,
     progress: Arc<Watch<Progress>>,
     host: Arc<HostParts>,
@@ -128,14 +114,40 @@ struct State {
     /// Why the replica is not running, or `None` while it is running.
     problem: Option<String>,
     need: Need,
-    /// Set if this replica is the only voter in its own configuration, while another host leads the same
-    /// group without this replica. The value is that host's id.
-    other_leader: Option<NodeId>,
+    /// The kind of `problem`.
+    concern: Concern,
+    notes: Notes,
     /// The time of the latest `Change::Join` for this replica. A client sends that request before it adds the
     /// replica to the group.
     joined_at: Option<Duration>,
     /// Serves backup requests while the replica is not running.
     backups: Option<Arc<Backups>>,
+}
+
+/// The facts about a replica that its own status does not show. The healing task keeps them up to date.
+#[derive(Copy, Clone, Default)]
+pub(crate) struct Notes {
+    /// Set if this replica is the only voter in its own configuration, while another host leads the same
+    /// group without this replica. The value is that host's id.
+    pub(crate) other_leader: Option<NodeId>,
+    /// A [`Warning::SameId`] or a [`Warning::Tombstone`].
+    pub(crate) conflict: Option<Warning>,
+    pub(crate) damage: Option<DamageSign>,
+    /// Since when the replica has been no voter, although the host is not healing it.
+    pub(crate) without_vote_since: Option<Duration>,
+    /// Whether `without_vote_since` is longer ago than a move usually takes.
+    pub(crate) is_left_over: bool,
+}
+
+/// Why the stored data of a replica that has started needs to be verified again.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DamageSign {
+    /// A read has met damage, or the replica has stopped because of its storage.
+    Found,
+    /// The replica has stopped for a reason that a damaged snapshot or database would explain.
+    Possible,
+    /// A read has met damage, but the replica keeps running, because no other voter could repair it.
+    Endured,
 }
 
 #[derive(Copy, Clone, Default)]
@@ -145,6 +157,7 @@ struct Progress {
     /// Whether an attempt to start has failed because the replica's data was damaged and no other voter could
     /// send that data again.
     lacked_source: bool,
+    has_database: bool,
     must_stop: bool,
     has_ended: bool,
 }
@@ -168,7 +181,8 @@ impl Replica {
                 raft: None,
                 problem,
                 need,
-                other_leader: None,
+                concern: Concern::Waiting,
+                notes: Notes::default(),
                 joined_at: None,
                 backups: None,
             }),
@@ -178,7 +192,8 @@ impl Replica {
         if let Some(make) = parts.machines.get(&*replica.stored.machine) {
             let ending = Arc::clone(&replica);
             let end = OnDrop(move || ending.reach(|it| it.has_ended = true));
-            let task = start(Arc::clone(make), Arc::clone(parts), Arc::clone(&replica), end);
+            let task =
+                launch::start(Arc::clone(make), Arc::clone(parts), Arc::clone(&replica), end);
             parts.lane(group).spawn("replica", task.boxed());
         } else {
             replica.cannot_start("this program does not have its machine".to_owned());
@@ -238,12 +253,27 @@ impl Replica {
         };
     }
 
-    pub(crate) fn other_leader(&self) -> Option<NodeId> {
-        lock(&self.state).other_leader
+    pub(crate) fn need(&self) -> Need {
+        lock(&self.state).need
     }
 
-    pub(crate) fn set_other_leader(&self, host: Option<NodeId>) {
-        lock(&self.state).other_leader = host;
+    pub(crate) fn with_notes<T>(&self, work: impl FnOnce(&mut Notes) -> T) -> T {
+        work(&mut lock(&self.state).notes)
+    }
+
+    /// Returns whether a start has succeeded. The replica may have stopped since.
+    pub(crate) fn has_started(&self) -> bool {
+        lock(&self.state).raft.is_some()
+    }
+
+    /// Asks the replica for a snapshot, and waits for the end of the attempt.
+    pub(crate) async fn try_snapshot(&self) {
+        let raft = lock(&self.state).raft.as_ref().map(|it| it.raft.clone());
+        if let Some(raft) = raft
+            && let Err(error) = raft.snapshot().await
+        {
+            tracing::warn!(group = %self.group, %error, "cannot take a snapshot");
+        }
     }
 
     pub(crate) fn runs(&self) -> bool {
@@ -349,8 +379,15 @@ impl Replica {
     }
 
     fn judge(&self, status: &Status, state: &State) -> Health {
-        let health = Health::of(status, state.need, |it| self.host.contacts.session(it).is_open);
-        match state.other_leader.map(Warning::OtherLeader) {
+        let mut health =
+            Health::of(status, state.need, |it| self.host.contacts.session(it).is_open);
+        let Notes { other_leader, conflict, damage, without_vote_since, is_left_over } =
+            state.notes;
+        health.is_suspect |= damage.is_some() || without_vote_since.is_some();
+        let damaged = (damage == Some(DamageSign::Endured)).then_some(Warning::Damaged);
+        let left_over =
+            (is_left_over && health.warning == Some(Warning::NoVoter)).then_some(Warning::LeftOver);
+        match conflict.or(other_leader.map(Warning::OtherLeader)).or(damaged).or(left_over) {
             None => health,
             warning => Health { warning, is_suspect: true, ..health },
         }
@@ -360,7 +397,7 @@ impl Replica {
     /// replica's status, and a flag that tells whether the replica is asleep.
     pub(crate) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
         let state = lock(&self.state);
-        let mut health = Health::of_stopped(state.need);
+        let mut health = Health::of_stopped(state.need, state.concern);
         if let Some(AnyRaft { raft, .. }) = &state.raft {
             let is_asleep = self.host.is_asleep(self.group);
             raft.read_status(&mut |status| {
@@ -373,133 +410,38 @@ impl Replica {
         health
     }
 
+    fn note_stop(&self, reason: &StopReason, log: &SharedLog) {
+        let has_database = self.progress.read(|it| it.has_database);
+        let sign = match reason {
+            StopReason::Storage { .. } => Some(DamageSign::Found),
+            StopReason::Unreadable { .. } => Some(DamageSign::Possible),
+            StopReason::Machine { .. } => has_database.then_some(DamageSign::Possible),
+            StopReason::Shutdown
+            | StopReason::Diverged { .. }
+            | StopReason::Dropped
+            | StopReason::NotStarted { .. }
+            | StopReason::Internal { .. } => None,
+        };
+        let mut state = lock(&self.state);
+        state.problem = Some(reason.to_string());
+        state.concern =
+            if *reason == StopReason::Shutdown { Concern::Waiting } else { Concern::Stopped };
+        state.notes.damage = sign.or(state.notes.damage);
+        drop(state);
+        if sign == Some(DamageSign::Found) {
+            log.report_damage(self.group);
+        }
+    }
+
     fn cannot_start(&self, problem: String) {
+        let lacks_source = self.progress.read(|it| it.lacked_source);
         let mut state = lock(&self.state);
         if state.problem.as_ref() != Some(&problem) {
             tracing::error!(group = %self.group, problem, "cannot start a replica");
         }
         state.problem = Some(problem);
+        state.concern = if lacks_source { Concern::Damaged } else { Concern::Stopped };
         drop(state);
         self.reach(|it| it.is_tried = true);
     }
-}
-
-/// Keeps trying to start the replica until a start succeeds or the replica is told to stop. A replica that
-/// later stops by itself is not started again, because its disk or its state machine has failed. The guard
-/// `end` marks the replica as ended when it is dropped. That happens when the started replica stops, or when
-/// this function returns without having started it.
-async fn start(make: Factory, parts: Arc<Parts>, replica: Arc<Replica>, end: impl Send + 'static) {
-    let group = replica.group;
-    let stop = || replica.until(|it| it.must_stop);
-    let started = loop {
-        let Either::Right((permit, _)) = select(stop(), parts.starting.acquire()).await else {
-            return;
-        };
-        // The future of `launch` is large, so it is boxed. Otherwise it would be part of this function's
-        // future, and would take memory even while the replica waits for a permit above. When a host starts,
-        // all its replicas wait there at once.
-        let launched = launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed();
-        match AssertUnwindSafe(launched).catch_unwind().await {
-            Ok(Ok(started)) => break started,
-            Ok(Err(problem)) => replica.cannot_start(problem),
-            Err(panic) => replica.cannot_start(describe("its machine", &panic)),
-        }
-        if within(&**parts.lane(group), START_AGAIN, stop()).await.is_some() {
-            return;
-        }
-    };
-    let raft = started.raft.clone();
-    if let Some(probe) = &parts.probe {
-        let raft = raft.clone();
-        probe.started(group, Box::new(move |read| raft.read_status(read)));
-    }
-    {
-        let mut state = lock(&replica.state);
-        state.raft = Some(started);
-        state.problem = None;
-    }
-    replica.reach(|it| it.is_tried = true);
-    // If `Replica::stop` was called during the start, `state.raft` was still `None`, so that call could not
-    // shut the node down. Do it here instead.
-    if replica.progress.read(|it| it.must_stop) {
-        raft.begin_shutdown();
-    }
-    // The replica keeps running even if the application's listener panics.
-    let _ = parts.tell(group, ReplicaEvent::Started).await;
-    raft.on_stop(move |reason| {
-        let lane = Arc::clone(parts.lane(group));
-        let clean_up = async move {
-            if let Some(probe) = &parts.probe {
-                probe.stopped(group, &reason);
-            }
-            lock(&replica.state).problem = Some(reason.to_string());
-            // Normally the driver calls `Transport::shutdown`, which removes the group from the host's
-            // routing table. Remove the group here too, because a driver that has panicked never makes that
-            // call.
-            parts.routes.remove(group);
-            drop(end);
-        };
-        // This callback runs while the driver is being dropped, possibly during a panic, so the cleanup runs
-        // in a new task.
-        lane.spawn("replica", clean_up.boxed());
-    });
-}
-
-/// Makes one attempt to start the replica: opens and verifies its data, repairs the data if necessary, and
-/// starts the node. `permit` comes from the semaphore [`Parts::starting`].
-async fn launch(
-    make: Factory,
-    parts: &Parts,
-    replica: &Replica,
-    mut permit: Option<Permit>,
-) -> Result<AnyRaft, String> {
-    let group = replica.group;
-    let identity = replica.stored.identity;
-    let runtime = Arc::clone(parts.lane(group));
-    let connector = parts.hosts.of_group(group);
-    let log = Arc::clone(&parts.log);
-    let options = Arc::clone(&parts.options);
-    let open = move || {
-        let storage = log.storage(group)?;
-        let mut machine = make(group);
-        machine.share_process();
-        let database = machine.commits().then(|| last_in(&mut *machine, &storage.state_folder()));
-        let damage = storage.verify(database.transpose()?)?;
-        Ok::<_, StorageError>((storage, damage, machine, options(group)))
-    };
-    let opened = Job::OpenStorage.run(&*runtime, open).await;
-    let opened = opened.map_err(|_| "the function for its machine or its options has panicked")?;
-    let started = async {
-        let (storage, damage, machine, mut options) = opened?;
-        options.verify_start &= replica.age == Age::Stored;
-        if let Some(damage) = damage {
-            // Release the permit, so that another replica can start. The search for a voter that can send the
-            // damaged data again may take seconds.
-            permit = None;
-            let wanted = (identity, damage.last, &damage.error);
-            let found = match other_nodes(identity, &damage.members, &*connector) {
-                Ok(others) => await_source(&others, wanted, &*connector, &*runtime).await.is_ok(),
-                Err(_) => false,
-            };
-            if !found {
-                replica.reach(|it| it.lacked_source = true);
-                return Err(damage.error.with_advice(NO_SOURCE).into());
-            }
-            storage.repair(damage).await?;
-        }
-        let storage: Arc<dyn Storage> = Arc::new(storage);
-        let storage = match &parts.probe {
-            Some(probe) => probe.storage(group, identity.incarnation, storage),
-            None => storage,
-        };
-        let link = HostLink::new(group, Arc::clone(&parts.routes.host));
-        let transport = parts.routes.transport_of(Arc::clone(&link));
-        let worker = parts.lanes.next_worker();
-        let mut starting =
-            Starting::on_worker(options, &*machine, &runtime, worker, Some(OnHost::new(link)))?;
-        let parts = driver::Parts { storage, transport, connector: Some(connector), runtime };
-        starting.launch(machine, parts).await?;
-        Ok(starting.replica)
-    };
-    started.await.map_err(|error: ServeError| with_causes(&error))
 }

@@ -1,8 +1,10 @@
 //! Decides, from the other hosts' answers, whether this host must create, keep or delete its replica of a
 //! group. It performs no I/O.
 //!
-//! Invariant: **healing never creates or deletes a replica without a live majority**, unless the group was
-//! destroyed. A *live majority* is a leader together with a majority of its voters that follow it at this
+//! Invariant: **healing never creates or deletes a replica without a live majority**, unless a tombstone
+//! names the origin of the group.
+//!
+//! A *live majority* is a leader together with a majority of its voters that follow it at this
 //! moment. Suppose that the answer of any single replica were enough. A replica that has missed a move still
 //! has the former members in its configuration, so their hosts would recreate their replicas. Together, those
 //! replicas could elect a second leader.
@@ -17,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::{Configuration, EntryId, Incarnation, Member, NodeId};
 
+use crate::host::groups::record::Tombstone;
+use crate::host::status::health::Warning;
 use crate::host::{GroupError, GroupStatus};
 use crate::maps::map_of;
 use crate::status::has_member;
@@ -39,6 +43,10 @@ pub(super) struct Findings {
     answers: BTreeMap<NodeId, Result<GroupStatus, GroupError>>,
     /// The other hosts that have deleted their replicas after the group committed their removal.
     left: BTreeSet<NodeId>,
+    /// The replicas of other groups with the same id, by host.
+    namesakes: BTreeMap<NodeId, GroupStatus>,
+    /// The tombstones for this id, by host. This host's own is among them.
+    tombstones: BTreeMap<NodeId, Tombstone>,
 }
 
 /// Another host's answer. `Ok(None)` means that the group has removed that host's replica, and that the host
@@ -63,8 +71,8 @@ pub(super) enum Verdict<'f> {
     /// The replica on this host must be deleted, usually because it is no longer a member. The caller must
     /// first wait until the leader's configuration is committed.
     Removed { leader: Leader<'f> },
-    /// A member's host reports that the group was destroyed.
-    Destroyed,
+    /// The group was destroyed, so this host must have the tombstone instead of a replica.
+    Destroyed(Tombstone),
     /// The answers do not allow a safe decision, for example because there is no live majority.
     Undecided,
 }
@@ -75,6 +83,7 @@ impl Findings {
         own: Option<Own>,
         has_left: bool,
         all: Vec<(NodeId, Answer)>,
+        tombstones: BTreeMap<NodeId, Tombstone>,
     ) -> Findings {
         let left =
             all.iter().filter(|(_, it)| matches!(it, Ok(None))).map(|(host, _)| *host).collect();
@@ -82,14 +91,20 @@ impl Findings {
         let mut answers = map_of(others);
         // Two groups can be given the same id by mistake. They can be told apart by `origin`, a number that
         // is chosen when a group is created and is shared by all its replicas. If this host has a replica,
-        // ignore the replicas with a different `origin`. If it has none and the other replicas disagree on
-        // `origin`, ignore them all, because only an operator can choose between the groups.
-        let mut origins = answers.values().flatten().map(|status| status.origin);
+        // ignore the replicas with a different `origin`. If it has none, choose the group that names this host.
+        // If that leaves several, ignore them all, because a new replica would follow the leader of either.
+        let is_named = answers.values().flatten().any(|it| it.configuration.contains(host));
+        let candidates =
+            answers.values().flatten().filter(|it| !is_named || it.configuration.contains(host));
+        let mut origins = candidates.map(|status| status.origin);
         let origin = own.as_ref().map(|own| own.status.origin).or_else(|| origins.next());
         let is_ambiguous = own.is_none() && origins.any(|other| Some(other) != origin);
         let belongs = |status: &GroupStatus| Some(status.origin) == origin && !is_ambiguous;
+        let replicas = answers.iter().filter_map(|(host, it)| Some((*host, it.as_ref().ok()?)));
+        let namesakes =
+            map_of(replicas.filter(|(_, it)| !belongs(it)).map(|(host, it)| (host, it.clone())));
         answers.retain(|_, answer| answer.as_ref().ok().is_none_or(belongs));
-        Findings { host, own, has_left, answers, left }
+        Findings { host, own, has_left, answers, left, namesakes, tombstones }
     }
 
     fn replicas(&self) -> impl Iterator<Item = (NodeId, &GroupStatus)> {
@@ -136,7 +151,7 @@ impl Findings {
         let is_outdated = self.has_left && self.leader().is_none();
         let stays = members.voters().iter().any(|voter| voter.id == self.host);
         let mut all = members.voters().iter().chain(members.outgoing());
-        stays && all.any(is_lost) && !is_outdated && !self.is_destroyed()
+        stays && all.any(is_lost) && !is_outdated && self.destruction().is_none()
     }
 
     /// Returns the hosts that have not answered.
@@ -180,21 +195,66 @@ impl Findings {
         has_partner && self.voters().iter().any(|voter| self.is_own(voter))
     }
 
-    /// Returns whether a member's host has answered that the group was destroyed. The same answer from a host
-    /// outside the group's configuration is ignored, because that host may have destroyed a different group
-    /// with the same id. But if all known configurations are empty, the local replica has no data to lose, so
-    /// the answer is accepted from any host.
-    fn is_destroyed(&self) -> bool {
-        let own = self.own.as_ref().map(|own| &own.status.configuration);
-        let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
-        let is_member = |host| members.is_none_or(|it| it.voters().is_empty() || it.contains(host));
-        let mut answers = self.answers.iter();
-        answers.any(|(host, it)| matches!(it, Err(GroupError::Destroyed(_))) && is_member(*host))
+    /// Returns the tombstone that this host must store. It has to cover the local replica. Without a local replica,
+    /// tombstones have to cover all replicas that have answered, because this host could never join their group
+    /// afterwards.
+    fn destruction(&self) -> Option<Tombstone> {
+        let tombstones = || self.tombstones.values().copied();
+        let proof = |replica: &GroupStatus| tombstones().find(|it| it.covers(replica.origin));
+        if let Some(own) = &self.own {
+            return proof(&own.status);
+        }
+        let mut replicas = self.answers.values().flatten().chain(self.namesakes.values());
+        tombstones().max_by_key(|it| it.origin).filter(|_| replicas.all(|it| proof(it).is_some()))
+    }
+
+    /// Returns whether this host has a tombstone for the id of a live group, or whether two groups with this id
+    /// count on a voter here.
+    pub(super) fn is_disputed(&self) -> bool {
+        let is_buried = self.tombstones.contains_key(&self.host)
+            && (self.lacks_voter() || self.leader().is_some());
+        // Beside a local replica, only a leader counts. Otherwise one old copy would make all other hosts unready.
+        let is_named_twice = self.namesakes.iter().any(|(host, it)| {
+            it.configuration.is_voter(self.host) && (self.own.is_none() || it.leader == Some(*host))
+        });
+        (is_buried || is_named_twice) && self.destruction().is_none()
+    }
+
+    /// Returns the warning for a local replica whose id another host knows for another group. The `known` warning
+    /// stays while a host that is in contact does not answer.
+    pub(super) fn conflict(
+        &self,
+        known: Option<Warning>,
+        is_in_contact: impl Fn(NodeId) -> bool,
+    ) -> Option<Warning> {
+        let namesake = self.namesakes.keys().next().copied().map(Warning::SameId);
+        let tombstone = self.tombstones.keys().next().copied().map(Warning::Tombstone);
+        let unrefuted = known.filter(|_| self.silent().any(is_in_contact));
+        namesake.or(tombstone).or(unrefuted).filter(|_| self.destruction().is_none())
+    }
+
+    /// Returns whether a majority of the voters runs, so that an election will bring a leader.
+    pub(super) fn can_elect(&self) -> bool {
+        let runs = |voter: &Member| {
+            self.replicas().any(|(host, it)| {
+                host == voter.id && it.problem.is_none() && it.is_voter && names(it, voter)
+            })
+        };
+        self.members().is_some_and(|members| has_majority(members, runs))
+    }
+
+    /// Returns whether a voter on another host could send the data of the local replica again.
+    pub(super) fn has_source(&self) -> bool {
+        let mut voters = self.answers.values().flatten().filter(|it| it.is_voter);
+        self.leader().is_some_and(|leader| voters.any(|it| follows(it, leader)))
     }
 
     pub(super) fn verdict(&self) -> Verdict<'_> {
-        if self.is_destroyed() {
-            return Verdict::Destroyed;
+        if let Some(tombstone) = self.destruction() {
+            return Verdict::Destroyed(tombstone);
+        }
+        if self.tombstones.contains_key(&self.host) {
+            return Verdict::Undecided;
         }
         let Some(leader) = self.leader() else { return Verdict::Undecided };
         let members = &leader.status.configuration;

@@ -48,13 +48,20 @@ impl ReplicaStorage {
     /// Writes a temporary copy of the replica, and opens it as the source of a backup. The copy's files are
     /// removed when the result is dropped.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
-        self.export_with(None)
+        self.export_with(None).inspect_err(|error| {
+            // Damage in a snapshot file may appear as an error of the copy, so verify the original.
+            if !matches!(error, StorageError::Refused { .. })
+                && matches!(self.first_damage(), Ok(Some(_)))
+            {
+                self.log.report_damage(self.claim.group);
+            }
+        })
     }
 
     /// Like [`ReplicaStorage::export`], but for a stopped replica. A snapshot of the replica's database would
     /// need a running state machine, so the database files are copied instead.
     pub(crate) fn export_stopped(&self) -> Result<Source, StorageError> {
-        self.export_with(Some(&self.state_folder()))
+        self.export_with(Some(&self.state_folder())).map_err(|it| self.advise_salvage(it))
     }
 
     fn export_with(&self, database: Option<&StateFolder>) -> Result<Source, StorageError> {

@@ -22,7 +22,7 @@ use crate::storage::data_dir::STATE;
 use crate::storage::log_state::LogState;
 use crate::storage::{StorageError, snapshots};
 
-/// Damage that the replica can repair only with data from another voter.
+/// Damage that the replica usually repairs with data from another voter.
 pub(crate) struct Damage {
     pub(crate) error: StorageError,
     /// The last entry that the log had before it was damaged.
@@ -31,6 +31,20 @@ pub(crate) struct Damage {
     pub(crate) members: Vec<(NodeId, String)>,
     /// The change that removes the damaged data.
     repair: Sections,
+    /// The change that removes the damaged entries without a loss, if an intact snapshot covers all of them.
+    compaction: Option<Sections>,
+}
+
+impl Damage {
+    /// Returns whether the replica can do without another voter: see [`Damage::by_compaction`].
+    pub(crate) fn is_covered(&self) -> bool {
+        self.compaction.is_some()
+    }
+
+    /// Chooses the repair that drops the entries up to the snapshot, if there is such a repair.
+    pub(crate) fn by_compaction(self) -> Damage {
+        Damage { repair: self.compaction.unwrap_or(self.repair), compaction: None, ..self }
+    }
 }
 
 impl ReplicaStorage {
@@ -88,13 +102,34 @@ impl ReplicaStorage {
             log.state.terms.truncate(index);
             log.state.configurations.retain(|(at, _)| *at < index);
         }
+        let has_intact_snapshot = in_snapshot.is_none();
         let Some(error) = in_log.or(in_snapshot) else { return Ok(None) };
         let commit = commit.min(log.state.terms.last().index);
         log.state.hard_state = HardState { term, vote: None, commit };
         let log = Log { lost: Some(last).filter(|last| *last > log.state.terms.last()), ..log };
         let label = self.with(|group, _| group.base.as_ref().map(|base| base.label.clone()))?;
         let repair = repair.with(group, base(&label.unwrap_or_default(), Some(&log)));
-        Ok(Some(Damage { error, last, members, repair }))
+        let compaction = snapshot.filter(|_| has_intact_snapshot).map(|it| self.compaction(&it));
+        Ok(Some(Damage {
+            error,
+            last,
+            members,
+            repair,
+            compaction: compaction.transpose()?.flatten(),
+        }))
+    }
+
+    /// Returns the change that compacts the log up to `snapshot`, if the remaining entries are intact.
+    fn compaction(&self, snapshot: &Snapshot) -> Result<Option<Sections>, StorageError> {
+        let group = self.claim.group;
+        let mut log = self.with(|_, log| log.clone())?;
+        if log.state.compact(&snapshot.meta).is_err()
+            || self.first_damaged_entry(&log.state)?.is_some()
+        {
+            return Ok(None);
+        }
+        let change = base(&self.log.label(group).unwrap_or_default(), Some(&log));
+        Ok(Some(Sections::default().with_purpose(Purpose::Upkeep).with(group, change)))
     }
 
     /// Removes the damaged data. The leader then sends that data again.
@@ -117,7 +152,7 @@ impl ReplicaStorage {
 
     /// Returns the index of the first entry that is missing or lies in a damaged piece, and an error that
     /// describes the damage.
-    fn first_damaged_entry(
+    pub(super) fn first_damaged_entry(
         &self,
         state: &LogState,
     ) -> Result<Option<(LogIndex, StorageError)>, StorageError> {
@@ -144,7 +179,7 @@ impl ReplicaStorage {
         Ok(None)
     }
 
-    fn verify_image(
+    pub(super) fn verify_image(
         &self,
         snapshot: &Snapshot,
         database: Option<LogIndex>,

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -23,6 +24,11 @@ use crate::storage::{
     SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError, file_check,
 };
 use crate::sync::lock;
+
+/// How long a read holds back the news of damage, which stops its replica at once. The host shuts the replica
+/// down meanwhile, so that a leader first hands over. Otherwise the leader might stop with entries that no
+/// other voter has, and a repair needs a voter with all entries.
+const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 
 /// The data of one group on a host.
 #[derive(Clone)]
@@ -207,8 +213,12 @@ impl Storage for ReplicaStorage {
         let own = self.clone();
         let read = move || own.read_now(first, last, bytes_max);
         let read = blocking(&*self.log.env.runtime, "read", read).await;
-        read.map_err(|_| StorageError::Stopped)?
-            .map_err(|error| error.with_advice("restart the host"))
+        let read = read.map_err(|_| StorageError::Stopped)?;
+        if let Err(StorageError::Damaged { .. }) = read {
+            self.log.report_damage(self.claim.group);
+            self.log.env.runtime.sleep(HAND_OVER_WITHIN).await;
+        }
+        read
     }
 
     fn log_bytes(&self) -> u64 {

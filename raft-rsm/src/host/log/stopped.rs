@@ -13,7 +13,7 @@ use crate::identity::{GroupId, GroupLabel};
 use crate::runtime::ThreadRuntime;
 use crate::storage::backup::{Target, private_like};
 use crate::storage::data_dir::{IDENTITY, LOCK, read_identity};
-use crate::storage::export::export;
+use crate::storage::export::{Original, export};
 use crate::storage::fs::{FileSystem, Lock, ReadOnly};
 use crate::storage::group::SharedStorage;
 use crate::storage::{Env, FileStorageOptions, Inspection, StorageError};
@@ -55,12 +55,14 @@ impl StoppedLog {
     }
 
     /// Writes a backup of a replica into the directory `to`. The replica is first exported into `staging`,
-    /// a private temporary directory, and copied from there.
+    /// a private temporary directory, and copied from there. With `accepts_loss`, the backup ends before the
+    /// first damaged entry.
     pub(crate) fn back_up(
         &self,
         label: GroupLabel,
         to: &Path,
         staging: &Path,
+        accepts_loss: bool,
     ) -> Result<Inspection, StorageError> {
         let storage = self.storage(label.id)?;
         let host_dir = self.log.groups_dir().parent().map(Path::to_owned).unwrap_or_default();
@@ -71,7 +73,13 @@ impl StoppedLog {
         let target = Target::new(private_like(&self.log.env.options.dir, to)?, to)?;
         let fs: Arc<dyn FileSystem> = Arc::new(crate::storage::fs::StdFileSystem);
         let env = Env { fs, ..self.log.env.clone() };
-        let source = export(&storage, Some(&storage.state_folder()), &env, staging)?;
+        let copy = |original: &dyn Original| {
+            export(original, Some(&storage.state_folder()), &env, staging)
+        };
+        let source = match accepts_loss {
+            true => copy(&storage.intact_part()?)?,
+            false => copy(&storage).map_err(|error| storage.advise_salvage(error))?,
+        };
         target.with_label(Some(label)).copy(&source, None)
     }
 }

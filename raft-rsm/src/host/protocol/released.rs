@@ -87,6 +87,7 @@ fn host_status() -> HostStatus {
         named_voters: Default::default(),
         in_contact: Vec::new(),
         hangs: false,
+        details: Default::default(),
     }
 }
 

@@ -4,18 +4,20 @@
 //! replica. Packets with the reserved id [`GroupId::HOST`] are addressed to the host itself: see
 //! `link/beat.rs`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use futures::channel::mpsc;
-use raft_core::{Member, NodeId};
+use raft_core::{Incarnation, Member, NodeId};
 
 use crate::host::GroupId;
 use crate::host::healing::tombstones::Arrival;
 use crate::host::sleep::link::beat::HostMessage;
 use crate::host::sleep::link::{HostLink, HostParts};
 use crate::identity::GroupMap;
+use crate::maps::map_of;
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::{Inbox, Packet, Service, TransportCounters};
 use crate::{Cluster, TlsStatus, Transport};
@@ -30,8 +32,8 @@ pub(crate) struct Routes {
     pub(crate) disk_hangs: AtomicBool,
     is_stopped: Arc<Watch<bool>>,
     /// The hosts in the user's host list, plus every host that has appeared in a group's configuration since
-    /// this host started. The `Member`s carry no incarnation, because an incarnation belongs to one replica,
-    /// whereas the connections serve all groups.
+    /// this host started. A `Member` has an incarnation only after [`Routes::pin`]. It is then that of
+    /// the host's directory, and not that of a replica.
     peers: Mutex<Vec<Member>>,
     receivers: Mutex<GroupMap<Receiver>>,
 }
@@ -88,6 +90,24 @@ impl Routes {
         lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.service))
     }
 
+    /// Lets the transport refuse all processes with the id `host`, except the one with this directory. `None`
+    /// admits all of them again. Returns `false` if the host is no peer yet.
+    pub(crate) fn pin(&self, host: NodeId, directory: Option<Incarnation>) -> bool {
+        let mut peers = lock(&self.peers);
+        let Some(peer) = peers.iter_mut().find(|peer| peer.id == host) else { return false };
+        peer.incarnation = directory;
+        self.transport.set_peers(&peers);
+        true
+    }
+
+    /// Returns the latest known address of each peer, and of each further host that is in contact.
+    pub(crate) fn addresses(&self) -> BTreeMap<NodeId, String> {
+        let mut all = map_of(lock(&self.peers).iter().map(|it| (it.id, it.address.clone())));
+        let hosts = Vec::from_iter(all.keys().copied().chain(self.host.contacts.open()));
+        all.extend(hosts.into_iter().filter_map(|it| Some((it, self.transport.address_of(it)?))));
+        all
+    }
+
     fn pass_on(&self, arrival: Arrival) {
         if let Some(tombstones) = &mut *lock(&self.tombstones) {
             let _ = tombstones.try_send(arrival);
@@ -109,7 +129,7 @@ impl Inbox for Routes {
     fn deliver_in_group(&self, group: GroupId, packet: Packet) {
         if group == GroupId::HOST {
             if let Some((_, HostMessage::Tombstone(group))) = HostMessage::decode(&packet) {
-                return self.pass_on(Arrival::Tombstone(packet.from(), group));
+                return self.pass_on(Arrival::Tombstone(group));
             }
             return self.host.contacts.receive(&packet, |group, signal| {
                 if let Some(link) = self.link(group) {

@@ -10,13 +10,14 @@ use std::fmt;
 
 use raft_core::NodeId;
 
+use super::details::Concern;
 use crate::host::groups::replica::Need;
 use crate::{Status, Trouble};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
-    /// Whether the replica has a [problem](crate::host::GroupStatus::problem).
-    pub(crate) has_problem: bool,
+    /// The kind of the replica's [problem](crate::host::GroupStatus::problem).
+    pub(crate) problem: Option<Concern>,
     pub(crate) warning: Option<Warning>,
     /// Whether the replica keeps its host from being ready. This is the case if the replica is unhealthy or
     /// has not caught up, while replicas on other hosts may need its vote. Its group might then lose its
@@ -32,6 +33,14 @@ pub(crate) struct Health {
 pub(crate) enum Warning {
     Trouble(Trouble),
     NoVoter,
+    /// The replica has been no voter for a long time, and the host is not healing it.
+    LeftOver,
+    /// The replica runs, but a part of its stored data is damaged, and no other voter can replace it.
+    Damaged,
+    /// The given host has another group with this id.
+    SameId(NodeId),
+    /// The given host has a tombstone for this id, which may belong to another group.
+    Tombstone(NodeId),
     /// The replica lacks entries that its group has committed, or has not applied them.
     Behind,
     /// The host has just started, and has not yet learned from the other hosts whether the replica is behind.
@@ -46,10 +55,14 @@ pub(crate) enum Warning {
 }
 
 impl Health {
+    pub(crate) fn concern(&self) -> Option<Concern> {
+        self.problem.or(self.warning.map(Warning::concern))
+    }
+
     /// Returns the health of a replica that has not started, or has stopped.
-    pub(crate) fn of_stopped(need: Need) -> Health {
+    pub(crate) fn of_stopped(need: Need, concern: Concern) -> Health {
         let delays_readiness = need != Need::None;
-        Health { has_problem: true, warning: None, delays_readiness, is_suspect: true }
+        Health { problem: Some(concern), warning: None, delays_readiness, is_suspect: true }
     }
 
     /// Returns the health of a replica that has started. `runs(host)` tells whether `host` is in contact with
@@ -67,7 +80,7 @@ impl Health {
             // other groups are healthy.
             is_unfit |= is_unready && !matches!(trouble, Trouble::NoLeader | Trouble::MachineHangs);
             match trouble {
-                Trouble::Stopped | Trouble::Waits => health.has_problem = true,
+                Trouble::Stopped | Trouble::Waits => health.problem = Some(Concern::Waiting),
                 // `of_group` produces the warnings for these two cases.
                 Trouble::Removed | Trouble::NoLeader => {}
                 Trouble::Repairing
@@ -123,6 +136,25 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
 }
 
 impl Warning {
+    fn concern(self) -> Concern {
+        match self {
+            Warning::Trouble(Trouble::Stopped | Trouble::Waits) => Concern::Waiting,
+            Warning::Trouble(Trouble::Repairing) => Concern::Repairing,
+            Warning::Trouble(Trouble::CannotStore | Trouble::DiskFull) => Concern::DiskFull,
+            Warning::Trouble(Trouble::MachineHangs) => Concern::MachineHangs,
+            Warning::Trouble(Trouble::NoLeader) => Concern::NoLeader,
+            Warning::Trouble(Trouble::Diverged) => Concern::Diverged,
+            Warning::Trouble(Trouble::RefusesSnapshots) => Concern::RefusesSnapshots,
+            Warning::Trouble(Trouble::Removed) | Warning::NoVoter => Concern::NoVoter,
+            Warning::LeftOver => Concern::LeftOver,
+            Warning::Damaged => Concern::Damaged,
+            Warning::SameId(_) | Warning::Tombstone(_) => Concern::SameId,
+            Warning::Behind | Warning::Uncompared | Warning::VoterLags(_) => Concern::Behind,
+            Warning::FollowerStalls(_) => Concern::Stalled,
+            Warning::OtherLeader(_) => Concern::OtherLeader,
+        }
+    }
+
     /// Returns the warning's text, with the details that only the replica's `status` has.
     pub(crate) fn describe(self, status: &Status) -> String {
         match &status.snapshot_refusal {
@@ -136,9 +168,22 @@ impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Warning::Trouble(trouble) => write!(f, "it {trouble}"),
-            Warning::NoVoter => {
-                f.write_str("it is no voter; unless the group is moving, `place` it again")
-            }
+            Warning::NoVoter => f.write_str("it is no voter, because it joins or leaves its group"),
+            Warning::LeftOver => f.write_str("it is no voter; unless the group is moving, `place` it again"),
+            Warning::Damaged => f.write_str(
+                "its stored data is damaged, and no other voter can replace it; start the other hosts of the \
+                 group; if it has none, save the state with queries, and restart the host",
+            ),
+            Warning::SameId(host) => write!(
+                f,
+                "host {host} has another group with this id; back up both, restore them under new ids, and \
+                 destroy this id"
+            ),
+            Warning::Tombstone(host) => write!(
+                f,
+                "host {host} has destroyed a group with this id, which may be another one; if you need the data, \
+                 back it up and restore it under a new id; then destroy this id"
+            ),
             Warning::Behind => f.write_str("it has not caught up with its group yet"),
             Warning::Uncompared => {
                 f.write_str("it may be behind; the other hosts have not answered yet")

@@ -20,6 +20,7 @@ use super::endpoint::Endpoint;
 use super::handshake::{Dialler, Refusal, Refused};
 use super::requests::Requests;
 use super::socket::{Closed, Listener, Socket};
+use crate::codec::refusal::SHUTS_DOWN;
 use crate::runtime::yield_now;
 use crate::sync::lock;
 use crate::transport::budget::{CONNECTIONS_MIN, ConnectionBudget, Counted};
@@ -276,7 +277,7 @@ pub(crate) fn admit(
 ) -> Result<Admission, Refused> {
     let mut accepted = lock(&endpoint.accepted);
     if accepted.is_leaving {
-        return Err(Refusal::Other.because("the node is shutting down".to_owned()));
+        return Err(Refusal::Other.because(SHUTS_DOWN.to_owned()));
     }
     accepted.last_serial += 1;
     let serial = accepted.last_serial;

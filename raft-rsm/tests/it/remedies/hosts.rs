@@ -1,9 +1,10 @@
 //! Hosts and replicas that cannot start on their data.
 
 use std::fs;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-use raft_rsm::host::GroupId;
+use raft_rsm::host::{Concern, GroupId};
 use raft_rsm::storage::Inspection;
 use raft_rsm::{Begin, NodeId, ServeOptions, block_on};
 use test_support::{eventually, is_long};
@@ -38,11 +39,15 @@ impl Site {
         let places =
             Vec::from_iter((0..content.len()).filter(|at| content[*at..].starts_with(text)));
         move || {
-            let mut content = fs::read(&file).unwrap();
+            let content = fs::read(&file).unwrap();
+            // The host may be running, so the rest of the file must stay untouched.
+            let mut file = fs::File::options().write(true).open(&file).unwrap();
             for at in &places {
-                content[*at..].iter_mut().zip(mask).for_each(|(byte, bits)| *byte ^= bits);
+                let flipped =
+                    Vec::from_iter(content[*at..].iter().zip(mask).map(|(byte, bits)| byte ^ bits));
+                file.seek(SeekFrom::Start(*at as u64)).unwrap();
+                file.write_all(&flipped).unwrap();
             }
-            fs::write(&file, content).unwrap();
         }
     }
 
@@ -90,6 +95,21 @@ fn damaged_sole_replica_is_restored_under_a_new_id() {
     site.start_damaged("or restore a backup under a new id");
     block_on(site.hosts[&1].restore::<Sum>(TWO, &backup)).unwrap();
     site.wait_for(TWO, 1, MARKED);
+}
+
+#[test]
+fn running_sole_replica_survives_damage_through_a_snapshot() {
+    let mut site = Site::with_marked_group(&[1]);
+    site.add(ONE, 0);
+    site.flipper(&postcard::to_stdvec(&MARKED).unwrap(), &[1])();
+    let group = site.client.group::<Sum>(ONE);
+    block_on(group.back_up(NodeId(1), &site.path("failed"), |_, _| ())).unwrap_err();
+    eventually("the report", || site.hosts[&1].status().details.concerns.remove(&Concern::Damaged));
+    site.add(ONE, 1);
+    site.stop(1);
+    site.start(1, |host| host);
+    site.wait_for(ONE, 1, MARKED + 1);
+    site.back_up_group(ONE);
 }
 
 /// Only the long form runs this test, because the replica waits ten seconds for the other hosts.

@@ -1,15 +1,17 @@
 //! The command `group backup`.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use raft_dashboard::hosts::{Group, counted};
-use raft_rsm::host::{GroupError, GroupId, HostClient};
+use raft_dashboard::hosts::{Group, Survey, counted};
+use raft_rsm::host::{GroupError, GroupId, GroupStatus, HostClient};
 use raft_rsm::{BackupError, NodeId, with_causes};
 
-use super::list::summaries;
 use super::progress::Progress;
 use super::{Common, host, warn};
 use crate::command_line::named;
@@ -19,14 +21,23 @@ use crate::operator::backup_set::BackupSet;
 use crate::operator::group_list::{GROUPS_HELP, GroupList, groups};
 use crate::operator::trial::Checked;
 
+/// How often the command tries each replica of a group.
+const ROUNDS_MAX: usize = 3;
+const TRY_AGAIN: Duration = Duration::from_millis(500);
+
+/// How long `--all` waits for a silent host, which may be restarting, unless `--timeout` is shorter.
+const RETURNS_WITHIN: Duration = Duration::from_secs(10);
+
 #[derive(Debug, Args)]
 #[command(after_help = named("\
 A backup has the same form as that of a single node, and also names its group and its machine. `inspect` checks its bytes, \
 and with --try-restore its state. It has \
-all commands that were answered before it began, unless there is a warning. A replica that has stopped can be copied too.
+all commands that were answered before it began, unless there is a warning. A replica that has stopped can be copied too. \
+If a replica fails, the command takes another one.
 
 With --all, a range or a list, each group gets a folder in --to, with its id as the name. The groups are not copied at one \
-instant. If the command is interrupted, run it again: it keeps the folders that are complete.
+instant. If the command is interrupted, run it again: it keeps the folders that are complete. With --all, it asks \
+every host that the listed hosts know, and also saves the ids of the destroyed groups.
 
 Exit code 0 means that --to holds a complete backup of each group: the command has read the copies back, and verified their \
 checksums. For an object store, it has verified the copy before the upload, and the store lists every file with the right \
@@ -38,9 +49,12 @@ Examples:
 pub(crate) struct BackupArgs {
     #[arg(value_parser = groups, help = GROUPS_HELP, required_unless_present = "all")]
     groups: Option<GroupList>,
-    /// Copy all groups that the hosts have. Take a host that is down out of --cluster first
+    /// Copy all groups. Every host must answer, even if --cluster lacks it
     #[arg(long, conflicts_with = "groups")]
     all: bool,
+    /// Let --all succeed although these hosts are down. The backup then lacks any group that only they have
+    #[arg(long, value_name = "HOSTS", conflicts_with = "groups", value_delimiter = ',', value_parser = host)]
+    without: Vec<NodeId>,
     /// The place for the backup, which must be empty or absent. Only a single group can go to a URL
     #[arg(long, value_name = "DIR|URL")]
     to: PathBuf,
@@ -58,25 +72,106 @@ pub(super) async fn backup(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-/// Returns the host whose replica is copied, and whether that replica leads.
-async fn source(
+/// Returns the hosts whose replicas can be copied, the best first.
+fn sources(group: &Group, wanted: Option<NodeId>) -> Result<Vec<NodeId>, GroupError> {
+    if let Some(host) = wanted {
+        return Ok(vec![host]);
+    }
+    if let Some(advice) = group.same_id() {
+        return Err(GroupError::Refused(advice));
+    }
+    let mut replicas = Vec::from_iter(group.replicas());
+    replicas.sort_by_key(|(host, it)| {
+        Reverse((group.leader == Some(*host), it.last, it.problem.is_none()))
+    });
+    // Suppose that the best replica is damaged. One that has missed months of commands is no substitute.
+    let Some(&(_, best)) = replicas.first() else { return Ok(Vec::new()) };
+    let needed =
+        if best.problem.is_none() { best.commit.min(best.last.index) } else { best.last.index };
+    let is_current = |it: &GroupStatus| it.last.term == best.last.term && it.last.index >= needed;
+    Ok(replicas.into_iter().filter(|(_, it)| is_current(it)).map(|(host, _)| host).collect())
+}
+
+/// Calls `copy` with one replica's host after the other, until it succeeds. Returns its result, that host, and
+/// whether it leads. The error is that of the best replica.
+async fn from_any_replica<T, E: From<GroupError>>(
     client: &HostClient,
     id: GroupId,
     wanted: Option<NodeId>,
-) -> Result<(NodeId, bool), GroupError> {
-    let group = Group::of(client, id).await?;
-    let newest = group.replicas().max_by_key(|(_, it)| (it.last, it.problem.is_none()));
-    let host = wanted.or(group.leader).or(newest.map(|(host, _)| host));
-    let host = host.ok_or(GroupError::Unknown(id))?;
-    Ok((host, group.leader == Some(host)))
+    copy: impl AsyncFn(NodeId) -> Result<T, E>,
+) -> Result<(T, NodeId, bool), E> {
+    let mut first_error = None;
+    for round in 0..ROUNDS_MAX {
+        if round > 0 {
+            tokio::time::sleep(TRY_AGAIN).await;
+        }
+        let group = match Group::of(client, id).await {
+            Err(error @ GroupError::Unavailable(_)) => {
+                first_error.get_or_insert(error.into());
+                continue;
+            }
+            group => group?,
+        };
+        for host in sources(&group, wanted)? {
+            match copy(host).await {
+                Ok(copied) => return Ok((copied, host, group.leader == Some(host))),
+                Err(error) => _ = first_error.get_or_insert(error),
+            }
+        }
+    }
+    Err(first_error.unwrap_or_else(|| GroupError::Unknown(id).into()))
+}
+
+/// Returns the ids of all groups, and those of the destroyed groups. Every host must answer, because it may have
+/// the only replica of a group.
+async fn all_ids(
+    client: &HostClient,
+    mut survey: Survey,
+    args: &BackupArgs,
+) -> Result<(Vec<GroupId>, Vec<GroupId>), Failure> {
+    let began = Instant::now();
+    while let Some((host, Err(error))) =
+        survey.0.iter().find(|(host, it)| it.is_err() && !args.without.contains(host))
+    {
+        if began.elapsed() >= RETURNS_WITHIN.min(args.common.timeout) {
+            return Err(Failure::environment(format!(
+                "host {host} must run for this command, because it may have the only replica of a group; start it, \
+                 or add --without {host}: {error}"
+            )));
+        }
+        tokio::time::sleep(TRY_AGAIN).await;
+        survey = Survey(client.discover().await);
+    }
+    let mut groups = BTreeSet::new();
+    // A group may move from a host that is listed late to one that was listed early, so list all hosts twice.
+    for host in survey.statuses().chain(survey.statuses()) {
+        client.visit_groups(host.id, true, |it| _ = groups.insert(it.id)).await?;
+    }
+    let mut destroyed = BTreeSet::new();
+    for (host, answer) in &survey.0 {
+        if answer.is_err() {
+            warn(&format!("the backup lacks any group that only host {host} has"));
+        } else if let Some(ids) = client.destroyed(*host).await? {
+            destroyed.extend(ids);
+        } else {
+            warn(&format!("host {host} cannot list its destroyed groups; upgrade it"));
+        }
+    }
+    for id in destroyed.intersection(&groups) {
+        warn(&format!(
+            "a host has destroyed a group {id}, but the backup keeps the replica of another host"
+        ));
+    }
+    let destroyed = destroyed.difference(&groups).copied().collect();
+    Ok((groups.into_iter().collect(), destroyed))
 }
 
 async fn one(id: GroupId, BackupArgs { to, host, common, .. }: &BackupArgs) -> Result<(), Failure> {
     let bucket = bucket_at(to)?;
     let (client, _) = common.connect(host.as_slice()).await?;
-    let (source, leads) = source(&client, id, *host).await?;
     let dir = bucket.as_ref().map_or(&**to, |(_, staged)| staged.path());
-    let copy = download(&client.group(id), source, dir).await?;
+    let copy = async |source| download(&client.group(id), source, dir).await;
+    let (copy, source, leads) = from_any_replica(&client, id, *host, copy).await?;
     let outdated =
         format!("the backup may be outdated, because host {source} does not lead group {id}");
     let mut warnings = Vec::from_iter((!leads).then_some(outdated));
@@ -84,20 +179,15 @@ async fn one(id: GroupId, BackupArgs { to, host, common, .. }: &BackupArgs) -> R
     conclude(copy, &Checked::Bytes, to, bucket, &warnings, common.json).await
 }
 
-async fn several(BackupArgs { groups, to, host, common, .. }: &BackupArgs) -> Result<(), Failure> {
+async fn several(args: &BackupArgs) -> Result<(), Failure> {
+    let BackupArgs { groups, to, host, common, .. } = args;
     let set = Arc::new(BackupSet::begin(to)?);
-    // A backup of all groups needs an answer from every host. A host that does not answer may have the only
-    // replica of a group, and the backup would then lack that group.
-    let needed = match groups {
-        Some(_) => Vec::from_iter(*host),
-        None => common.cluster.addresses().map(|(id, _)| id).collect(),
-    };
-    let (client, survey) = common.connect(&needed).await?;
-    let groups = match groups {
-        Some(list) => list.ids.clone(),
-        None => summaries(&client, &survey).await?.into_keys().collect(),
-    };
+    let (client, survey) = common.connect(host.as_slice()).await?;
     let cluster = survey.statuses().map(|status| status.cluster).next();
+    let (groups, destroyed) = match groups {
+        Some(list) => (list.ids.clone(), Vec::new()),
+        None => all_ids(&client, survey, args).await?,
+    };
     let kept = Cell::new(0);
     let outdated = Cell::new(0);
     let copy = async |id| {
@@ -107,14 +197,16 @@ async fn several(BackupArgs { groups, to, host, common, .. }: &BackupArgs) -> Re
             kept.update(|count| count + 1);
             return Ok(());
         }
-        let (source, leads) = source(&client, id, *host).await?;
+        let copy = async |source| copy_to(&client, id, source, &set.folder(id)).await;
+        let ((), _, leads) = from_any_replica(&client, id, *host, copy).await?;
         outdated.update(|count| count + usize::from(!leads));
-        copy_to(&client, id, source, &set.folder(id)).await
+        Ok(())
     };
     let progress = Progress::of_copies("backed up");
     let copy_all = async {
         progress.change_all(&groups, copy).await?;
-        set.complete(&groups).map_err(|failure| GroupError::Refused(failure.to_string()))
+        set.complete(&groups, &destroyed)
+            .map_err(|failure| GroupError::Refused(failure.to_string()))
     };
     let result = progress.watch(common, copy_all).await;
     if kept.get() > 0 {

@@ -161,9 +161,13 @@ pub(super) async fn destroy(args: DestroyArgs) -> Result<(), Failure> {
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
-Each replica goes to the other host with the fewest replicas, among those that work and have room. So name all hosts that \
-must stay empty. The groups keep the number of their replicas, and serve during the move. If the command is interrupted, run \
-it again. A restart needs no drain. The command waits 10 seconds for a silent host before it takes that host for down.
+Each replica goes to the other host with the fewest replicas, among those that work and have room. A drained host gets none, \
+until you empty it or name it in `group place`. The groups keep the number of their replicas, and serve during the move. \
+If the command is interrupted, run it again. A restart needs no drain.
+
+Exit code 0 means that the command has seen each host without a replica that a group needs, so you can empty it. The \
+exception is a host that has been silent for 10 seconds, and that no other host reaches. The command takes it for down, and \
+warns, because it cannot find a group that only this host has.
 
 Example, which replaces host 1 after host 4 was started:
   {program} drain 1 --cluster $RAFT_CLUSTER,4=10.0.0.4:7101"))]
@@ -186,8 +190,13 @@ pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), 
             )));
         }
     }
+    let progress = Progress::new("moved");
+    let drained = client.drain_with(&hosts, |result, all| progress.count(result, all));
+    progress.watch(&common, drained).await?;
+    // Ask again, because a host may have failed during the drain.
+    let answers = client.discover().await;
     for host in &hosts {
-        let state = match survey.0.get(host) {
+        let state = match answers.get(host) {
             Some(Ok(_)) => continue,
             Some(Err(_)) => "does not answer",
             None => "is not in --cluster",
@@ -196,8 +205,5 @@ pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), 
             "host {host} {state}, so groups without a replica on another host cannot be found or moved"
         ));
     }
-    let progress = Progress::new("moved");
-    progress
-        .watch(&common, client.drain_with(&hosts, |result, all| progress.count(result, all)))
-        .await
+    Ok(())
 }

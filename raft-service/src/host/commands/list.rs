@@ -41,10 +41,15 @@ pub(super) struct Summary {
     /// The host of each replica, and whether the replica regards itself as a voter.
     replicas: Vec<(NodeId, bool)>,
     trouble: Option<String>,
+    /// The origin of the latest replica seen.
+    origin: Option<u64>,
+    has_two_origins: bool,
 }
 
 impl Summary {
     fn add(&mut self, host: NodeId, it: GroupStatus) {
+        self.has_two_origins |=
+            self.origin.replace(it.origin()).is_some_and(|other| other != it.origin());
         self.replicas.push((host, it.is_voter));
         if self.trouble.is_none() || it.problem.is_some() {
             self.trouble = trouble(&it).map(|text| format!("host {host}: {text}"));
@@ -79,7 +84,12 @@ impl Summary {
             Some(Err(_)) => format!("host {host} does not answer"),
             None => format!("host {host} is not listed"),
         });
-        self.trouble.clone().into_iter().chain(missing).reduce(|all, next| all + "; " + &next)
+        let same_id = self.has_two_origins.then(|| "two groups have this id".to_owned());
+        same_id
+            .into_iter()
+            .chain(self.trouble.clone())
+            .chain(missing)
+            .reduce(|all, next| all + "; " + &next)
     }
 }
 

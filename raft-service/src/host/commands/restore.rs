@@ -43,7 +43,7 @@ pub(crate) struct RestoreArgs {
     /// in --from, whose groups keep their ids
     #[arg(value_parser = groups, required_unless_present = "all")]
     groups: Option<GroupList>,
-    /// Restore all groups in --from
+    /// Restore all groups in --from, and the ids of the destroyed groups
     #[arg(long, conflicts_with = "groups")]
     all: bool,
     /// The place to which `group backup` or `backup` has written
@@ -151,6 +151,13 @@ async fn several(args: &RestoreArgs) -> Result<(), Failure> {
     };
     let state = || format!("verified {} of {} backups", verified.get(), groups.len());
     let plans = reporting(plan_all, state).await?;
+    if args.all {
+        // The tombstones come first, so that no program finds the restored groups without them.
+        let hosts = Vec::from_iter(survey.statuses().map(|it| it.id));
+        let restore = async |id| client.restore_tombstone(id, &hosts).await;
+        let state = || "restoring the ids of the destroyed groups".to_owned();
+        reporting(Progress::new("restored").change_all(&set.destroyed()?, restore), state).await?;
+    }
     let kept = Cell::new(0);
     let restore =
         async |id| continue_restore(&client, id, &plans[&id], &set.folder(id), &kept).await;

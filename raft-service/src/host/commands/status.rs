@@ -1,7 +1,7 @@
 //! The commands `hosts` and `group show`.
 
 use clap::Args;
-use raft_dashboard::hosts::{Group, Survey, counted, leads, need_attention, trouble};
+use raft_dashboard::hosts::{Group, Survey, counted, leads, need_attention, trouble, unlisted};
 use raft_rsm::NodeId;
 use raft_rsm::host::{GroupId, GroupStatus, HostStatus};
 
@@ -19,7 +19,10 @@ const SHOWN_MAX: usize = 10;
 #[command(after_help = "\
 `leads` is the number of groups whose leader is on the host. An idle replica is `asleep`, and this command does not wake \
 it. A replica needs `attention` if it does not run, knows no leader, or has another trouble. `log` is the size of the log \
-that all groups share, and `room` the free space for it. The exit code is 2 if no host answers.")]
+that all groups share, and `room` the free space for it. The exit code is 2 if no host answers.
+
+With --check, exit code 0 means that all hosts answer, accept each other and are ready, that --cluster has every host with \
+replicas, and that no replica needs attention. You can then stop one host.")]
 pub(crate) struct HostsArgs {
     /// Exit with code 1 after a warning, or if a replica needs attention
     #[arg(long)]
@@ -29,7 +32,11 @@ pub(crate) struct HostsArgs {
 }
 
 pub(super) async fn hosts(HostsArgs { check, common }: HostsArgs) -> Result<(), Failure> {
-    let (_, survey) = common.survey().await?;
+    let (_, mut survey) = common.survey().await?;
+    // A host that was drained and taken out of the list may still run.
+    survey.0.retain(|id, it| common.lists(*id) || it.as_ref().is_ok_and(|it| it.replicas > 0));
+    let mut findings = survey.findings();
+    findings.extend(survey.0.keys().copied().filter(|id| !common.lists(*id)).map(unlisted));
     let heading = [
         "host",
         "address",
@@ -44,11 +51,13 @@ pub(super) async fn hosts(HostsArgs { check, common }: HostsArgs) -> Result<(), 
         "machines",
     ];
     let row = |(id, address)| host_row(id, address, survey.statuses().find(|it| it.id == id));
-    let text = table(heading, &Vec::from_iter(common.cluster.addresses().map(row)));
-    common.print(&format!("{text}\n{}", totals(&survey)), &survey.json())?;
-    let warnings = survey.warnings();
-    warnings.iter().filter(|_| !common.json).for_each(|text| warn(text));
-    match check && (!warnings.is_empty() || survey.total(need_attention) > 0) {
+    let mut text = table(heading, &Vec::from_iter(common.cluster.addresses().map(row)));
+    for host in survey.statuses().filter(|it| it.details.is_drained) {
+        text += &format!("host {} is drained, and gets replicas only if you name it\n", host.id);
+    }
+    common.print(&format!("{text}\n{}", totals(&survey)), &survey.json(&findings))?;
+    findings.iter().filter(|_| !common.json).for_each(|it| warn(&it.to_string()));
+    match check && !findings.is_empty() {
         true => Err(Failure::refused("the hosts need attention")),
         false => Ok(()),
     }

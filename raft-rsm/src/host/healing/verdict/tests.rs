@@ -32,7 +32,7 @@ fn replica(voters: &[u64], leader: u64) -> GroupStatus {
 fn findings(own: Option<&[u64]>, answers: &[(u64, Answer)]) -> Findings {
     let own = own.map(|voters| Own { incarnation: Incarnation(1), status: replica(voters, 0) });
     let answers = answers.iter().map(|(host, answer)| (NodeId(*host), answer.clone())).collect();
-    Findings::new(HERE, own, false, answers)
+    Findings::new(HERE, own, false, answers, BTreeMap::new())
 }
 
 fn judge(own: Option<&[u64]>, answers: &[(u64, Result<GroupStatus, GroupError>)]) -> &'static str {
@@ -41,7 +41,7 @@ fn judge(own: Option<&[u64]>, answers: &[(u64, Result<GroupStatus, GroupError>)]
         Verdict::Member { .. } => "member",
         Verdict::Awaited { .. } => "awaited",
         Verdict::Removed { .. } => "removed",
-        Verdict::Destroyed => "destroyed",
+        Verdict::Destroyed(_) => "destroyed",
         Verdict::Undecided => "undecided",
     }
 }
@@ -103,10 +103,29 @@ fn sole_voter_on_an_old_copy_deletes_no_true_voter() {
 }
 
 #[test]
-fn only_a_member_proves_a_destruction() {
-    let tombstone = |host| [(host, Err(GroupError::Destroyed(GROUP)))];
-    assert_eq!(judge(Some(&[1, 2, 3]), &tombstone(2)), "destroyed");
-    assert_eq!(judge(Some(&[1, 2, 3]), &tombstone(4)), "undecided");
+fn only_the_origin_in_a_tombstone_proves_a_destruction() {
+    for (origin, is_proof) in [(Some(0), true), (Some(1), false), (None, false)] {
+        for own in [Some(&[1, 2, 3][..]), None] {
+            let answers =
+                [(2, Err(GroupError::Destroyed(GROUP))), (3, Ok(Some(replica(&[1, 2, 3], 0))))];
+            let tombstones = [(NodeId(2), Tombstone { origin })].into();
+            let findings = Findings { tombstones, ..findings(own, &answers) };
+            assert_eq!(matches!(findings.verdict(), Verdict::Destroyed(_)), is_proof);
+            assert_eq!(findings.conflict(None, |_| true).is_none(), is_proof);
+        }
+    }
+}
+
+#[test]
+fn empty_host_joins_only_the_one_group_that_names_it() {
+    let own = || Ok(Some(replica(&[1, 2, 3], 2)));
+    let beside = |voters| {
+        let other = GroupStatus { origin: 1, ..replica(voters, 4) };
+        findings(None, &[(2, own()), (3, own()), (4, Ok(Some(other)))])
+    };
+    assert!(matches!(beside(&[4]).verdict(), Verdict::Awaited { .. }));
+    assert_eq!(beside(&[1, 4]).verdict(), Verdict::Undecided);
+    assert!(beside(&[1, 4]).is_disputed());
 }
 
 #[test]

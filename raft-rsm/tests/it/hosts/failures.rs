@@ -43,6 +43,30 @@ fn host_that_is_replaced_at_a_new_address_heals_and_leads() {
 }
 
 #[test]
+fn peers_refuse_a_replaced_host_that_returns() {
+    let mut site = Site::new(3);
+    site.create(ONE, &[1, 2, 3]).unwrap();
+    site.add(ONE, 5);
+    site.stop(3);
+    fs::rename(site.path(3), site.path("old")).unwrap();
+    let old =
+        HostOptions::new(CLUSTER, &site.list, NodeId(3), site.path("old")).machine(|_| Sum::<0>(0));
+    let [one, two] = [1, 2].map(|id| site.list.address(NodeId(id)).unwrap().to_owned());
+    site.list = format!("1={one},2={two},3={}", free_address()).parse().unwrap();
+    site.start(3, |it| it);
+    eventually("the new voter", || site.hosts[&3].groups().pop().filter(|it| it.is_voter));
+    site.hosts.insert(4, block_on(old.serve()).unwrap());
+    for peer in [1, 2] {
+        let counters = || site.hosts[&peer].transport_counters();
+        eventually("a refusal", || counters().filter(|it| it.refused_incarnation > 0));
+    }
+    eventually("the contact", || site.hosts[&3].status().without_contact.is_empty().then_some(()));
+    eventually("the report", || {
+        site.hosts[&4].status().waits_for.filter(|it| it.contains("stop one of the two"))
+    });
+}
+
+#[test]
 fn host_repairs_a_lost_sector() {
     let mut site = Site::new(3);
     for group in [ONE, TWO] {

@@ -1,0 +1,84 @@
+//! Creates a group from a backup on this host's disk.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use super::Groups;
+use super::events::ReplicaEvent;
+use super::record::{Record, Stored};
+use crate::host::{GroupError, GroupId, GroupLabel, check_machine};
+use crate::runtime::Job;
+use crate::storage::fs::ReadOnly;
+use crate::storage::{Recovery, Restore, StorageError};
+use crate::with_causes;
+
+impl Groups {
+    /// Creates a group from the directory `backup`, with this host as its only voter.
+    pub(crate) fn restore<'a>(
+        &'a self,
+        group: GroupId,
+        machine: &'a str,
+        backup: PathBuf,
+    ) -> BoxFuture<'a, Result<(), GroupError>> {
+        Box::pin(async move {
+            let _guard = self.lock_group(group).await?;
+            let host = self.parts.identity.node;
+            self.admit(group, machine)?;
+            if self.slot(group).is_some() {
+                return Err(GroupError::Refused(format!(
+                    "group {group} exists already; choose a new id"
+                )));
+            }
+            let _place = self.take_place()?;
+            let storage = self.without_files(group).await?;
+            self.parts.tell(group, ReplicaEvent::Creating).await?;
+            let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
+            let members =
+                crate::Cluster::new([(host, &self.parts.address)]).map_err(|it| refused(&it))?;
+            let fs = &self.parts.fs;
+            let lane = self.parts.lane(group);
+            let dir = self.parts.log.dir_of(group);
+            let source =
+                self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
+            let reader = Arc::clone(&source);
+            let path = backup.clone();
+            let label = self.backup_work(group, move || GroupLabel::read(&*reader, &path));
+            check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
+            let restored = async {
+                let target = Arc::clone(fs);
+                let to = dir.clone();
+                let copy = move || {
+                    Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target)
+                };
+                self.backup_work(group, copy).await?;
+                let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
+                let identity = recovery.begin_cluster_as(host, &members).await?.identity;
+                let machine = machine.to_owned();
+                let origin = identity.incarnation.0;
+                let record = Record::Replica(Stored { machine, origin, identity, first: None });
+                self.backup_work(group, move || storage.import(&record.encode()).map(|()| record))
+                    .await
+            };
+            let restored = restored.await;
+            // If restoring the backup has failed, remove the group's files, but only if the shared log still
+            // works. If the log has failed, the group label may have become durable despite the error, and the
+            // replica would need its files after a restart.
+            if restored.is_err() && self.parts.log.problem().is_none() {
+                let _ = self.without_files(group).await;
+            }
+            self.follow(group, restored.map_err(|error| refused(&error))?);
+            self.healing.suspect(group);
+            Ok(())
+        })
+    }
+
+    async fn backup_work<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        Job::Backup.run(&**self.parts.lane(group), work).await.map_err(|_| StorageError::Stopped)?
+    }
+}

@@ -1,0 +1,70 @@
+//! Keeps a replaced machine that returns from cutting its successor off.
+//!
+//! The transport has one connection for each host id, and lets two processes with that id take turns, unless it
+//! knows the right directory. A single node finds that directory in its configuration. The configurations of
+//! groups name only replicas, but they do record the address of each voter's host. So this host asks which
+//! process answers at that address, and *pins* the directory of that process.
+//!
+//! Invariant: a pin without contact lasts only while its process answers. Otherwise a host that has lost its
+//! disk, and so has a new directory, would stay locked out.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use raft_core::NodeId;
+
+use super::{Healer, TICK};
+
+/// The number of replicas whose configurations decide on the addresses.
+const SAMPLE_MAX: usize = 256;
+
+/// The time between two samples.
+const SAMPLE_EACH: Duration = Duration::from_secs(2);
+
+const ANSWER_WAIT: Duration = Duration::from_secs(2);
+
+/// The circumstances of the latest question for a host's directory.
+#[derive(Default)]
+struct Pin {
+    /// The address that was asked, the number of the host session at that time, and whether it was open.
+    asked: Option<(String, u64, bool)>,
+    is_set: bool,
+}
+
+impl Healer {
+    pub(super) async fn pin_hosts(&self) {
+        let mut pins = BTreeMap::<NodeId, Pin>::new();
+        loop {
+            let mut addresses = self.groups.parts.log.usual_addresses(SAMPLE_MAX);
+            addresses.remove(&self.host());
+            addresses.keys().for_each(|host| _ = pins.entry(*host).or_default());
+            let sample_at = self.runtime.now().saturating_add(SAMPLE_EACH);
+            while self.runtime.now() < sample_at {
+                let updates = pins
+                    .iter_mut()
+                    .map(|(host, pin)| self.update_pin(*host, addresses.get(host), pin));
+                join_all(updates).await;
+                self.runtime.sleep(TICK).await;
+            }
+        }
+    }
+
+    async fn update_pin(&self, host: NodeId, address: Option<&String>, pin: &mut Pin) {
+        let parts = &self.groups.parts;
+        let session = parts.routes.host.contacts.session(host);
+        let asked = address.map(|address| (address.clone(), session.number, session.is_open));
+        let may_lock_out = pin.is_set && !session.is_open;
+        if asked == pin.asked && !may_lock_out {
+            return;
+        }
+        let found = match address {
+            Some(address) => parts.hosts.connector.identify(address, ANSWER_WAIT).await.ok(),
+            None => None,
+        };
+        let found = found.filter(|it| it.node == host && it.cluster == parts.identity.cluster);
+        if parts.routes.pin(host, found.map(|it| it.incarnation)) {
+            *pin = Pin { asked, is_set: found.is_some() };
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Backups and probes of hosts with outdated lists, damaged data and slow starts.
+
+use std::fs;
+use std::io::{Seek, SeekFrom, Write};
+
+use raft_rsm::{NodeId, block_on};
+use test_support::{eventually, free_address};
+
+use super::Hosts;
+use crate::http::client::Client;
+
+const MARKED: &str = "a command that gets damaged";
+
+impl Hosts {
+    /// Creates group 1, in which [`MARKED`] lies between two commands of three letters.
+    fn create_marked_group(&self, on: &str) {
+        self.json(&format!("group create 1 --machine lengths --on {on}"));
+        let session = self.group(1).session();
+        for command in ["abc", MARKED, "def"] {
+            block_on(session.propose(&command.to_owned())).unwrap();
+        }
+    }
+
+    fn damage(&self, host: u64) {
+        let mut files = fs::read_dir(self.site.path(&format!("node{host}/shared/log"))).unwrap();
+        let path = files.next().unwrap().unwrap().path();
+        let find = || {
+            fs::read(&path).unwrap().windows(MARKED.len()).position(|it| it == MARKED.as_bytes())
+        };
+        let mut file = fs::File::options().write(true).open(&path).unwrap();
+        file.seek(SeekFrom::Start(eventually("the command", find) as u64)).unwrap();
+        file.write_all(b"?").unwrap();
+    }
+}
+
+#[test]
+fn backup_of_all_groups_follows_unlisted_hosts_or_fails() {
+    let hosts = Hosts::new(2);
+    let [_first, second] = [1, 2].map(|id| hosts.start(id, ""));
+    hosts.json("group create 1 --machine lengths --on 1,2");
+    hosts.json("group create 2 --machine lengths --on 2");
+    let outdated = |line| format!("{line} --cluster {}", hosts.site.list(1));
+    assert_eq!(hosts.json(&outdated("group backup --all --to all"))["backed_up"], 2);
+    assert_eq!(hosts.json(&outdated("group list"))[1]["group"], 2);
+    hosts.fails(&outdated("hosts --check"), 1, "attention");
+    drop(second);
+    let line = outdated("group backup --all --to part --timeout 1");
+    eventually("the advice", || {
+        let (code, _, error) = hosts.site.run(&mut hosts.own(&line), "");
+        assert_eq!(code, 2);
+        error.contains("--without 2").then_some(())
+    });
+    assert_eq!(hosts.json(&outdated("group backup --all --to part --without 2"))["backed_up"], 1);
+}
+
+#[test]
+fn backup_passes_over_a_damaged_replica() {
+    let hosts = Hosts::new(2);
+    let _running = [1, 2].map(|id| hosts.start(id, ""));
+    hosts.create_marked_group("1,2");
+    let leader = eventually("a leader", || hosts.json("group show 1")["leader"].as_u64());
+    hosts.damage(leader);
+    assert_eq!(hosts.json("group backup --all --to all")["backed_up"], 1);
+    let to = hosts.site.path("repaired");
+    eventually("the repair", || {
+        block_on(hosts.group(1).back_up(NodeId(leader), &to, |_, _| ())).ok()
+    });
+}
+
+#[test]
+fn damaged_survivor_gives_its_intact_part() {
+    let hosts = Hosts::new(1);
+    let running = hosts.start(1, "");
+    hosts.create_marked_group("1");
+    drop(running);
+    hosts.damage(1);
+    hosts.fails("backup --data node1 --group 1 --to part", 2, "--accept-loss");
+    let saved = hosts.json("backup --data node1 --group 1 --to part --accept-loss");
+    assert!(saved["warnings"].to_string().contains("lacks the entries"), "{saved}");
+    let _running = hosts.start(1, "");
+    hosts.shows("hosts", r#""kind":"repairing""#);
+    hosts.fails("group backup 1 --to other", 1, "--accept-loss");
+    hosts.json("group restore 2 --from part");
+    assert_eq!(block_on(hosts.group(2).query(&())).unwrap(), 3);
+}
+
+#[test]
+fn host_answers_probes_while_its_start_waits() {
+    let hosts = Hosts::new(1);
+    let running = hosts.start(1, "");
+    hosts.json("group create 1 --machine <b>other --on 1");
+    drop(running);
+    fs::write(hosts.site.path(super::BLOCKS_START), "").unwrap();
+    let address = free_address();
+    let _host = hosts.site.start("host", &mut hosts.own(&format!("host --id 1 --http {address}")));
+    eventually("the port", || std::net::TcpStream::connect(&address).ok());
+    let http = Client::new(address.parse().unwrap());
+    http.get("/healthz").json(200);
+    assert_eq!(http.get("/readyz").status, 503);
+    assert!(!hosts.site.read("host.out").contains("ready"));
+    fs::remove_file(hosts.site.path(super::BLOCKS_START)).unwrap();
+    eventually("readiness", || (http.get("/readyz").status == 200).then_some(()));
+}
