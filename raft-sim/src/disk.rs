@@ -217,6 +217,15 @@ impl Disk {
         self.lock().rot(&is_wanted)
     }
 
+    /// Flips a bit in each occurrence of `text` that is durable.
+    pub(crate) fn flip_text(&self, text: &[u8]) {
+        for inode in self.lock().inodes.values_mut().filter(|inode| inode.is_at_rest()) {
+            while let Some(at) = inode.bytes().windows(text.len()).position(|it| it == text) {
+                inode.flip(at, 0);
+            }
+        }
+    }
+
     /// Simulates a lost sector: zeroes an aligned block of length `bytes` in a file that `is_wanted` accepts.
     /// Returns the file and the offset.
     pub(crate) fn lose_block(

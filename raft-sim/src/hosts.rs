@@ -15,6 +15,7 @@
 //! | `story.rs`, `chain.rs` | the clients, the operators and the machine of `raft-sim hosts` |
 //! | `story/departure.rs` | checks that a planned departure leaves no command in doubt |
 //! | `story/operations.rs`, `story/space.rs` | check that the procedures of the manual do what they promise |
+//! | `story/mishaps.rs` | the same with second operators, used ids, returning machines and hidden damage |
 //! | `ballast.rs` | the machine of the many further groups |
 //! | `shrink.rs` | looks for a smaller run that fails in the same way |
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
@@ -71,6 +72,8 @@ pub const PLANNED_PANIC: &str = "a planned panic";
 /// constant plus the id of the calling host.
 const HOST_CLIENT: u64 = 1000;
 
+const CLUSTER: ClusterId = ClusterId(1);
+
 /// A run that has not ended after this much virtual time fails, because it hangs.
 const RUN_MAX: Duration = Duration::from_secs(900);
 
@@ -112,6 +115,8 @@ pub struct World {
     unreliable: Mutex<Option<NodeId>>,
     /// The limits on disk capacity, in bytes, that stay in effect after [`World::heal`].
     capacities: Mutex<BTreeMap<NodeId, u64>>,
+    /// The host that starts with a wrong cluster id.
+    mistyped: Mutex<Option<NodeId>>,
     directory: Arc<Mutex<Directory>>,
     /// The number of faults drawn so far, including those that [`Setup::keep`] has skipped.
     drawn_faults: AtomicUsize,
@@ -191,6 +196,7 @@ impl World {
             verified: Mutex::default(),
             lost_replicas: Mutex::default(),
             victims: Mutex::default(),
+            mistyped: Mutex::default(),
             capacities: Mutex::default(),
             drawn_faults: AtomicUsize::new(0),
             copy: Mutex::default(),
@@ -268,10 +274,11 @@ impl World {
         let connector = self.network.connector_to(HOST_CLIENT + id.0, &self.ids);
         let ports = HostPorts {
             transport: self.network.transport(id, process),
-            connector: Dialer::new(connector, &self.directory, Some(listed)),
+            connector: Dialer::new(connector, &self.directory, Some(listed), self.cluster_of(id)),
             directory: Arc::clone(&self.directory),
             watch: Arc::clone(&self.watch),
             inbox: Arc::default(),
+            id,
         };
         let life = Life {
             process,
@@ -303,7 +310,8 @@ impl World {
         let list = Vec::from_iter(addresses.iter().map(|(id, address)| format!("{id}={address}")));
         let Setup { snapshot_log_bytes: log_bytes, batch_delay_max, .. } = self.setup;
         let verifies = lock(&self.verifying).contains(&id);
-        let options = HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/");
+        let options =
+            HostOptions::new(self.cluster_of(id), &list.join(",").parse().unwrap(), id, "/");
         // The old program imitates an earlier release of the library, which has no healing.
         (if is_old || !self.setup.heals { options.without_healing() } else { options })
             .segment_bytes(self.setup.segment_bytes)
@@ -321,6 +329,10 @@ impl World {
             })
     }
 
+    fn cluster_of(&self, id: NodeId) -> ClusterId {
+        if *lock(&self.mistyped) == Some(id) { ClusterId(2) } else { CLUSTER }
+    }
+
     fn probe(&self, host: NodeId) -> HostProbe {
         let watch = Arc::clone(&self.watch);
         let backups = Arc::clone(&self.backups);
@@ -329,6 +341,7 @@ impl World {
 
     pub fn crash(&self, id: NodeId, crash: Crash) {
         let Some(life) = lock(&self.lives).remove(&id) else { return };
+        lock(&self.directory).end_process(id);
         self.disks[&id].end_life(crash);
         self.network.end_life(id, crash);
         self.executor.kill(life.process);
@@ -397,12 +410,17 @@ impl World {
     }
 
     fn client_with(&self, number: u64, deadline: Duration) -> HostClient {
+        self.client_of(&self.ids, number, deadline)
+    }
+
+    /// Returns a client whose list has only these hosts.
+    pub fn client_of(&self, hosts: &[NodeId], number: u64, deadline: Duration) -> HostClient {
         let mut options = ClientOptions::default();
         options.deadline = deadline;
         options.call_timeout = Duration::from_millis(300);
         let runtime = self.client_runtime(&format!("client {number}"));
-        let connector = self.network.connector_to(number, &self.ids);
-        HostClient::new(Dialer::new(connector, &self.directory, None), runtime, options)
+        let connector = self.network.connector_to(number, hosts);
+        HostClient::new(Dialer::new(connector, &self.directory, None, CLUSTER), runtime, options)
     }
 
     pub fn client_runtime(&self, name: &str) -> Arc<dyn Runtime> {

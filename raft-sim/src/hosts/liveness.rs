@@ -76,6 +76,8 @@ impl World {
             let voters: usize = statuses.iter().filter_map(|it| it.voters.get(&status.id)).sum();
             let is_well = status.problems + status.warnings == 0
                 && status.without_contact.is_empty()
+                && status.details.refusals.is_empty()
+                && status.details.unheard.is_empty()
                 && voters <= status.replicas;
             if !is_well {
                 return Err(format!("host {} needs attention: {status:?}", status.id));

@@ -114,6 +114,31 @@ impl World {
         self.start(id);
     }
 
+    /// Like [`World::wipe`], but the host gets a wrong cluster id for this start.
+    pub fn wipe_and_mistype(&self, id: NodeId) {
+        *lock(&self.mistyped) = Some(id);
+        self.wipe(id);
+        *lock(&self.mistyped) = None;
+    }
+
+    /// Damages `text` wherever the running host has stored it. Its replicas may stop for this reason.
+    pub fn damage(&self, id: NodeId, text: &str) {
+        lock(&self.watch.failing).insert(id);
+        self.disks[&id].flip_text(text.as_bytes());
+    }
+
+    /// Lets the hosts forget a group: destroys it while only `host` hears of that, and wipes this host. The group
+    /// must have no other replica. [`World::roll_back`] brings the tombstone back.
+    pub async fn destroy_and_forget(&self, group: GroupId, host: NodeId) {
+        self.ids.iter().filter(|it| **it != host).for_each(|other| self.isolate(*other));
+        self.client_of(&[host], 0, Duration::from_secs(15)).destroy(group).await.unwrap();
+        let copy = self.disks[&host].copy();
+        self.wipe(host);
+        *lock(&self.copy) = Some(copy);
+        self.watch.forget(group);
+        self.network.heal();
+    }
+
     fn note_lost_replicas(&self, id: NodeId) {
         lock(&self.lost_replicas).extend((!self.setup.heals).then_some(id));
     }

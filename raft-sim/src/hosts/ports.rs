@@ -1,5 +1,5 @@
 //! The transport and the connector of a host. They show the packets of each group to the checkers. They also
-//! simulate addresses and limits on connections, because the simulated network has neither.
+//! simulate addresses, handshakes and limits on connections, because the simulated network has none of these.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -11,8 +11,8 @@ use futures::channel::oneshot;
 use futures::future::BoxFuture;
 use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::Member;
-use raft_rsm::transport::{BindError, CallError, Connector, Inbox, Packet, Service};
-use raft_rsm::{ClusterId, Identity, NodeId, Ports, Transport};
+use raft_rsm::transport::{BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service};
+use raft_rsm::{ClusterId, Identity, Incarnation, NodeId, Ports, Transport};
 
 use super::lock;
 use super::watch::Watch;
@@ -21,6 +21,13 @@ use super::watch::Watch;
 #[derive(Default)]
 pub(super) struct Directory {
     pub(super) addresses: BTreeMap<NodeId, String>,
+    /// The identity of each host that listens.
+    identities: BTreeMap<NodeId, Identity>,
+    /// For a host and one of its peers: the only directory of that peer which the host accepts.
+    pins: BTreeMap<(NodeId, NodeId), Incarnation>,
+    /// The host whose replaced machine runs too, and whose connections that machine holds at the moment. It gets
+    /// them only from the peers that accept any directory.
+    pub(super) displaced: Option<NodeId>,
     limits: BTreeMap<NodeId, Limit>,
     /// The number of open calls to each host.
     calls: BTreeMap<NodeId, usize>,
@@ -44,6 +51,21 @@ pub(super) enum Enforcer {
 }
 
 impl Directory {
+    pub(super) fn end_process(&mut self, host: NodeId) {
+        self.identities.remove(&host);
+        self.pins.retain(|(owner, _), _| *owner != host);
+    }
+
+    /// Returns whether the transport of `host` keeps a connection with `peer`.
+    fn accepts(&self, host: NodeId, peer: NodeId) -> bool {
+        let Some((own, other)) = self.identities.get(&host).zip(self.identities.get(&peer)) else {
+            return true;
+        };
+        let pin = self.pins.get(&(host, peer));
+        own.cluster == other.cluster
+            && pin.map_or(self.displaced != Some(peer), |it| *it == other.incarnation)
+    }
+
     pub(super) fn limit_calls(&mut self, host: NodeId, calls_max: usize, enforced_by: Enforcer) {
         self.limits.insert(host, Limit { calls_max, enforced_by, waiting: Vec::new() });
     }
@@ -60,6 +82,7 @@ impl Directory {
 
 #[derive(Clone)]
 pub(super) struct HostPorts {
+    pub(super) id: NodeId,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) connector: Arc<dyn Connector>,
     pub(super) watch: Arc<Watch>,
@@ -74,7 +97,8 @@ impl Ports for HostPorts {
         Arc::clone(&self.connector)
     }
 
-    async fn listen(&self, _: Identity) -> Result<Arc<dyn Transport>, BindError> {
+    async fn listen(&self, identity: Identity) -> Result<Arc<dyn Transport>, BindError> {
+        lock(&self.directory).identities.insert(self.id, identity);
         Ok(Arc::new(self.clone()))
     }
 }
@@ -88,7 +112,9 @@ impl Transport for HostPorts {
     }
 
     fn set_peers(&self, peers: &[Member]) {
-        self.transport.set_peers(peers);
+        let pins = &mut lock(&self.directory).pins;
+        pins.retain(|(owner, _), _| *owner != self.id);
+        pins.extend(peers.iter().filter_map(|it| Some(((self.id, it.id), it.incarnation?))));
     }
 
     fn send(&self, packet: Packet) {
@@ -98,7 +124,13 @@ impl Transport for HostPorts {
     fn send_in_group(&self, group: GroupId, mut packet: Packet) {
         if lock(&self.watch.filter).as_mut().is_none_or(|passes| passes(group, &mut packet)) {
             self.watch.sent(group, &packet);
-            self.transport.send_in_group(group, packet);
+            let directory = lock(&self.directory);
+            let is_connected =
+                directory.accepts(self.id, packet.to()) && directory.accepts(packet.to(), self.id);
+            drop(directory);
+            if is_connected {
+                self.transport.send_in_group(group, packet);
+            }
         }
     }
 
@@ -139,6 +171,7 @@ impl Inbox for WatchedInbox {
 /// A connector whose calls fail if the caller has an outdated address of the host, or if the host has reached
 /// its limit of calls.
 pub(super) struct Dialer {
+    cluster: ClusterId,
     connector: Arc<dyn Connector>,
     directory: Arc<Mutex<Directory>>,
     /// The addresses that the calling host was given at its start. `None` for a client, which always knows
@@ -153,9 +186,10 @@ impl Dialer {
         connector: Arc<dyn Connector>,
         directory: &Arc<Mutex<Directory>>,
         listed: Option<BTreeMap<NodeId, String>>,
+        cluster: ClusterId,
     ) -> Arc<Dialer> {
         let directory = Arc::clone(directory);
-        Arc::new(Dialer { connector, directory, listed, learned: Mutex::default() })
+        Arc::new(Dialer { cluster, connector, directory, listed, learned: Mutex::default() })
     }
 
     fn begin(&self, to: NodeId) -> Result<Call<'_>, &'static str> {
@@ -165,8 +199,11 @@ impl Dialer {
         if !is_learned && self.listed.as_ref().is_some_and(|listed| listed.get(&to) != present) {
             return Err("no process listens at its address");
         }
-        // The two error texts below must match those of the TCP transport, because a client recognises from
-        // the text which limit was reached.
+        // The error texts below must match those of the TCP transport, because a caller recognises the cause
+        // from the text.
+        if directory.identities.get(&to).is_some_and(|it| it.cluster != self.cluster) {
+            return Err("it refused the connection: this is another cluster");
+        }
         match directory.reached_limit(to).map(|limit| limit.enforced_by) {
             Some(Enforcer::Host) => {
                 return Err("it is busy: it has reached its limit of connections");
@@ -206,6 +243,20 @@ impl Connector for Dialer {
             .begin(to)
             .map_err(|reason| CallError::NotSent { to, reason: reason.to_owned() })?;
         self.connector.call(to, request, deadline).await
+    }
+
+    async fn identify(&self, address: &str, deadline: Duration) -> Result<Identity, IdentifyError> {
+        let failed = |reason| IdentifyError { address: address.to_owned(), reason };
+        let found = || {
+            let directory = lock(&self.directory);
+            let mut all = directory.identities.values().copied();
+            all.find(|it| directory.addresses[&it.node] == address)
+                .ok_or_else(|| failed("no process listens there".to_owned()))
+        };
+        // An empty request stands for the handshake, so that the faults of the network affect it.
+        let called = self.connector.call(found()?.node, Bytes::new(), deadline).await;
+        called.map_err(|error| failed(error.to_string()))?;
+        found()
     }
 
     fn nodes(&self) -> Vec<NodeId> {

@@ -2,6 +2,7 @@
 //! Finally, an operator follows one procedure of the manual.
 
 mod departure;
+mod mishaps;
 mod operations;
 mod space;
 
@@ -27,6 +28,9 @@ const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::M
 const DESTROYED: GroupId = GROUPS[1];
 /// The id of the group that is restored from a backup while the faults happen.
 const RESTORED: GroupId = GroupId(3);
+
+/// The number of the operator who takes part in every run, and always lists all hosts.
+const FIRST_OPERATOR: u64 = 4;
 
 /// The id of the first group of [`Setup::crowd`].
 const FIRST_OF_CROWD: u64 = 1000;
@@ -102,7 +106,8 @@ impl Story<'_> {
         let Story { world, client, .. } = self;
         let random = &mut world.random("the end");
         let users = join_all((0..4).map(|number| self.use_groups(number)));
-        let operators = join_all((4..random.within(5..8)).map(|number| self.operate(number)));
+        let operators =
+            join_all((FIRST_OPERATOR..random.within(5..8)).map(|number| self.operate(number)));
         let others = join(self.subscribe(), self.gather_crowd());
         let (.., is_restored) =
             join5(users, operators, others, world.faults(), self.restore()).await;
@@ -137,9 +142,33 @@ impl Story<'_> {
             world.count("runs that end without any packet of a group");
         }
         world.settle(&self.crowd(), &[]).await;
+        self.use_drained_hosts(GroupId(5)).await;
         self.departure(&groups).await;
         world.heal();
         self.procedure(&groups).await;
+    }
+
+    /// Names all drained hosts in `place`, so that the next drain can choose them. `id` must be unused.
+    async fn use_drained_hosts(&self, id: GroupId) {
+        let Story { world, client, .. } = self;
+        let mut hosts = world.ids.clone();
+        hosts.retain(|it| world.host(*it).is_some_and(|it| it.status().details.is_drained));
+        if !hosts.is_empty() {
+            client.create::<Ballast>(id, &hosts).await.unwrap();
+            client.place(id, &hosts).await.unwrap();
+            client.destroy(id).await.unwrap();
+        }
+    }
+
+    /// Returns the client of an operator, whose list sometimes lacks a host.
+    fn operator(&self, number: u64, deadline: Duration) -> HostClient {
+        let mut random = self.world.random(&format!("list {number}"));
+        let mut hosts = self.world.ids.clone();
+        if number != FIRST_OPERATOR && random.chance(0.3) {
+            hosts.remove(random.index(hosts.len()));
+            self.world.count("outdated lists");
+        }
+        self.world.client_of(&hosts, number, deadline)
     }
 
     fn crowd(&self) -> Vec<GroupId> {
@@ -331,7 +360,7 @@ impl Story<'_> {
         const KINDS: [&str; 8] =
             ["create", "create", "place", "place", "place", "drain", "destroy", "transfer"];
         let world = self.world;
-        let client = world.client(number);
+        let client = self.operator(number, Duration::from_secs(1));
         let mut random = world.random(&format!("operator {number}"));
         join_all(GROUPS.map(|id| world.briefly(self.create(&client, id)))).await;
         while world.is_busy() {

@@ -302,6 +302,11 @@ impl Watch {
         }
     }
 
+    /// Resets the checkers of a group without replicas, because its id is about to be used again.
+    pub(super) fn forget(&self, id: GroupId) {
+        lock(&self.groups).remove(&id);
+    }
+
     /// Returns the statuses of the running replicas of a group.
     pub(super) fn statuses(&self, id: GroupId) -> BTreeMap<NodeId, Status> {
         let mut all = BTreeMap::new();

@@ -1,6 +1,9 @@
 //! Runs hosts with faults, while operators create, move and destroy their groups.
 
+mod damage;
+mod evidence;
 mod healing;
+mod ids;
 mod moves;
 mod planted;
 mod space;
@@ -52,6 +55,12 @@ fn groups_survive_faults_and_overlapping_operators() {
         "restart after a check",
         "replacement after a probe",
         "loss of a majority",
+        "outdated lists",
+        "refused host",
+        "returning machine",
+        "wipe after one of two drains",
+        "tombstone of an id that is used again",
+        "bit rot on a running host",
         "full hosts that get room again",
     ];
     run_seeds(&work, |seed| run_groups(Setup::draw(seed), |_| ()));

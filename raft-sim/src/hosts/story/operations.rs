@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use raft_rsm::host::GroupId;
+use raft_rsm::host::{GroupError, GroupId};
 use raft_rsm::{LogIndex, NodeId};
 
-use super::{DELETES_WITHIN, Machine, Story};
+use super::{DELETES_WITHIN, DESTROYED, Machine, Story};
 use crate::Random;
 use crate::event::{Crash, Site};
 use crate::hosts::faults::any_crash;
 
 /// The number of the client that drains a host.
-const OPERATOR: u64 = 20;
+pub(super) const OPERATOR: u64 = 20;
 
 /// The first command that the procedures append. Commands are numbers, and this one is large enough that the
 /// procedures repeat no earlier command of the run.
@@ -24,7 +24,7 @@ const FIRST_COMMAND: u64 = 200 << 32;
 /// The new id under which the operator restores a group that has lost its majority.
 const REPLACEMENT: GroupId = GroupId(4);
 
-const HEALS_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
 /// A fault that affects the drained host during a drain.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -43,18 +43,23 @@ impl Story<'_> {
         let world = self.world;
         let random = &mut world.random("procedure");
         world.settle(groups, &[]).await;
-        match random.index(6) {
+        self.use_drained_hosts(GroupId(6)).await;
+        match random.index(10) {
             0 | 1 => self.drain_and_lose(groups, random).await,
             2 => self.restart_in_turn(groups, random).await,
             3 => self.replace_in_turn(groups, random).await,
             4 => self.lose_majority(groups, random).await,
+            5 => self.drain_two_hosts(groups, random).await,
+            6 => self.use_id_again(groups, random).await,
+            7 => self.return_replaced_machine(groups, random).await,
+            8 => self.rot_while_running(groups, random).await,
             _ => self.fill_disk(groups, random).await,
         }
     }
 
     /// Returns the voters according to the most up-to-date log among the replicas. This also works while the
     /// group has no leader.
-    fn voters(&self, id: GroupId) -> Vec<NodeId> {
+    pub(super) fn voters(&self, id: GroupId) -> Vec<NodeId> {
         let newest = self.world.watch.statuses(id).into_values().max_by_key(|status| status.last);
         let members = newest.map(|status| status.configuration).unwrap_or_default();
         members.voters().iter().map(|voter| voter.id).collect()
@@ -111,7 +116,7 @@ impl Story<'_> {
                 NoLink | HangingDisk | Down => {}
             }
         };
-        let operator = world.client_with(OPERATOR, Duration::from_secs(15));
+        let operator = self.operator(OPERATOR, Duration::from_secs(15));
         let (drained, ()) = join(operator.drain(&[host]), end_trouble).await;
         world.trace(format_args!("drain of host {host}: {drained:?}"));
         if drained.is_err() {
@@ -189,9 +194,8 @@ impl Story<'_> {
         }
     }
 
-    /// Wipes three hosts, one after the other. The operator wipes the next host as soon as the previous one
-    /// reports that it is ready. The groups must keep all acknowledged commands.
-    async fn replace_in_turn(&self, groups: &[GroupId], random: &mut Random) {
+    /// Gives each group at least three voters, and waits until all hosts are ready.
+    pub(super) async fn make_redundant(&self, groups: &[GroupId]) {
         let world = self.world;
         let place = |id: GroupId| self.client.place(id, &world.ids[..3]);
         let few = groups.iter().copied().filter(|id| self.voters(*id).len() < 3);
@@ -199,18 +203,40 @@ impl Story<'_> {
             .await
             .into_iter()
             .for_each(Result::unwrap);
-        let mut hosts = world.ids.clone();
-        random.shuffle(&mut hosts);
         for host in &world.ids {
             world.until(HEALS_WITHIN, || world.readiness(*host)).await;
         }
-        for (round, host) in (0..3).zip(hosts) {
+    }
+
+    /// Wipes all hosts, one after the other. The operator wipes the next host as soon as the previous one reports
+    /// that it is ready. The groups must keep all acknowledged commands, and a destroyed id must stay used.
+    async fn replace_in_turn(&self, groups: &[GroupId], random: &mut Random) {
+        let world = self.world;
+        self.make_redundant(groups).await;
+        let mut hosts = world.ids.clone();
+        random.shuffle(&mut hosts);
+        for (round, host) in (1..).zip(hosts) {
+            if random.chance(0.3) {
+                world.report("refused host", host);
+                world.wipe_and_mistype(host);
+                for _ in 0..40 {
+                    assert!(
+                        world.readiness(host).is_err(),
+                        "host {host} is ready, although it is refused"
+                    );
+                    world.sleep(Duration::from_millis(100)).await;
+                }
+            }
             world.report("replacement after a probe", host);
             world.wipe(host);
             let ready = world.until(HEALS_WITHIN, || world.readiness(host));
             join(ready, self.append_to_all(groups, round)).await;
         }
-        self.append_to_all(groups, 3).await;
+        assert_eq!(
+            self.create(&self.client, DESTROYED).await,
+            Err(GroupError::Destroyed(DESTROYED))
+        );
+        self.append_to_all(groups, 0).await;
         world.settle(&[groups, &self.crowd()].concat(), &[]).await;
     }
 

@@ -12,10 +12,10 @@ use raft_sim::hosts::World;
 
 use super::traps::{Count, ONE, SECOND, with_groups, write};
 
-const TWO: NodeId = NodeId(2);
-const FOUR: NodeId = NodeId(4);
+pub(super) const TWO: NodeId = NodeId(2);
+pub(super) const FOUR: NodeId = NodeId(4);
 
-async fn assert_counts(world: &World, groups: &[GroupId], commands: u64) {
+pub(super) async fn assert_counts(world: &World, groups: &[GroupId], commands: u64) {
     for id in groups {
         assert_eq!(world.patient_client().group::<Count>(*id).query(&false).await, Ok(commands));
     }

@@ -1,0 +1,103 @@
+//! Operations and probes that succeed only with evidence.
+
+use futures::future::join;
+use raft_rsm::host::GroupError;
+use raft_sim::event::Crash;
+
+use super::healing::{FOUR, TWO, assert_counts};
+use super::traps::{ONE, SECOND, with_groups, write};
+
+#[test]
+fn two_drains_at_once_leave_both_hosts_empty() {
+    with_groups(5, 6, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            client.place(groups[0], &[ONE]).await.unwrap();
+            client.place(groups[1], &[TWO]).await.unwrap();
+            for id in &groups[2..5] {
+                client.place(*id, &world.ids[2..]).await.unwrap();
+            }
+            assert_eq!(join(client.drain(&[ONE]), client.drain(&[TWO])).await, (Ok(()), Ok(())));
+            assert_eq!([ONE, TWO].map(|it| world.host(it).unwrap().status().replicas), [0, 0]);
+        })
+    });
+}
+
+#[test]
+fn drained_host_is_no_target_until_place_names_it() {
+    with_groups(4, 2, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            client.drain(&[ONE]).await.unwrap();
+            world.crash(ONE, Crash::PowerLost);
+            world.start(ONE);
+            assert!(matches!(client.drain(&[TWO]).await, Err(GroupError::Refused(_))));
+            client.place(groups[0], &[ONE]).await.unwrap();
+            client.drain(&[TWO]).await.unwrap();
+        })
+    });
+}
+
+#[test]
+fn drain_and_destroy_follow_hosts_that_the_list_lacks() {
+    with_groups(4, 2, |world, groups| {
+        Box::pin(async move {
+            for id in groups {
+                world.patient_client().place(*id, &[FOUR]).await.unwrap();
+            }
+            let outdated = || world.client_of(&world.ids[..3], 0, 30 * SECOND);
+            outdated().destroy(groups[0]).await.unwrap();
+            world.assert_only_on(groups[0], &[]);
+            outdated().drain(&[FOUR]).await.unwrap();
+            world.assert_only_on(groups[1], &[ONE]);
+        })
+    });
+}
+
+#[test]
+fn refusal_makes_only_an_empty_host_unready() {
+    with_groups(3, 2, |world, _| {
+        Box::pin(async move {
+            world.wipe_and_mistype(ONE);
+            for _ in 0..100 {
+                assert!(world.readiness(ONE).is_err());
+                world.sleep(SECOND / 10).await;
+            }
+            assert_eq!(world.readiness(TWO), Ok(()));
+            assert!(world.host(TWO).unwrap().status().details.refusals.contains_key(&ONE));
+            world.wipe(ONE);
+            world.until(20 * SECOND, || world.check()).await;
+        })
+    });
+}
+
+#[test]
+fn empty_host_reports_its_silent_peers() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            world.isolate(ONE);
+            world.wipe(ONE);
+            world.until(10 * SECOND, || world.readiness(ONE)).await;
+            assert_eq!(world.host(ONE).unwrap().status().details.unheard, world.ids[1..]);
+        })
+    });
+}
+
+#[test]
+fn ordinary_healing_asks_for_no_action() {
+    with_groups(3, 12, |world, groups| {
+        Box::pin(async move {
+            write(world, groups, 1).await;
+            world.wipe(ONE);
+            while world.check().is_err() {
+                let text = format!("{:?}", world.host(ONE).map(|it| it.status()));
+                assert!(
+                    !["destroy", "`place`", "repair`"].iter().any(|it| text.contains(it)),
+                    "{text}"
+                );
+                world.sleep(SECOND / 100).await;
+            }
+            assert_counts(world, groups, 1).await;
+        })
+    });
+}

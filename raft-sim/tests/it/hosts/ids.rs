@@ -1,0 +1,89 @@
+//! An id means one group, even after the loss of disks.
+
+use futures::future::join_all;
+use raft_rsm::host::{Concern, GroupError, GroupId};
+use raft_sim::event::Crash;
+
+use super::healing::{TWO, assert_counts};
+use super::traps::{Count, ONE, SECOND, with_groups, write};
+
+#[test]
+fn tombstones_survive_hosts_that_are_wiped_in_turn() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            // One answer has room for 256 tombstones.
+            let ids = Vec::from_iter((0..260).map(GroupId));
+            join_all(ids.iter().map(|id| client.destroy(*id)))
+                .await
+                .into_iter()
+                .for_each(Result::unwrap);
+            for host in &world.ids {
+                world.wipe(*host);
+                world.until(20 * SECOND, || world.readiness(*host)).await;
+            }
+            assert_eq!(client.destroyed(ONE).await, Ok(Some(ids)));
+            assert_eq!(
+                client.create::<Count>(groups[0], &[TWO]).await,
+                Err(GroupError::Destroyed(groups[0]))
+            );
+        })
+    });
+}
+
+#[test]
+fn old_tombstone_is_reported_and_deletes_no_new_group() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            let id = GroupId(7);
+            let groups = &[id];
+            client.create::<Count>(id, &[ONE]).await.unwrap();
+            world.destroy_and_forget(id, ONE).await;
+            client.create::<Count>(id, &world.ids).await.unwrap();
+            write(world, groups, 1).await;
+            world.roll_back(ONE, true);
+            world.sleep(10 * SECOND).await;
+            assert_counts(world, groups, 1).await;
+            assert!(world.readiness(ONE).is_err());
+            assert!(
+                world.host(TWO).unwrap().status().details.concerns.contains_key(&Concern::SameId)
+            );
+            assert!(matches!(client.locate(id).await, Err(GroupError::Refused(_))));
+            world.wipe(ONE);
+            world.until(20 * SECOND, || world.check()).await;
+        })
+    });
+}
+
+#[test]
+fn tombstone_without_an_origin_waits_for_the_operator() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            client.place(groups[0], &[ONE]).await.unwrap();
+            assert!(client.restore_tombstone(groups[0], &world.ids).await.is_err());
+            world.crash(ONE, Crash::Killed);
+            world.client(0).destroy(groups[0]).await.unwrap_err();
+            world.start(ONE);
+            world.sleep(10 * SECOND).await;
+            world.assert_only_on(groups[0], &[ONE]);
+            assert!(world.check().is_err());
+            client.destroy(groups[0]).await.unwrap();
+            world.until(10 * SECOND, || world.check()).await;
+        })
+    });
+}
+
+#[test]
+fn creation_fails_for_a_moved_group_that_is_gone() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            client.place(groups[0], &[ONE]).await.unwrap();
+            world.wipe(ONE);
+            let created = client.create::<Count>(groups[0], &world.ids).await;
+            assert!(matches!(created, Err(GroupError::Refused(_))), "{created:?}");
+        })
+    });
+}
