@@ -233,6 +233,16 @@ fn upgrade_of_hosts_under_load_loses_no_write() {
         }
         is_over.store(true, Ordering::Relaxed);
         hosts.expected.extend(writers.map(|writer| writer.join().unwrap()));
+        // The tombstone that the old program has written must heal too.
+        for id in IDS {
+            hosts.running.remove(&id);
+            let data = hosts.dir.path().join(format!("n{id}"));
+            fs::remove_dir_all(&data).unwrap();
+            fs::create_dir(data).unwrap();
+            hosts.restart(id, new);
+            hosts.wait_until_healthy(new);
+        }
+        hosts.run(new, "group create 1 --machine shards --on 1,2,3").fails(1, &["destroyed"]);
         hosts.assert_is_complete_for(new);
     }
 }
