@@ -246,7 +246,13 @@ impl Healer {
         let has_tombstone = self.groups.tombstone(group).is_some();
         let awaits_tombstone = matches!(before, Some(MissingReason::Tombstone(_)));
         match (findings.lacks_voter(), findings.verdict()) {
-            _ if findings.is_disputed() => Some(MissingReason::Disputed),
+            _ if findings.is_disputed() => {
+                match has_tombstone && !findings.is_awaited_by_leader() {
+                    true => Some(MissingReason::KeptElsewhere),
+                    false => Some(MissingReason::Disputed),
+                }
+            }
+            _ if before == Some(MissingReason::KeptElsewhere) => None,
             (_, Verdict::Destroyed(_)) => {
                 before.filter(|_| !has_tombstone || !self.have_all_answered(findings))
             }

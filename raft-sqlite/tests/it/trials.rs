@@ -146,6 +146,9 @@ fn restarted_host_repeats_a_failed_trial_on_the_mended_data() {
     block_on(host.shutdown());
     let host = upgrade();
     eventually("the trial", || status()?.migration_trial?.failure);
+    eventually("the warning", || {
+        host.status().attention.pop()?.warning.filter(|it| it.contains(STAMP))
+    });
     run("DELETE FROM notes");
     block_on(host.shutdown());
     let host = upgrade();

@@ -105,7 +105,7 @@ impl HostClient {
     }
 
     /// Returns the error for a group that `hosts` call destroyed. The group does not count as destroyed if all
-    /// their tombstones belong to another group with the same id.
+    /// their tombstones belong to another group with the same id, or name no origin while the group has a leader.
     pub(super) async fn explain_tombstones(
         &self,
         id: GroupId,
@@ -115,9 +115,10 @@ impl HostClient {
         let Some((holder, replica)) = replicas.first_key_value() else {
             return GroupError::Destroyed(id);
         };
+        let serves = replicas.iter().any(|(host, it)| it.leader == Some(*host));
         for host in hosts {
             match self.tombstone(*host, id).await {
-                Ok(it) if it.origin.is_none() || it.covers(replica.origin) => {
+                Ok(it) if (it.origin.is_none() && !serves) || it.covers(replica.origin) => {
                     return GroupError::Destroyed(id);
                 }
                 Ok(_) => {}

@@ -25,7 +25,7 @@ impl HostClient {
         self.discover_also(&[])
     }
 
-    /// Like [`HostClient::discover`], and looks for `further` even if no host has to do with them.
+    /// Like [`HostClient::discover`], and looks for `further` even if no host is in contact with them.
     pub(super) fn discover_also<'a>(
         &'a self,
         further: &'a [NodeId],

@@ -149,9 +149,12 @@ impl HostClient {
             let (leaving, staying): (Vec<_>, Vec<_>) =
                 answers.into_iter().partition(|(host, _)| drained.contains(host));
             for (host, status) in leaving {
+                let has_answered = status.is_ok();
                 let searched = async { self.search_drained(&status?, &mut search).await };
-                if let Err(error) = searched.await {
-                    search.silent.insert(host, error);
+                match searched.await {
+                    Ok(()) => {}
+                    Err(error @ GroupError::Refused(_)) if has_answered => return Err(error),
+                    Err(error) => _ = search.silent.insert(host, error),
                 }
             }
             for (host, status) in staying {

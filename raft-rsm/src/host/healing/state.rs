@@ -15,7 +15,7 @@ use crate::sync::lock;
 /// answers look the same for a moment.
 const OUTAGE_AFTER: Duration = Duration::from_secs(10);
 
-/// Why a voter that a group expects on this host is still missing, or that the group's tombstone is.
+/// Why this host still lacks a group's voter or its tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MissingReason {
     /// The group is waiting for its examination, or the new replica is catching up.
@@ -24,6 +24,9 @@ pub(crate) enum MissingReason {
     NoMajority(Duration),
     /// The id also belongs to another group, which may be destroyed. Only an operator can choose.
     Disputed,
+    /// This host has a tombstone, and another one keeps a replica that the tombstone may not cover. No leader counts
+    /// on this host, so it stays ready. The other host reports its replica.
+    KeptElsewhere,
     /// Another host has a tombstone that this host lacks. The text is the error of the latest attempt.
     Tombstone(Option<String>),
     /// The latest attempt has failed with this error.
@@ -88,12 +91,15 @@ impl Healing {
             healing.unsurveyed = state.unsurveyed.iter().chain(new).next().copied();
         }
         for (group, reason) in &state.missing {
-            match matches!(reason, MissingReason::Tombstone(_)) {
-                true => healing.tombstones += 1,
-                false => healing.missing += 1,
+            if let MissingReason::Tombstone(_) = reason {
+                healing.tombstones += 1;
+            } else if *reason != MissingReason::KeptElsewhere {
+                healing.missing += 1;
             }
             match reason {
-                MissingReason::Returning | MissingReason::Tombstone(None) => {}
+                MissingReason::Returning
+                | MissingReason::KeptElsewhere
+                | MissingReason::Tombstone(None) => {}
                 MissingReason::NoMajority(since) => {
                     healing.without_majority += 1;
                     healing.has_lasting_outage |= now.saturating_sub(*since) >= OUTAGE_AFTER;
@@ -133,8 +139,8 @@ impl Healing {
     pub(super) fn note_obstacle(&self, group: GroupId, text: String) {
         match lock(&self.0).missing.get_mut(&group) {
             Some(MissingReason::Tombstone(obstacle)) => *obstacle = Some(text),
+            Some(MissingReason::KeptElsewhere) | None => {}
             Some(reason) => *reason = MissingReason::Obstacle(text),
-            None => {}
         }
     }
 
@@ -150,6 +156,6 @@ impl Healing {
 
     /// Returns whether this host must not call the group destroyed, because a live group has its id.
     pub(crate) fn is_disputed(&self, group: GroupId) -> bool {
-        self.missing(group) == Some(MissingReason::Disputed)
+        matches!(self.missing(group), Some(MissingReason::Disputed | MissingReason::KeptElsewhere))
     }
 }

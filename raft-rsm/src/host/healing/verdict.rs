@@ -154,6 +154,10 @@ impl Findings {
         stays && all.any(is_lost) && !is_outdated && self.destruction().is_none()
     }
 
+    pub(super) fn is_awaited_by_leader(&self) -> bool {
+        self.lacks_voter() && self.leader().is_some()
+    }
+
     /// Returns the hosts that have not answered.
     pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
         let is_silent = |it: &Result<_, _>| matches!(it, Err(GroupError::Unavailable(_)));

@@ -25,7 +25,7 @@ use crate::storage::{
 };
 use crate::sync::lock;
 
-/// How long a read holds back the news of damage, which stops its replica at once. The host shuts the replica
+/// How long a read waits before it returns damage, which stops its replica. The host shuts the replica
 /// down meanwhile, so that a leader first hands over. Otherwise the leader might stop with entries that no
 /// other voter has, and a repair needs a voter with all entries.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);

@@ -70,6 +70,7 @@ impl Health {
     pub(crate) fn of(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Health {
         let mut health = Health { is_suspect: !is_voter(status), ..Health::default() };
         let mut own_trouble = None;
+        let mut mild_trouble = None;
         let mut is_unfit = is_behind(status, need);
         for trouble in Trouble::all(status) {
             let is_unready = trouble.unready_code().is_some();
@@ -83,17 +84,19 @@ impl Health {
                 Trouble::Stopped | Trouble::Waits => health.problem = Some(Concern::Waiting),
                 // `of_group` produces the warnings for these two cases.
                 Trouble::Removed | Trouble::NoLeader => {}
+                // This warning does not fail `hosts --check`, so it must hide no other one.
+                Trouble::MigrationFails => mild_trouble = Some(trouble),
                 Trouble::Repairing
                 | Trouble::CannotStore
                 | Trouble::MachineHangs
                 | Trouble::Diverged
                 | Trouble::RefusesSnapshots
-                | Trouble::MigrationFails
                 | Trouble::DiskFull => own_trouble = own_trouble.or(Some(trouble)),
             }
         }
         health.delays_readiness = is_unfit && need != Need::None;
         let warning = own_trouble.map(Warning::Trouble).or_else(|| of_group(status, need, runs));
+        let warning = warning.or(mild_trouble.map(Warning::Trouble));
         Health { warning: warning.filter(|_| status.running), ..health }
     }
 }

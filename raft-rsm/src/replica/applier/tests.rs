@@ -254,6 +254,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         | Report::Checksum(_)
         | Report::DatabaseFull(_)
         | Report::WaitsForLog(_)
+        | Report::MigrationsTried(_)
         | Report::Stop(_)) => panic!("{other:?}"),
     });
     assert_eq!(ends.collect::<Vec<u64>>(), [5, 6, 0, 8, 9]);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raft_dashboard::hosts::{Group, Survey, counted};
 use raft_rsm::host::{GroupError, GroupId, GroupStatus, HostClient};
-use raft_rsm::{BackupError, NodeId, with_causes};
+use raft_rsm::{BackupError, LogIndex, NodeId, with_causes};
 
 use super::progress::Progress;
 use super::{Common, host, warn};
@@ -72,8 +72,13 @@ pub(super) async fn backup(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-/// Returns the hosts whose replicas can be copied, the best first.
-fn sources(group: &Group, wanted: Option<NodeId>) -> Result<Vec<NodeId>, GroupError> {
+/// Returns the hosts whose replicas can be copied, the best first. `committed` is the highest commit index that the
+/// command has seen, perhaps at a replica that has failed since.
+fn sources(
+    group: &Group,
+    wanted: Option<NodeId>,
+    committed: LogIndex,
+) -> Result<Vec<NodeId>, GroupError> {
     if let Some(host) = wanted {
         return Ok(vec![host]);
     }
@@ -88,7 +93,8 @@ fn sources(group: &Group, wanted: Option<NodeId>) -> Result<Vec<NodeId>, GroupEr
     let Some(&(_, best)) = replicas.first() else { return Ok(Vec::new()) };
     let needed =
         if best.problem.is_none() { best.commit.min(best.last.index) } else { best.last.index };
-    let is_current = |it: &GroupStatus| it.last.term == best.last.term && it.last.index >= needed;
+    let is_current =
+        |it: &GroupStatus| it.last.term == best.last.term && it.last.index >= needed.max(committed);
     Ok(replicas.into_iter().filter(|(_, it)| is_current(it)).map(|(host, _)| host).collect())
 }
 
@@ -101,6 +107,7 @@ async fn from_any_replica<T, E: From<GroupError>>(
     copy: impl AsyncFn(NodeId) -> Result<T, E>,
 ) -> Result<(T, NodeId, bool), E> {
     let mut first_error = None;
+    let mut committed = LogIndex::ZERO;
     for round in 0..ROUNDS_MAX {
         if round > 0 {
             tokio::time::sleep(TRY_AGAIN).await;
@@ -112,12 +119,14 @@ async fn from_any_replica<T, E: From<GroupError>>(
             }
             group => group?,
         };
-        for host in sources(&group, wanted)? {
+        for host in sources(&group, wanted, committed)? {
             match copy(host).await {
                 Ok(copied) => return Ok((copied, host, group.leader == Some(host))),
                 Err(error) => _ = first_error.get_or_insert(error),
             }
         }
+        committed =
+            group.replicas().map(|(_, it)| it.commit.min(it.last.index)).fold(committed, Ord::max);
     }
     Err(first_error.unwrap_or_else(|| GroupError::Unknown(id).into()))
 }
@@ -159,11 +168,10 @@ async fn all_ids(
     }
     for id in destroyed.intersection(&groups) {
         warn(&format!(
-            "a host has destroyed a group {id}, but the backup keeps the replica of another host"
+            "a host has destroyed a group {id}, but another host has a replica; its backup can be restored only under a new id"
         ));
     }
-    let destroyed = destroyed.difference(&groups).copied().collect();
-    Ok((groups.into_iter().collect(), destroyed))
+    Ok((groups.into_iter().collect(), destroyed.into_iter().collect()))
 }
 
 async fn one(id: GroupId, BackupArgs { to, host, common, .. }: &BackupArgs) -> Result<(), Failure> {

@@ -197,7 +197,18 @@ pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), 
     let answers = client.discover().await;
     for host in &hosts {
         let state = match answers.get(host) {
-            Some(Ok(_)) => continue,
+            Some(Ok(status))
+                if status.replicas == 0
+                    && (status.details.is_drained || status.waits_for.is_none()) =>
+            {
+                continue;
+            }
+            Some(Ok(_)) => {
+                warn(&format!(
+                    "host {host} is not ready, or still has replicas; if it can recover, drain it again before you empty it"
+                ));
+                continue;
+            }
             Some(Err(_)) => "does not answer",
             None => "is not in --cluster",
         };

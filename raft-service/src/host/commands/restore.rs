@@ -1,7 +1,7 @@
 //! The command `group restore`.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -91,6 +91,14 @@ impl RestoreArgs {
         if on.is_empty() {
             let voters = found.configuration().into_iter().flat_map(|members| members.voters());
             on.extend(voters.map(|voter| voter.id));
+            if let Some(host) =
+                survey.statuses().find(|it| it.details.is_drained && on.contains(&it.id))
+            {
+                return Err(Failure::refused(format!(
+                    "the backup names host {}, which is drained; choose the hosts with --on",
+                    host.id
+                )));
+            }
         }
         let new = NewGroup { machine, on };
         new.check(survey).map(|()| (new, found.group))
@@ -135,8 +143,12 @@ async fn one(id: GroupId, args: &RestoreArgs) -> Result<(), Failure> {
 
 async fn several(args: &RestoreArgs) -> Result<(), Failure> {
     let set = BackupSet::at(&args.from)?;
-    let groups = args.groups.as_ref().map_or_else(|| set.groups(), |list| Ok(list.ids.clone()))?;
+    let mut groups =
+        args.groups.as_ref().map_or_else(|| set.groups(), |list| Ok(list.ids.clone()))?;
     let (client, survey) = args.common.connect(&args.on).await?;
+    let destroyed = if args.all { set.destroyed()? } else { Vec::new() };
+    let is_destroyed = BTreeSet::from_iter(&destroyed);
+    let disputed = Vec::from_iter(groups.extract_if(.., |id| is_destroyed.contains(&*id)));
     // Verify all backups first, so that a wrong backup or option is reported before any group is created.
     let verified = Cell::new(0);
     let plan_all = async {
@@ -156,7 +168,7 @@ async fn several(args: &RestoreArgs) -> Result<(), Failure> {
         let hosts = Vec::from_iter(survey.statuses().map(|it| it.id));
         let restore = async |id| client.restore_tombstone(id, &hosts).await;
         let state = || "restoring the ids of the destroyed groups".to_owned();
-        reporting(Progress::new("restored").change_all(&set.destroyed()?, restore), state).await?;
+        reporting(Progress::new("restored").change_all(&destroyed, restore), state).await?;
     }
     let kept = Cell::new(0);
     let restore =
@@ -169,7 +181,14 @@ async fn several(args: &RestoreArgs) -> Result<(), Failure> {
             counted(kept.get(), "group")
         ));
     }
-    result
+    result?;
+    let Some(first) = disputed.first() else { return Ok(()) };
+    let ids = Vec::from_iter(disputed.iter().map(ToString::to_string)).join(", ");
+    Err(Failure::refused(format!(
+        "all groups are restored except {ids}, which a host knew as destroyed; if you need such a group, run \
+         `group restore NEW_ID --from {}`",
+        set.folder(*first).display()
+    )))
 }
 
 fn check_label(label: &GroupLabel, id: GroupId, survey: &Survey) -> Result<(), Failure> {

@@ -54,6 +54,35 @@ fn backup_of_all_groups_follows_unlisted_hosts_or_fails() {
 }
 
 #[test]
+fn restore_needs_the_name_of_a_drained_host() {
+    let hosts = Hosts::new(2);
+    let _running = [1, 2].map(|id| hosts.start(id, ""));
+    hosts.create_marked_group("1");
+    hosts.json("group backup 1 --to one");
+    hosts.json("drain 1");
+    hosts.fails("group restore 2 --from one", 1, "is drained");
+    hosts.json("group restore 2 --from one --on 1");
+}
+
+#[test]
+fn restore_of_all_groups_revives_no_destroyed_group() {
+    let hosts = Hosts::new(2);
+    let [first, second] = [1, 2].map(|id| hosts.start(id, ""));
+    hosts.create_marked_group("2");
+    drop(second);
+    hosts.json(&format!("group destroy 1 --yes --cluster {}", hosts.site.list(1)));
+    let second = hosts.start(2, "");
+    hosts.json("group backup --all --to all");
+    drop([first, second]);
+    let others = Hosts::new(1);
+    let _running = others.start(1, "");
+    let all = hosts.site.path("all");
+    others.fails(&format!("group restore --all --from {}", all.display()), 1, "except 1");
+    others.fails("group create 1 --machine lengths --on 1", 1, "was destroyed");
+    others.json(&format!("group restore 2 --on 1 --from {}", all.join("1").display()));
+}
+
+#[test]
 fn backup_passes_over_a_damaged_replica() {
     let hosts = Hosts::new(2);
     let _running = [1, 2].map(|id| hosts.start(id, ""));

@@ -69,6 +69,8 @@ fn tombstone_without_an_origin_waits_for_the_operator() {
             world.sleep(10 * SECOND).await;
             world.assert_only_on(groups[0], &[ONE]);
             assert!(world.check().is_err());
+            assert_eq!(world.readiness(TWO), Ok(()));
+            assert!(matches!(client.locate(groups[0]).await, Err(GroupError::Refused(_))));
             client.destroy(groups[0]).await.unwrap();
             world.until(10 * SECOND, || world.check()).await;
         })
