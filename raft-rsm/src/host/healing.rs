@@ -361,7 +361,8 @@ impl Healer {
             // address.
             Ok(_) => {
                 return Err(GroupError::Unavailable(format!(
-                    "the leader of group {group} does not admit this host at its address; if this lasts, run `group repair`"
+                    "the leader of group {group} does not admit this host at its address; if this lasts, \
+                     run `group repair`"
                 )));
             }
             Err(error) => {

@@ -100,7 +100,8 @@ impl Healing {
                 }
                 MissingReason::Disputed => {
                     healing.obstacle = Some(format!(
-                        "the id of group {group} was used twice, or its destruction is unfinished; see `group show {group}`"
+                        "the id of group {group} was used twice, or its destruction is unfinished; \
+                         see `group show {group}`"
                     ));
                 }
                 MissingReason::Obstacle(text) | MissingReason::Tombstone(Some(text)) => {

@@ -2,12 +2,10 @@
 //! group. It performs no I/O.
 //!
 //! Invariant: **healing never creates or deletes a replica without a live majority**, unless a tombstone
-//! names the origin of the group.
-//!
-//! A *live majority* is a leader together with a majority of its voters that follow it at this
-//! moment. Suppose that the answer of any single replica were enough. A replica that has missed a move still
-//! has the former members in its configuration, so their hosts would recreate their replicas. Together, those
-//! replicas could elect a second leader.
+//! names the origin of the group. A *live majority* is a leader together with a majority of its voters that
+//! follow it at this moment. Suppose that the answer of any single replica were enough. A replica that has
+//! missed a move still has the former members in its configuration, so their hosts would recreate their
+//! replicas. Together, those replicas could elect a second leader.
 //!
 //! A live majority is not enough to delete a voter. Suppose that a group has moved from host 1 to hosts 2, 3
 //! and 4, and host 1 then starts on an old copy of its directory. Its replica is the sole voter in its

@@ -48,7 +48,7 @@ impl ReplicaStorage {
     /// Writes a temporary copy of the replica, and opens it as the source of a backup. The copy's files are
     /// removed when the result is dropped.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
-        self.export_with(None).inspect_err(|error| {
+        self.export_with(None).map_err(|it| self.advise_if_under_repair(it)).inspect_err(|error| {
             // Damage in a snapshot file may appear as an error of the copy, so verify the original.
             if !matches!(error, StorageError::Refused { .. })
                 && matches!(self.first_damage(), Ok(Some(_)))

@@ -53,6 +53,11 @@ impl ReplicaStorage {
         if let Ok(Some(damage)) = self.first_damage() {
             return damage.with_advice(SALVAGE);
         }
+        self.advise_if_under_repair(error)
+    }
+
+    /// The voter that should end the repair may be lost by now.
+    pub(super) fn advise_if_under_repair(&self, error: StorageError) -> StorageError {
         match self.stored() {
             Ok((_, Some(_))) => {
                 StorageError::refused(&self.dir(), format!("its repair is not complete; {SALVAGE}"))
