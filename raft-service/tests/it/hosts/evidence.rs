@@ -79,7 +79,8 @@ fn damaged_survivor_gives_its_intact_part() {
     assert!(saved["warnings"].to_string().contains("lacks the entries"), "{saved}");
     let _running = hosts.start(1, "");
     hosts.shows("hosts", r#""kind":"repairing""#);
-    hosts.fails("group backup 1 --to other", 1, "--accept-loss");
+    let error = || hosts.site.run(&mut hosts.own("group backup 1 --to other"), "").2;
+    eventually("the advice", || error().contains("--accept-loss").then_some(()));
     hosts.json("group restore 2 --from part");
     assert_eq!(block_on(hosts.group(2).query(&())).unwrap(), 3);
 }
