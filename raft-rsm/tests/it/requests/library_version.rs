@@ -21,13 +21,13 @@ fn version_waits_for_the_last_member_and_then_stays(kind: Kind) {
         assert_eq!(versions(&site), [0; 3]);
         site.restart(id, |_| {});
     }
-    eventually("the version", || (versions(&site) == [2; 3]).then_some(()));
+    eventually("the version", || (versions(&site) == [3; 3]).then_some(()));
     for id in IDS {
         block_on(site.replicas[&id].snapshot()).unwrap();
         site.restart(id, hold_back);
     }
     assert_eq!(block_on(site.client.session().propose(&())), Ok(4));
-    eventually("the version", || (versions(&site) == [2; 3]).then_some(()));
+    eventually("the version", || (versions(&site) == [3; 3]).then_some(()));
 }
 
 on_both! {

@@ -3,7 +3,8 @@
 use std::fs;
 use std::io::{Seek, SeekFrom, Write};
 
-use raft_rsm::{NodeId, block_on};
+use raft_rsm::host::GroupId;
+use raft_rsm::{Cluster, ConnectOptions, NodeId, block_on};
 use test_support::{eventually, free_address};
 
 use super::Hosts;
@@ -70,12 +71,14 @@ fn restore_of_all_groups_revives_no_destroyed_group() {
     let [first, second] = [1, 2].map(|id| hosts.start(id, ""));
     hosts.create_marked_group("2");
     drop(second);
-    hosts.json(&format!("group destroy 1 --yes --cluster {}", hosts.site.list(1)));
+    let client =
+        ConnectOptions::new(&hosts.site.list(1).parse::<Cluster>().unwrap()).connect_hosts();
+    block_on(client.destroy(GroupId(1))).unwrap();
     let second = hosts.start(2, "");
     hosts.json("group backup --all --to all");
     drop([first, second]);
     let others = Hosts::new(1);
-    let _running = others.start(1, "");
+    let _running = others.start(1, " --cluster-id 00000000000000bb");
     let all = hosts.site.path("all");
     others.fails(&format!("group restore --all --from {}", all.display()), 1, "except 1");
     others.fails("group create 1 --machine lengths --on 1", 1, "was destroyed");
