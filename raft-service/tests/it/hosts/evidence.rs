@@ -72,7 +72,7 @@ fn restore_of_all_groups_revives_no_destroyed_group() {
     hosts.create_marked_group("2");
     drop(second);
     let client =
-        ConnectOptions::new(&hosts.site.list(1).parse::<Cluster>().unwrap()).connect_hosts();
+        ConnectOptions::new(hosts.site.list(1).parse::<Cluster>().unwrap()).connect_hosts();
     block_on(client.destroy(GroupId(1))).unwrap();
     let second = hosts.start(2, "");
     hosts.json("group backup --all --to all");
