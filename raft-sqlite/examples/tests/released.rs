@@ -113,7 +113,7 @@ fn upgrade_and_return_keep_the_databases_equal() {
         assert_eq!(site.stock(), i64::from(STOCK) - i64::try_from(shipped).unwrap());
         for id in IDS {
             let status = || {
-                block_on(site.client.status(NodeId(id))).ok().filter(|it| it.library_version > 0)
+                block_on(site.client.status(NodeId(id))).ok().filter(|it| it.library_version == 3)
             };
             assert_eq!(eventually("the version of the library", status).diverged, None);
         }
