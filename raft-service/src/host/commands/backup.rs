@@ -89,7 +89,7 @@ fn sources(
     replicas.sort_by_key(|(host, it)| {
         Reverse((group.leader == Some(*host), it.last, it.problem.is_none()))
     });
-    // Suppose that the best replica is damaged. One that has missed months of commands is no substitute.
+    // Suppose that the best replica is damaged. A replica that has missed months of commands is no substitute.
     let Some(&(_, best)) = replicas.first() else { return Ok(Vec::new()) };
     let needed =
         if best.problem.is_none() { best.commit.min(best.last.index) } else { best.last.index };
