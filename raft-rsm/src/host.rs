@@ -204,6 +204,12 @@ impl GroupStatus {
     pub fn origin(&self) -> u64 {
         self.origin
     }
+
+    /// Returns the leader as a member of this replica's configuration.
+    fn known_voter(&self) -> Option<groups::record::KnownVoter> {
+        let leader = self.configuration.member(self.leader?)?;
+        Some((leader.id, leader.incarnation?))
+    }
 }
 
 /// Why an operation on a group failed. After any error, a [`HostClient`] operation may be partly complete. To

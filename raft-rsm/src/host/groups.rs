@@ -17,6 +17,7 @@
 mod destruction;
 mod drained;
 pub(super) mod events;
+mod founders;
 pub(super) mod record;
 pub(super) mod replica;
 mod reservations;
@@ -31,14 +32,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
-use raft_core::{Configuration, EntryId, Member, NodeId};
+use raft_core::{Configuration, EntryId, NodeId};
 
 use self::events::ReplicaEvent;
-use self::record::{Record, Stored, Tombstone};
+use self::record::{KnownVoter, Record, Stored, Tombstone};
 use self::replica::{Age, Need, Parts, Replica};
 use self::reservations::Reservations;
 use super::healing::Healing;
-use super::protocol::{Answer, Change, Outcome, Reservation, Terms};
+use super::protocol::{Answer, Change, Outcome, Terms};
 use super::{GroupError, GroupId, GroupStatus, hash};
 use crate::host::log::{ReplicaStorage, SharedLog};
 use crate::panics::catch;
@@ -243,7 +244,9 @@ impl Groups {
         let guard = self.lock_group(group).await?;
         let done = |()| Answer::Done;
         let outcome = match change {
-            Change::Reserve { machine, hosts } => return self.reserve(group, &machine, &hosts),
+            Change::Reserve { machine, hosts } => {
+                return self.reserve(group, &machine, &hosts, terms);
+            }
             Change::Bootstrap { machine, first, token } => {
                 self.bootstrap(group, machine, first, token).await.map(done)
             }
@@ -267,6 +270,7 @@ impl Groups {
         group: GroupId,
         machine: String,
         origin: u64,
+        known_voter: Option<KnownVoter>,
     ) -> Result<Arc<Replica>, GroupError> {
         if self.admit(group, &machine)?.is_none() {
             if self.parts.log.usage().room_bytes == 0 {
@@ -275,21 +279,23 @@ impl Groups {
                 );
             }
             let incarnation = Incarnation(self.parts.lane(group).random());
-            self.add(group, machine, origin, incarnation, None).await?;
+            let identity = self.identity_of(group, origin, incarnation);
+            self.add(group, Stored { machine, origin, identity, first: None, known_voter }).await?;
         }
         let replica = self.replica(group)?;
         if replica.stored.origin == origin { Ok(replica) } else { Err(GroupError::same_id(group)) }
     }
 
-    /// Starts an empty replica of the group, unless this host already has one. The state machine's name and
-    /// the `origin` are taken from the leader's status.
+    /// Starts an empty replica of the group, unless this host already has one. `leader` is the status of
+    /// the group's leader.
     pub(super) async fn bring_back(
         &self,
         group: GroupId,
         leader: &GroupStatus,
     ) -> Result<Arc<Replica>, GroupError> {
         let guard = self.lock_group(group).await?;
-        let replica = self.join(group, leader.machine.clone(), leader.origin).await?;
+        let replica =
+            self.join(group, leader.machine.clone(), leader.origin, leader.known_voter()).await?;
         drop(guard);
         self.tried(group).await;
         Ok(replica)
@@ -312,15 +318,6 @@ impl Groups {
             return Err(self.unavailable("another operation may add its replica again"));
         }
         self.delete(group, replica.run, at).await
-    }
-
-    /// Returns whether a client is probably about to start this host's voter in `voters`. This is the case if
-    /// that voter is a founder, and the client has recently reserved it.
-    pub(super) fn awaits_creation(&self, group: GroupId, voters: &[Member]) -> bool {
-        let founder = self.founder(group, &Vec::from_iter(voters.iter().map(|voter| voter.id)));
-        let reserved_at = lock(&self.reservations).made_at(group);
-        self.is_recent(group, reserved_at)
-            && voters.iter().any(|voter| voter.is(self.parts.identity.node, founder))
     }
 
     fn is_recent(&self, group: GroupId, time: Option<Duration>) -> bool {
@@ -396,95 +393,21 @@ impl Groups {
         }
     }
 
-    /// The first phase of creating a group. Answers with [`Answer::Moved`] if the group already exists and
-    /// this host must not start a founder. This is the case if the host has deleted its replica after a move,
-    /// or has a replica that is not a founder.
-    fn reserve(&self, group: GroupId, machine: &str, hosts: &[NodeId]) -> Outcome {
-        if self.has_left(group) {
-            return Ok(Answer::Moved);
-        }
-        let first = match self.admit(group, machine)?.map(|replica| replica.stored.first.clone()) {
-            Some(None) => return Ok(Answer::Moved),
-            Some(Some(first)) if ids(&first) != hosts => {
-                let problem =
-                    format!("group {group} was created on other hosts; move it with `place`");
-                return Err(GroupError::Refused(problem));
-            }
-            first => first.flatten(),
-        };
-        let lane = self.parts.lane(group);
-        let token = lane.random();
-        // If the founder exists already, `bootstrap` has nothing to start, and does not check the token.
-        if first.is_none() {
-            lock(&self.reservations).insert(group, token, lane.now());
-        }
-        let member = self.parts.member(self.founder(group, hosts));
-        Ok(Answer::Reserved(Reservation { member, token, first }))
+    /// Returns the identity of a new replica. A replica refuses a database with another cluster id. So each replica
+    /// gets its own cluster id, and cannot open another replica's database by mistake.
+    fn identity_of(&self, group: GroupId, origin: u64, incarnation: Incarnation) -> Identity {
+        let node = self.parts.identity.node;
+        Identity { cluster: ClusterId(hash([origin, group.0, node.0])), node, incarnation }
     }
 
-    /// Returns the incarnation of this host's founding replica. A repeated reservation must return the same
-    /// incarnation, even after a restart. A random incarnation would have to be stored to survive a restart,
-    /// so the incarnation is a hash instead. The hash includes the host's own incarnation, so a host with a
-    /// new disk gets a different result.
-    fn founder(&self, group: GroupId, hosts: &[NodeId]) -> Incarnation {
-        let own = [self.parts.identity.incarnation.0, group.0];
-        Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0))))
-    }
-
-    /// The second phase of creating a group: starts this host's founder, if `token` belongs to the latest
-    /// reservation.
-    async fn bootstrap(
-        &self,
-        group: GroupId,
-        machine: String,
-        first: Configuration,
-        token: u64,
-    ) -> Result<(), GroupError> {
-        let is_done =
-            self.admit(group, &machine)?.is_some_and(|it| it.stored.first.as_ref() == Some(&first));
-        if is_done {
-            return Ok(());
-        }
-        if self.slot(group).is_some() || lock(&self.reservations).token(group) != Some(token) {
-            return Err(self.unavailable(
-                "it has restarted, or another operation on the group has interfered",
-            ));
-        }
-        let incarnation = self.founder(group, &ids(&first));
-        // If `first` has a different incarnation for this host, the host has lost its disk since `first` was
-        // chosen. The old founder may have voted, so the host must not start it again.
-        if first.is_voter_as(self.parts.identity.node, incarnation) {
-            let origin = hash(first.voters().iter().filter_map(|voter| Some(voter.incarnation?.0)));
-            let is_first = ids(&first).first() == Some(&self.parts.identity.node);
-            self.add(group, machine, origin, incarnation, Some(first)).await?;
-            // The client's list may lack a host that knows another group with this id.
-            if is_first {
-                self.healing.suspect(group);
-            }
-        }
-        Ok(())
-    }
-
-    /// Stores a new replica, and starts it in the background. For a founder, `first` holds the group's first
-    /// configuration. It is `None` for a replica that joins an existing group.
-    async fn add(
-        &self,
-        group: GroupId,
-        machine: String,
-        origin: u64,
-        incarnation: Incarnation,
-        first: Option<Configuration>,
-    ) -> Result<(), GroupError> {
+    /// Stores a new replica, and starts it in the background.
+    async fn add(&self, group: GroupId, stored: Stored) -> Result<(), GroupError> {
         let _place = self.take_place()?;
         let storage = self.without_files(group).await?;
         self.parts.tell(group, ReplicaEvent::Creating).await?;
-        let node = self.parts.identity.node;
-        // A replica refuses a database with another cluster id. So give each replica its own cluster id,
-        // derived from its group and its host, so that no replica can open another's database by mistake.
-        let cluster = ClusterId(hash([origin, group.0, node.0]));
-        let identity = Identity { cluster, node, incarnation };
-        let members = first.clone().unwrap_or_default();
-        let record = Record::Replica(Stored { machine, origin, identity, first });
+        let identity = stored.identity;
+        let members = stored.first.clone().unwrap_or_default();
+        let record = Record::Replica(stored);
         let created = async { storage.create(&record.encode(), identity, members)?.await }.await;
         created.map_err(|error| self.failed(&error))?;
         drop(storage);
@@ -601,8 +524,8 @@ impl Groups {
     /// describes a replica, starts that replica in the background.
     fn follow(&self, group: GroupId, record: Record) {
         // `Age::New` skips `verify_start`. Skipping is safe only for an incarnation that has never run, so a
-        // founder does not get `Age::New`. A founder's incarnation is not random: if the host runs on an old
-        // copy of its directory, a founder with the same incarnation may have run and voted before.
+        // founder does not get `Age::New`. A repeated creation gives a founder the same incarnation. So if the
+        // host runs on an old copy of its directory, that founder may have run and voted before.
         let is_new = matches!(&record, Record::Replica(stored) if stored.first.is_none());
         self.follow_with(group, record, Need::None, if is_new { Age::New } else { Age::Stored });
     }

@@ -17,7 +17,7 @@ use raft_core::{Configuration, EntryId, Member, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::groups::record::Tombstone;
+use super::groups::record::{KnownVoter, Tombstone};
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::codec::budget::Budget;
 use crate::codec::refusal::IS_SINGLE_NODE;
@@ -65,11 +65,14 @@ pub(super) struct Terms {
     pub(super) is_automatic: bool,
     /// The tombstone that a host without a replica stores at a `Destroy`.
     pub(super) tombstone: Tombstone,
+    /// A voter of the group that the step is meant for. It is the first founder in a `Reserve`, and the leader in a
+    /// `Join`.
+    pub(super) known_voter: Option<KnownVoter>,
 }
 
 impl Terms {
     pub(super) const AUTOMATIC: Terms =
-        Terms { is_automatic: true, tombstone: Tombstone { origin: None } };
+        Terms { is_automatic: true, tombstone: Tombstone { origin: None }, known_voter: None };
 }
 
 /// The steps in which a client sends a backup for the host to restore. `names` are the components of a path

@@ -61,7 +61,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use raft_core::{Effects, EntryId, Node, Role, Term};
+use raft_core::{Effects, EntryId, Incarnation, Node, NodeId, Role, Term};
 
 use self::apply_schedule::ApplySchedule;
 use self::callers::Callers;
@@ -117,6 +117,8 @@ pub(crate) struct Stored {
     pub(crate) free_bytes: Option<u64>,
     /// The result of [`was_member`].
     pub(crate) was_member: bool,
+    /// A voter of the cluster that the node was created to join. Only a host knows one.
+    pub(crate) known_voter: Option<(NodeId, Incarnation)>,
 }
 
 /// The lists that a round fills and empties. They are empty between two visits, so all drivers of a worker

@@ -147,7 +147,10 @@ fn host_heals_a_lost_disk_and_raftctl_drains_a_dead_one() {
     drop(second);
     hosts.shows("group show 1", "host 2 is a voter, but gives no status");
     hosts.fails("drain 1", 2, "drain it too with `drain 1,2`");
-    assert_eq!(hosts.json("drain 2"), json!({ "moved": 4 }));
+    let (code, moved, warning) =
+        hosts.site.run(&mut hosts.site.raftctl("drain 2 --json --config hosts.toml"), "");
+    assert_eq!((code, serde_json::from_str::<Value>(&moved).unwrap()), (0, json!({ "moved": 4 })));
+    assert!(warning.contains("host 2 does not answer"), "{warning}");
     assert_eq!(hosts.json("group list --host 2"), json!([]));
     assert_eq!(hosts.json("group show 1")["voters"], json!([1, 3, 4]));
     assert_eq!(block_on(hosts.group(1).query(&())).unwrap(), 3);

@@ -127,16 +127,27 @@ impl World {
         self.disks[&id].flip_text(text.as_bytes());
     }
 
-    /// Lets the hosts forget a group: destroys it while only `host` hears of that, and wipes this host. The group
-    /// must have no other replica. [`World::roll_back`] brings the tombstone back.
-    pub async fn destroy_and_forget(&self, group: GroupId, host: NodeId) {
+    /// Lets the hosts forget a group: destroys it while only `host` hears of that, and then calls `lose_tombstone`,
+    /// which wipes this host or rolls it back. The group must have no other replica. [`World::roll_back`] brings the
+    /// tombstone back.
+    pub async fn destroy_and_forget(
+        &self,
+        group: GroupId,
+        host: NodeId,
+        lose_tombstone: impl FnOnce(),
+    ) {
         self.ids.iter().filter(|it| **it != host).for_each(|other| self.isolate(*other));
         self.client_of(&[host], 0, Duration::from_secs(15)).destroy(group).await.unwrap();
         let copy = self.disks[&host].copy();
-        self.wipe(host);
+        lose_tombstone();
         *lock(&self.copy) = Some(copy);
-        self.watch.forget(group);
+        self.forget(group);
         self.network.heal();
+    }
+
+    /// Resets the checkers of a group without replicas, because its id is about to be used again.
+    pub fn forget(&self, group: GroupId) {
+        self.watch.forget(group);
     }
 
     fn note_lost_replicas(&self, id: NodeId) {

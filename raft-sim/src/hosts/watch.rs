@@ -302,7 +302,6 @@ impl Watch {
         }
     }
 
-    /// Resets the checkers of a group without replicas, because its id is about to be used again.
     pub(super) fn forget(&self, id: GroupId) {
         lock(&self.groups).remove(&id);
     }

@@ -33,7 +33,7 @@ impl HostClient {
                 !matches!(it, Err(GroupError::Unavailable(_) | GroupError::Refused(_)))
             });
             hosts.extend(answers.into_keys());
-            let terms = Terms { is_automatic: false, tombstone: Tombstone { origin } };
+            let terms = Terms { tombstone: Tombstone { origin }, ..Terms::default() };
             self.destroy_on(terms, &Vec::from_iter(hosts), id).await
         })
     }

@@ -54,7 +54,7 @@ impl Groups {
         if terms.is_automatic {
             self.refuse_if_drained(group)?;
         }
-        let replica = self.join(group, machine, origin).await?;
+        let replica = self.join(group, machine, origin, terms.known_voter).await?;
         if terms.is_automatic {
             // A drain may have marked the host, and found it empty, while the replica was being stored.
             self.refuse_if_drained(group)?;

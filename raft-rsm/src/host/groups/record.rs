@@ -3,7 +3,7 @@
 //! format. Each release ignores the bytes after a [`Record`], so newer data follows there, and a host can still
 //! be rolled back.
 
-use raft_core::Configuration;
+use raft_core::{Configuration, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::Identity;
@@ -45,13 +45,23 @@ pub(crate) struct Stored {
     /// The first configuration of the group, if this replica is a *founder*: one of the voters with which the
     /// group was created.
     pub(crate) first: Option<Configuration>,
+    /// The leader at the time when this replica joined, unless release 0.1.3 or earlier has added the replica. An
+    /// empty replica has no other way to tell its group from another group with the same id.
+    #[serde(skip)]
+    pub(crate) known_voter: Option<KnownVoter>,
 }
+
+/// One voter of a group. No other group has a member with this incarnation, so the pair identifies the group.
+pub(crate) type KnownVoter = (NodeId, Incarnation);
 
 impl Record {
     pub(crate) fn encode(&self) -> Vec<u8> {
         // The serialization cannot fail for these types.
         match self {
             Record::Destroyed(tombstone) => postcard::to_allocvec(&(self, tombstone)),
+            Record::Replica(Stored { known_voter: Some(voter), .. }) => {
+                postcard::to_allocvec(&(self, voter))
+            }
             Record::Replica(_) | Record::Moved => postcard::to_allocvec(self),
         }
         .unwrap_or_default()
@@ -62,7 +72,10 @@ impl Record {
             (Record::Destroyed(_), rest) => {
                 Record::Destroyed(postcard::from_bytes(rest).unwrap_or_default())
             }
-            (record @ (Record::Replica(_) | Record::Moved), _) => record,
+            (Record::Replica(stored), rest) => {
+                Record::Replica(Stored { known_voter: postcard::from_bytes(rest).ok(), ..stored })
+            }
+            (Record::Moved, _) => Record::Moved,
         })
     }
 }
@@ -73,4 +86,27 @@ fn tombstone_extends_the_label_of_earlier_releases() {
     assert_eq!(Record::Destroyed(tombstone).encode(), [2, 1, 9]);
     assert!(matches!(Record::decode(&[2, 1, 9]), Some(Record::Destroyed(it)) if it == tombstone));
     assert!(matches!(Record::decode(&[2]), Some(Record::Destroyed(Tombstone { origin: None }))));
+}
+
+#[test]
+fn known_voter_extends_the_label_of_earlier_releases() {
+    let identity =
+        Identity { cluster: crate::ClusterId(1), node: NodeId(2), incarnation: Incarnation(3) };
+    let label = |known_voter| {
+        Record::Replica(Stored {
+            machine: "m".to_owned(),
+            origin: 4,
+            identity,
+            first: None,
+            known_voter,
+        })
+        .encode()
+    };
+    let voter = Some((NodeId(5), Incarnation(6)));
+    assert_eq!(label(voter), [label(None), vec![5, 6]].concat());
+    for known in [None, voter] {
+        assert!(
+            matches!(Record::decode(&label(known)), Some(Record::Replica(it)) if it.known_voter == known)
+        );
+    }
 }

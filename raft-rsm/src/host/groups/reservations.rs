@@ -3,7 +3,7 @@
 //! Invariant: a host starts a founding replica only with the token of its latest reservation for this group.
 //! Suppose that two attempts to create a group overlap, and propose different first configurations. If a host
 //! accepted the older token too, each attempt could start some of the replicas, and the group could get two
-//! leaders with separate logs. `client.rs` has the whole argument.
+//! leaders with separate logs. `client/create.rs` has the whole argument.
 //!
 //! A host keeps its reservations only in memory. It is safe to forget one, because the host then refuses the
 //! token, and the client starts over.

@@ -57,7 +57,13 @@ impl Groups {
                 let identity = recovery.begin_cluster_as(host, &members).await?.identity;
                 let machine = machine.to_owned();
                 let origin = identity.incarnation.0;
-                let record = Record::Replica(Stored { machine, origin, identity, first: None });
+                let record = Record::Replica(Stored {
+                    machine,
+                    origin,
+                    identity,
+                    first: None,
+                    known_voter: None,
+                });
                 self.backup_work(group, move || storage.import(&record.encode()).map(|()| record))
                     .await
             };

@@ -71,6 +71,10 @@ impl Healer {
         if !self.take_restart(group) {
             return Ok(false);
         }
+        if replica.runs() {
+            // The other voters may be damaged too, and restart at the same moment. Then only this snapshot helps.
+            replica.try_snapshot().await;
+        }
         tracing::warn!(host = %self.host(), %group, "restarting a replica to repair its data; check the disk");
         self.groups.restart(replica).await.map(|()| true)
     }

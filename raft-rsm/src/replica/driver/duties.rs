@@ -131,7 +131,7 @@ impl Duties {
     ) -> Duties {
         Duties {
             storage_check: StorageCheck::default(),
-            peers: listed.map(|listed| Box::new(Peers::new(listed, stored.was_member, state))),
+            peers: listed.map(|listed| Box::new(Peers::new(listed, stored, state))),
             versions: Versions::default(),
             disk_space: match stored.home {
                 Home::Folder => DiskSpace::new(stored.free_bytes).with_database(&state.options),

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, Either, select};
-use raft_core::{Configuration, Node, Restored};
+use raft_core::{Configuration, Incarnation, Node, NodeId, Restored};
 
 use super::database::Loaded;
 use super::{AnyRaft, Raft, first_status};
@@ -40,6 +40,8 @@ pub(crate) struct Starting {
     own_worker: Option<Worker>,
     /// `None` for a single node, and once the driver has taken it.
     hosting: Option<Box<dyn Hosting>>,
+    /// See [`Stored::known_voter`].
+    pub(crate) known_voter: Option<(NodeId, Incarnation)>,
     /// `None` once the driver has taken it.
     stop: Option<StopGuard>,
 }
@@ -78,6 +80,7 @@ impl Starting {
             worker: Some(worker),
             own_worker: None,
             hosting,
+            known_voter: None,
             stop,
         })
     }
@@ -198,7 +201,14 @@ impl Starting {
         let prepared = hosting.as_ref().map(|it| it.prepare(&options, Arc::clone(&handle.intake)));
         let (permission, shared_limits) = prepared.unzip();
         let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
-        let stored = Stored { snapshot, database, home, free_bytes, was_member };
+        let stored = Stored {
+            snapshot,
+            database,
+            home,
+            free_bytes,
+            was_member,
+            known_voter: self.known_voter,
+        };
         let io = Io::new(parts, stop, &options, shared_limits);
         let add = move || {
             worker.add(Driver::new(node, options, machine, own_version, stored, io, hosting));

@@ -109,9 +109,11 @@ pub(super) async fn repair(common: Common) -> Result<(), Failure> {
     let (client, survey) = common.connect(&[]).await?;
     let mut groups = summaries(&client, &survey).await?;
     groups.retain(|_, it| it.needs_repair(&survey));
-    // Wait for a leader and use its list of voters, because the list of another replica may be outdated.
-    let repair =
-        async |id| client.place(id, &with_leader(&client, id, &common).await?.voters()).await;
+    let repair = async |id| {
+        // If the group has no leader, this step explains why.
+        with_leader(&client, id, &common).await?;
+        client.repair(id).await
+    };
     Progress::new("repaired").each(&common, &Vec::from_iter(groups.into_keys()), repair).await
 }
 

@@ -90,9 +90,18 @@ impl Story<'_> {
         let hosts = self.shuffled_hosts(random);
         let host = *random.choose(&hosts);
         self.make_redundant(groups).await;
+        world.copy_disk(host);
         self.create_with_text(id, &[host]).await;
-        world.destroy_and_forget(id, host).await;
-        self.create_with_text(id, &hosts[..3]).await;
+        if random.chance(0.5) {
+            world.destroy_and_forget(id, host, || world.wipe(host)).await;
+            self.create_with_text(id, &hosts[..3]).await;
+        } else {
+            // The second creation finds the same directory as the first one.
+            world.report("creation that is repeated on an old copy", host);
+            world.destroy_and_forget(id, host, || world.roll_back(host, true)).await;
+            self.create_with_text(id, &[host]).await;
+            self.client.place(id, &hosts[..3]).await.unwrap();
+        }
         world.until(HEALS_WITHIN, || world.readiness(host)).await;
         world.settle(&[groups, &[id]].concat(), &[]).await;
 

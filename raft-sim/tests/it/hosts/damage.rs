@@ -1,5 +1,8 @@
 //! Data that rots while its host runs.
 
+use futures::future::join_all;
+use raft_sim::disk::Disk;
+
 use super::healing::{TWO, assert_counts};
 use super::traps::{Count, ONE, SECOND, with_groups};
 
@@ -18,6 +21,27 @@ fn running_leader_repairs_the_damage_that_a_healing_finds() {
             let leader = world.leader(groups[0]).unwrap().id;
             world.damage(leader, text);
             world.wipe(if leader == ONE { TWO } else { ONE });
+            world.until(30 * SECOND, || world.check()).await;
+            assert_counts(world, groups, 1).await;
+        })
+    });
+}
+
+#[test]
+fn group_survives_backups_that_find_all_replicas_damaged() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let text = "an old command";
+            let group = &world.patient_client().group::<Count>(groups[0]);
+            group.propose(&text.to_owned()).await.unwrap();
+            world.sleep(5 * SECOND).await;
+            let back_up = |host| async move {
+                world.damage(host, text);
+                let target = Disk::new(world.random("backup")).mount();
+                group.back_up_through_memory(host, target, "/backup".as_ref()).await.unwrap_err();
+            };
+            join_all(world.ids.iter().copied().map(back_up)).await;
+            world.sleep(5 * SECOND).await;
             world.until(30 * SECOND, || world.check()).await;
             assert_counts(world, groups, 1).await;
         })

@@ -39,6 +39,19 @@ fn drained_host_is_no_target_until_place_names_it() {
 }
 
 #[test]
+fn repair_leaves_a_drained_host_drained() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            // No other host can take the replica, so the drain only marks the host.
+            client.drain(&[ONE]).await.unwrap_err();
+            client.repair(groups[0]).await.unwrap();
+            assert!(world.host(ONE).unwrap().status().details.is_drained);
+        })
+    });
+}
+
+#[test]
 fn drain_and_destroy_follow_hosts_that_the_list_lacks() {
     with_groups(4, 2, |world, groups| {
         Box::pin(async move {

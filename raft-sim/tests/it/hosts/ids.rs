@@ -2,9 +2,11 @@
 
 use futures::future::join_all;
 use raft_rsm::host::{Concern, GroupError, GroupId};
+use raft_rsm::transport::Packet;
+use raft_rsm::{Incarnation, LogIndex, Term};
 use raft_sim::event::Crash;
 
-use super::healing::{TWO, assert_counts};
+use super::healing::{FOUR, TWO, assert_counts};
 use super::traps::{Count, ONE, SECOND, with_groups, write};
 
 #[test]
@@ -39,7 +41,7 @@ fn old_tombstone_is_reported_and_deletes_no_new_group() {
             let id = GroupId(7);
             let groups = &[id];
             client.create::<Count>(id, &[ONE]).await.unwrap();
-            world.destroy_and_forget(id, ONE).await;
+            world.destroy_and_forget(id, ONE, || world.wipe(ONE)).await;
             client.create::<Count>(id, &world.ids).await.unwrap();
             write(world, groups, 1).await;
             world.roll_back(ONE, true);
@@ -52,6 +54,72 @@ fn old_tombstone_is_reported_and_deletes_no_new_group() {
             assert!(matches!(client.locate(id).await, Err(GroupError::Refused(_))));
             world.wipe(ONE);
             world.until(20 * SECOND, || world.check()).await;
+        })
+    });
+}
+
+#[test]
+fn old_tombstone_spares_a_group_created_on_an_old_copy() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            let id = GroupId(7);
+            world.copy_disk(ONE);
+            client.create::<Count>(id, &[ONE]).await.unwrap();
+            world.destroy_and_forget(id, ONE, || world.roll_back(ONE, true)).await;
+            client.create::<Count>(id, &[ONE]).await.unwrap();
+            write(world, &[id], 1).await;
+            client.place(id, &world.ids).await.unwrap();
+            world.roll_back(ONE, true);
+            world.sleep(10 * SECOND).await;
+            assert_counts(world, &[id], 1).await;
+        })
+    });
+}
+
+#[test]
+fn second_creation_on_an_old_copy_repeats_no_founder() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let id = GroupId(7);
+            let create = || async {
+                world.patient_client().create::<Count>(id, &[ONE, TWO]).await.unwrap();
+                world.replicas(id)[&TWO].configuration.member(TWO).unwrap().incarnation
+            };
+            world.copy_disk(TWO);
+            let earlier = create().await;
+            world.roll_back(TWO, true);
+            world.wipe(ONE);
+            world.forget(id);
+            assert_ne!(create().await, earlier);
+        })
+    });
+}
+
+#[test]
+fn joining_replica_follows_no_leader_of_another_group() {
+    with_groups(4, 1, |world, groups| {
+        Box::pin(async move {
+            // A leader of another group with this id has another incarnation, and its own terms.
+            world.filter_packets(|_, packet| {
+                if let Packet::Raft(envelope) = packet
+                    && envelope.to == FOUR
+                {
+                    envelope.incarnation = Incarnation(1);
+                    envelope.term = Term(100);
+                }
+                true
+            });
+            world.client(0).place(groups[0], &world.ids).await.unwrap_err();
+            for _ in 0..2 {
+                world.sleep(5 * SECOND).await;
+                let replica = &world.replicas(groups[0])[&FOUR];
+                assert_eq!((replica.leader, replica.last.index), (None, LogIndex::ZERO));
+                world.crash(FOUR, Crash::PowerLost);
+                world.start(FOUR);
+            }
+            world.filter_packets(|_, _| true);
+            world.patient_client().place(groups[0], &world.ids).await.unwrap();
         })
     });
 }

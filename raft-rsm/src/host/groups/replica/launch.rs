@@ -154,6 +154,7 @@ async fn launch(
         let worker = parts.lanes.next_worker();
         let mut starting =
             Starting::on_worker(options, &*machine, &runtime, worker, Some(OnHost::new(link)))?;
+        starting.known_voter = replica.stored.known_voter;
         let parts = driver::Parts { storage, transport, connector: Some(connector), runtime };
         starting.launch(machine, parts).await?;
         Ok(starting.replica)

@@ -25,6 +25,7 @@ pub(super) use self::sole_voter::votes_alone;
 use self::sole_voter::{DIALED_WITHIN, SoleVoter};
 use self::start_check::StartCheck;
 use crate::maps::map_of;
+use crate::replica::driver::Stored;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::wait::{Wait, WaitKind};
 use crate::status::Status;
@@ -56,12 +57,15 @@ pub(crate) fn was_member(id: NodeId, restored: &Restored) -> bool {
 
 impl Peers {
     /// `listed` holds the nodes that the connector was created with.
-    pub(super) fn new(listed: Vec<NodeId>, was_member: bool, state: &mut State) -> Peers {
+    pub(super) fn new(listed: Vec<NodeId>, stored: &Stored, state: &mut State) -> Peers {
         let node = &state.node;
         let timeout = state.election_timeout();
         let verifies = state.options.verify_start;
         let own = (node.id(), node.incarnation());
-        let mut history = History::new(own, was_member);
+        let mut history = History::new(own, stored.was_member);
+        if let Some(voter) = stored.known_voter {
+            history.belong_to_cluster_of(voter);
+        }
         history.has_lost_entries = node.lost().is_some();
         let wait_until = (!verifies).then(|| state.after(ANSWER_WAIT.max(timeout)));
         let log = (node.last(), node.configuration().clone());
@@ -281,7 +285,7 @@ mod tests {
         let mut state = follower();
         state.options_mut().verify_start = verify_start;
         state.is_founded = false;
-        let mut peers = Peers::new(Vec::new(), false, &mut state);
+        let mut peers = Peers::new(Vec::new(), &Stored::default(), &mut state);
         assert!(state.is_founded, "the first configuration names the incarnations");
         peers.run(&mut state);
         let asks = state.actions.drain(..).filter(|it| matches!(it, Action::AskStatus { .. }));
@@ -301,7 +305,8 @@ mod tests {
     #[test]
     fn leader_names_no_member_because_of_an_acknowledgement() {
         let mut state = leader();
-        let mut peers = Peers::new(Vec::new(), true, &mut state);
+        let mut peers =
+            Peers::new(Vec::new(), &Stored { was_member: true, ..Stored::default() }, &mut state);
         [2, 3].into_iter().for_each(|peer| peers.take_status(NodeId(peer), None, &mut state));
         peers.limit_votes(&mut state);
         let target = state.node.configuration().with_learner(Member::new(NodeId(4), "new:1"));
@@ -334,7 +339,8 @@ mod tests {
     fn verifying_node_names_the_holder_of_a_missing_entry() {
         let mut state = follower();
         state.options_mut().verify_start = true;
-        let mut peers = Peers::new(Vec::new(), true, &mut state);
+        let mut peers =
+            Peers::new(Vec::new(), &Stored { was_member: true, ..Stored::default() }, &mut state);
         let configuration = state.node.configuration().clone();
         let own_last = state.node.last();
         let answer = |peers: &mut Peers, state: &mut State, peer: NodeId, more_entries: u64| {

@@ -33,6 +33,8 @@ pub(super) struct History {
     /// Whether a committed configuration records an incarnation for a majority of its voters. Because that
     /// configuration is committed, each later leader has it in its log.
     is_founded: bool,
+    /// Whether `related` had a voter of the cluster from the start, so that even an empty node can recognise it.
+    knows_cluster: bool,
     configuration: Configuration,
     /// The nodes that are known to have this node's history.
     related: Vec<Named>,
@@ -79,11 +81,18 @@ impl History {
             is_member: was_member,
             has_lost_entries: false,
             is_founded: false,
+            knows_cluster: false,
             configuration: Configuration::default(),
             related: vec![own],
             first_leader: None,
             suspects: BTreeMap::new(),
         }
+    }
+
+    /// Makes a node that joins refuse the leaders of all clusters except that of `voter`.
+    pub(super) fn belong_to_cluster_of(&mut self, voter: Named) {
+        self.knows_cluster = true;
+        self.relate(std::iter::once(voter));
     }
 
     pub(super) fn is_founded(&self) -> bool {
@@ -206,10 +215,10 @@ impl History {
         if is_witness { Relation::Witness } else { Relation::Unrelated }
     }
 
-    /// Whether the node refuses unknown leaders. A node that joins must follow any leader, because its
-    /// log does not name the current voters.
+    /// Whether the node refuses unknown leaders. A node that joins without a known voter must follow any
+    /// leader, because its log does not name the current voters.
     fn is_guarded(&self) -> bool {
-        self.is_founded && self.is_member
+        self.knows_cluster || (self.is_founded && self.is_member)
     }
 
     fn shares_voter(&self, configuration: &Configuration) -> bool {

@@ -42,6 +42,21 @@ fn survivor_refuses_leader_of_second_founding() {
 }
 
 #[test]
+fn empty_node_follows_only_the_cluster_of_its_known_voter() {
+    let mut history = History::new(OWN, false);
+    history.belong_to_cluster_of((NodeId(1), Incarnation(10)));
+    assert_eq!(history.admit(&heartbeat(10), None), Admission::Admitted);
+    assert_eq!(history.admit(&heartbeat(41), None), Admission::Unknown);
+    assert_eq!(history.judge(&status(41, &members(&[31, 41], &[]))), Relation::NewStranger);
+    // A later leader has a voter in common with the first one, or lists this node.
+    for (leader, configuration) in [(20, members(&[10, 20], &[])), (50, members(&[50], &[30]))] {
+        assert_eq!(history.admit(&heartbeat(leader), None), Admission::Unknown);
+        history.judge(&status(leader, &configuration));
+        assert_eq!(history.admit(&heartbeat(leader), None), Admission::Admitted);
+    }
+}
+
+#[test]
 fn survivor_refuses_snapshot_and_checksum_of_stranger() {
     let mut history = survivor();
     let second = members(&[11, 21, 3], &[]);
