@@ -86,8 +86,12 @@ impl Group {
     pub fn lack_of_majority(&self) -> Option<String> {
         let id = self.freshest.id;
         let voters = self.voters();
-        let is_there =
-            |host: &&NodeId| matches!(self.answers.get(host), Some(Ok(it)) if it.is_voter);
+        // A replica that has not started shows only its stored configuration. Its problem says whether to wait.
+        let is_there = |host: &&NodeId| {
+            let is_stored_voter =
+                |it: &GroupStatus| it.problem.is_some() && it.configuration.is_voter(**host);
+            matches!(self.answers.get(host), Some(Ok(it)) if it.is_voter || is_stored_voter(it))
+        };
         let is_lost =
             |host: &&NodeId| self.answers.get(host) == Some(&Err(GroupError::Unknown(id)));
         let there = voters.iter().filter(is_there).count();
@@ -95,7 +99,7 @@ impl Group {
             return None;
         }
         let first = match voters.iter().filter(is_lost).count() * 2 >= voters.len() {
-            true => "unless `group create` was interrupted, it is lost for ever",
+            true => "unless `group create` is running or was interrupted, it is lost for ever",
             false => "start its other hosts, and see their logs; if it is lost for ever",
         };
         Some(format!(

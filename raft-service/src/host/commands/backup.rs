@@ -85,6 +85,7 @@ fn sources(
     if let Some(advice) = group.same_id() {
         return Err(GroupError::Refused(advice));
     }
+    refuse_two_leaders(group)?;
     let mut replicas = Vec::from_iter(group.replicas());
     replicas.sort_by_key(|(host, it)| {
         Reverse((group.leader == Some(*host), it.last, it.problem.is_none()))
@@ -96,6 +97,21 @@ fn sources(
     let is_current =
         |it: &GroupStatus| it.last.term == best.last.term && it.last.index >= needed.max(committed);
     Ok(replicas.into_iter().filter(|(_, it)| is_current(it)).map(|(host, _)| host).collect())
+}
+
+/// Fails if two leaders have no voter in common. One of them runs on an old copy, and may have the higher term.
+fn refuse_two_leaders(group: &Group) -> Result<(), GroupError> {
+    let GroupStatus { id, configuration, .. } = &group.freshest;
+    let is_apart = |it: &GroupStatus| {
+        it.configuration.voters().iter().all(|voter| !configuration.contains(voter.id))
+    };
+    let other = group.replicas().find(|(host, it)| it.leader == Some(*host) && is_apart(it));
+    let Some((one, (other, _))) = group.leader.zip(other) else { return Ok(()) };
+    // A former leader ends by itself after a move, so the caller tries again.
+    Err(GroupError::Unavailable(format!(
+        "hosts {one} and {other} both lead group {id}, with different voters; if this lasts, one of them runs on \
+         an old copy of its directory; name the host with the current data in --host"
+    )))
 }
 
 /// Calls `copy` with one replica's host after the other, until it succeeds. Returns its result, that host, and
@@ -112,14 +128,16 @@ async fn from_any_replica<T, E: From<GroupError>>(
         if round > 0 {
             tokio::time::sleep(TRY_AGAIN).await;
         }
-        let group = match Group::of(client, id).await {
+        let found =
+            Group::of(client, id).await.and_then(|it| Ok((sources(&it, wanted, committed)?, it)));
+        let (hosts, group) = match found {
             Err(error @ GroupError::Unavailable(_)) => {
                 first_error.get_or_insert(error.into());
                 continue;
             }
-            group => group?,
+            found => found?,
         };
-        for host in sources(&group, wanted, committed)? {
+        for host in hosts {
             match copy(host).await {
                 Ok(copied) => return Ok((copied, host, group.leader == Some(host))),
                 Err(error) => _ = first_error.get_or_insert(error),

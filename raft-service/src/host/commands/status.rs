@@ -34,10 +34,14 @@ pub(crate) struct HostsArgs {
 
 pub(super) async fn hosts(HostsArgs { check, common }: HostsArgs) -> Result<(), Failure> {
     let (_, mut survey) = common.survey().await?;
-    // A host that was drained and taken out of the list may still run.
-    survey.0.retain(|id, it| common.lists(*id) || it.as_ref().is_ok_and(|it| it.replicas > 0));
+    // A host that was drained and taken out of the list may still run, but it must show that it is empty.
+    let down = Vec::from_iter(survey.statuses().flat_map(|it| it.without_contact.clone()));
+    survey.0.retain(|id, it| {
+        common.lists(*id) || it.as_ref().map_or(!down.contains(id), |it| it.replicas > 0)
+    });
     let mut findings = survey.findings();
-    findings.extend(survey.0.keys().copied().filter(|id| !common.lists(*id)).map(unlisted));
+    findings
+        .extend(survey.statuses().map(|it| it.id).filter(|id| !common.lists(*id)).map(unlisted));
     let heading = [
         "host",
         "address",

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{Seek, SeekFrom, Write};
+use std::path::Path;
 
 use raft_rsm::host::GroupId;
 use raft_rsm::{Cluster, ConnectOptions, NodeId, block_on};
@@ -34,6 +35,17 @@ impl Hosts {
     }
 }
 
+fn copy_folder(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let to = to.join(entry.file_name());
+        match entry.path().is_dir() {
+            true => copy_folder(&entry.path(), &to),
+            false => drop(fs::copy(entry.path(), to).unwrap()),
+        }
+    }
+}
+
 #[test]
 fn backup_of_all_groups_follows_unlisted_hosts_or_fails() {
     let hosts = Hosts::new(2);
@@ -52,6 +64,28 @@ fn backup_of_all_groups_follows_unlisted_hosts_or_fails() {
         error.contains("--without 2").then_some(())
     });
     assert_eq!(hosts.json(&outdated("group backup --all --to part --without 2"))["backed_up"], 1);
+}
+
+#[test]
+fn backup_does_not_choose_between_a_group_and_its_old_copy() {
+    let hosts = Hosts::new(2);
+    let [first, _second] = [1, 2].map(|id| hosts.start(id, ""));
+    hosts.create_marked_group("1");
+    let [data, copy] = ["node1", "copy"].map(|it| hosts.site.path(it));
+    drop(first);
+    copy_folder(&data, &copy);
+    let first = hosts.start(1, "");
+    hosts.json("group place 1 --on 2");
+    drop(first);
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&copy, &data).unwrap();
+    let _first = hosts.start(1, "");
+    hosts.shows("group show 1", "leads this group too");
+    eventually("two leaders", || {
+        block_on(hosts.client().describe(NodeId(1), GroupId(1))).ok()?.leader
+    });
+    hosts.fails("group backup --all --to all", 1, "both lead group 1");
+    hosts.json("group backup 1 --host 2 --to one");
 }
 
 #[test]
@@ -111,6 +145,8 @@ fn damaged_survivor_gives_its_intact_part() {
     assert!(saved["warnings"].to_string().contains("lacks the entries"), "{saved}");
     let _running = hosts.start(1, "");
     hosts.shows("hosts", r#""kind":"repairing""#);
+    // The voter is there, although it has not started.
+    assert!(!hosts.json("group show 1").to_string().contains("has no majority"));
     let error = || hosts.site.run(&mut hosts.own("group backup 1 --to other"), "").2;
     eventually("the advice", || error().contains("--accept-loss").then_some(()));
     hosts.json("group restore 2 --from part");
