@@ -205,10 +205,11 @@ impl GroupStatus {
         self.origin
     }
 
-    /// Returns the leader as a member of this replica's configuration.
+    /// Returns the leader, or another voter if the leader is removing itself.
     fn known_voter(&self) -> Option<groups::record::KnownVoter> {
-        let leader = self.configuration.member(self.leader?)?;
-        Some((leader.id, leader.incarnation?))
+        let voter =
+            self.configuration.voters().iter().max_by_key(|it| Some(it.id) == self.leader)?;
+        Some((voter.id, voter.incarnation?))
     }
 }
 

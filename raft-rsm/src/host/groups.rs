@@ -245,7 +245,7 @@ impl Groups {
         let done = |()| Answer::Done;
         let outcome = match change {
             Change::Reserve { machine, hosts } => {
-                return self.reserve(group, &machine, &hosts, terms);
+                return self.reserve(group, &machine, &hosts);
             }
             Change::Bootstrap { machine, first, token } => {
                 self.bootstrap(group, machine, first, token).await.map(done)

@@ -65,8 +65,7 @@ pub(super) struct Terms {
     pub(super) is_automatic: bool,
     /// The tombstone that a host without a replica stores at a `Destroy`.
     pub(super) tombstone: Tombstone,
-    /// A voter of the group that the step is meant for. It is the first founder in a `Reserve`, and the leader in a
-    /// `Join`.
+    /// The voter by which the new replica of a `Join` recognises its group.
     pub(super) known_voter: Option<KnownVoter>,
 }
 

@@ -13,7 +13,7 @@
 //! Both phases visit the hosts in ascending order of id, and stop at the first error. So each attempt starts
 //! its first founder on the same host. That host stores the configuration, and later attempts adopt it. Two
 //! attempts can thus start founders with different configurations only if the first host loses its disk
-//! between them.
+//! between them, or starts from an old copy.
 //!
 //! Even then, only the later attempt can start founders on the remaining hosts. The later attempt has built
 //! its own configuration, so it must have reserved a replica on every host and found no founder there. These
@@ -25,7 +25,7 @@ use raft_core::{Configuration, Member, NodeId};
 
 use super::{HostClient, interfered};
 use crate::StateMachine;
-use crate::host::protocol::{Answer, Change, Request, Reservation, Terms, no_host};
+use crate::host::protocol::{Answer, Change, Request, Reservation, no_host};
 use crate::host::{GroupError, GroupId, name_of};
 
 impl HostClient {
@@ -66,16 +66,11 @@ impl HostClient {
         Box::pin(async move {
             let mut reserved = Vec::new();
             let mut has_moved = false;
-            let mut terms = Terms::default();
             for host in hosts {
                 let reserve =
                     Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
-                match self.change_on(terms, *host, id, reserve).await? {
-                    Answer::Reserved(reservation) => {
-                        let founder = reservation.member.incarnation.map(|it| (*host, it));
-                        terms.known_voter = terms.known_voter.or(founder);
-                        reserved.push(reservation);
-                    }
+                match self.change(*host, id, reserve).await? {
+                    Answer::Reserved(reservation) => reserved.push(reservation),
                     // The group already exists. Continue anyway, because an interrupted creation may not have
                     // started the founder on one of the other hosts.
                     Answer::Moved => has_moved = true,

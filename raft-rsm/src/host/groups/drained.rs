@@ -69,7 +69,9 @@ impl Groups {
         let has_entries =
             self.parts.log.end_of(group).is_some_and(|(last, _)| last > EntryId::ZERO);
         match self.is_drained() && !has_entries {
-            true => Err(self.unavailable("it is drained; name it in `place` to use it again")),
+            true => Err(self.unavailable(
+                "it is drained; repeat `drain`, or name it in `place` to use it again",
+            )),
             false => Ok(()),
         }
     }

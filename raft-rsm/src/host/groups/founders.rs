@@ -1,35 +1,32 @@
 //! Reserves and starts the *founders* of a group, which are its first voters. `client/create.rs` has the client's
 //! side.
 //!
-//! Invariant: two creations never get the same origin, nor a founder with the same incarnation. Suppose that the
+//! Invariant: two creations get different origins, and founders with different incarnations. Suppose that the
 //! hosts start from copies that are older than a group, and that its id is created there again. If the numbers
 //! followed from the directories alone, a tombstone of the old group would delete the new one, and a replica of the
 //! old group would count as a voter of the new one.
 //!
-//! So the founder on the first host gets a random incarnation. That host stores the configuration before any other
-//! host sees it, so it need not remember a reservation. The other hosts must recognise their founders after a restart,
-//! to complete an interrupted creation. Their incarnations are therefore hashes of the first founder's and of their
-//! own directory's. The origin is a hash of all these incarnations, as in earlier releases.
+//! But a host must also recognise its own founder after a restart, to complete an interrupted creation, and must not
+//! recognise it after the loss of its disk. So one part of a founder's incarnation is random, and the rest is a hash
+//! of that part and of the host's directory. The origin is a hash of all founders' incarnations, as in earlier releases.
 
 use raft_core::{Configuration, Incarnation, Member, NodeId};
 
 use super::record::Stored;
 use super::{Groups, ids};
-use crate::host::protocol::{Answer, Outcome, Reservation, Terms};
+use crate::host::protocol::{Answer, Outcome, Reservation};
 use crate::host::{GroupError, GroupId, hash};
 use crate::sync::lock;
+
+/// The random bits of a founder's incarnation. The other 40 bits are the hash. So an old copy repeats a founder
+/// once in 2^24 creations, and a new disk takes a lost founder for its own once in 2^40.
+const RANDOM_BITS: u64 = (1 << 24) - 1;
 
 impl Groups {
     /// The first phase of creating a group. Answers with [`Answer::Moved`] if the group already exists and
     /// this host must not start a founder. This is the case if the host has deleted its replica after a move,
     /// or has a replica that is not a founder.
-    pub(super) fn reserve(
-        &self,
-        group: GroupId,
-        machine: &str,
-        hosts: &[NodeId],
-        terms: Terms,
-    ) -> Outcome {
+    pub(super) fn reserve(&self, group: GroupId, machine: &str, hosts: &[NodeId]) -> Outcome {
         if self.has_left(group) {
             return Ok(Answer::Moved);
         }
@@ -46,11 +43,7 @@ impl Groups {
             Some(founder) => (founder.identity.incarnation, founder.first.clone()),
             None => {
                 lock(&self.reservations).insert(group, token, lane.now());
-                let salt = match self.is_first_of(hosts) {
-                    true => Some(token),
-                    false => terms.known_voter.map(|(_, incarnation)| incarnation.0),
-                };
-                (self.incarnation_of_founder(group, hosts, salt), None)
+                (self.incarnation_of_founder(group, hosts, token), None)
             }
         };
         Ok(Answer::Reserved(Reservation { member: self.parts.member(incarnation), token, first }))
@@ -75,13 +68,13 @@ impl Groups {
                 "it has restarted, or another operation on the group has interfered",
             ));
         }
-        // If `first` has another incarnation for this host, the host has lost data since `first` was chosen. The
+        // If `first` has another incarnation for this host, the host has lost its disk since `first` was chosen. The
         // old founder may have voted, so the host must not start it again.
-        let Some(incarnation) = self.reserved_among(group, first.voters(), token) else {
+        let Some(incarnation) = self.own_founder(group, first.voters()) else {
             return Ok(());
         };
         let origin = hash(first.voters().iter().filter_map(|voter| Some(voter.incarnation?.0)));
-        let is_first = self.is_first_of(&ids(&first));
+        let is_first = ids(&first).first() == Some(&self.parts.identity.node);
         let identity = self.identity_of(group, origin, incarnation);
         let founder = Stored { machine, origin, identity, first: Some(first), known_voter: None };
         self.add(group, founder).await?;
@@ -95,42 +88,28 @@ impl Groups {
     /// Returns whether a client is probably about to start this host's voter in `voters`. This is the case if
     /// that voter is a founder, and the client has recently reserved it.
     pub(crate) fn awaits_creation(&self, group: GroupId, voters: &[Member]) -> bool {
-        let reservations = lock(&self.reservations);
-        let is_reserved = |token| self.reserved_among(group, voters, token).is_some();
-        self.is_recent(group, reservations.made_at(group))
-            && reservations.token(group).is_some_and(is_reserved)
+        let reserved_at = lock(&self.reservations).made_at(group);
+        self.is_recent(group, reserved_at) && self.own_founder(group, voters).is_some()
     }
 
-    /// Returns the incarnation of this host's member of `founders`, if this host may start it. `token` is that of the
-    /// latest reservation.
-    fn reserved_among(
-        &self,
-        group: GroupId,
-        founders: &[Member],
-        token: u64,
-    ) -> Option<Incarnation> {
+    /// Returns the incarnation of this host's member of `founders`, if a reservation on this directory has made it.
+    fn own_founder(&self, group: GroupId, founders: &[Member]) -> Option<Incarnation> {
         let hosts = Vec::from_iter(founders.iter().map(|it| it.id));
         let own = founders.iter().find(|it| it.id == self.parts.identity.node)?.incarnation?;
-        let has_salt = |salt| own == self.incarnation_of_founder(group, &hosts, salt);
-        let is_reserved = match self.is_first_of(&hosts) {
-            true => has_salt(Some(token)),
-            // A client or a host of release 0.1.3 or earlier has made the reservation without a salt.
-            false => has_salt(founders.first()?.incarnation.map(|it| it.0)) || has_salt(None),
-        };
-        is_reserved.then_some(own)
+        // Release 0.1.3 and earlier draw no random bits, and may have made the reservation before an upgrade.
+        let is_of_earlier_release = own.0 == self.hash_of_creation(group, &hosts);
+        (is_of_earlier_release || own == self.incarnation_of_founder(group, &hosts, own.0))
+            .then_some(own)
     }
 
-    fn incarnation_of_founder(
-        &self,
-        group: GroupId,
-        hosts: &[NodeId],
-        salt: Option<u64>,
-    ) -> Incarnation {
+    fn incarnation_of_founder(&self, group: GroupId, hosts: &[NodeId], random: u64) -> Incarnation {
+        let random = random & RANDOM_BITS;
+        let check = hash([self.hash_of_creation(group, hosts), random]);
+        Incarnation((check & !RANDOM_BITS) | random)
+    }
+
+    fn hash_of_creation(&self, group: GroupId, hosts: &[NodeId]) -> u64 {
         let own = [self.parts.identity.incarnation.0, group.0];
-        Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0)).chain(salt)))
-    }
-
-    fn is_first_of(&self, hosts: &[NodeId]) -> bool {
-        hosts.first() == Some(&self.parts.identity.node)
+        hash(own.into_iter().chain(hosts.iter().map(|host| host.0)))
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Stored {
     /// The first configuration of the group, if this replica is a *founder*: one of the voters with which the
     /// group was created.
     pub(crate) first: Option<Configuration>,
-    /// The leader at the time when this replica joined, unless release 0.1.3 or earlier has added the replica. An
+    /// A voter at the time when this replica joined, unless release 0.1.3 or earlier has added the replica. An
     /// empty replica has no other way to tell its group from another group with the same id.
     #[serde(skip)]
     pub(crate) known_voter: Option<KnownVoter>,
