@@ -193,9 +193,9 @@ impl Healer {
         self.healing().set_missing(group, self.missing_reason(group, &findings));
         if let Some(replica) = &replica
             && !matches!(verdict, Verdict::Destroyed(_) | Verdict::Removed { .. })
-            && self.repair(replica, findings.has_source()).await?
+            && let Some(next) = self.repair(replica, findings.has_source()).await?
         {
-            return Ok(Next::Rest);
+            return Ok(next);
         }
         match (verdict, replica) {
             (Verdict::Destroyed(tombstone), replica) => {

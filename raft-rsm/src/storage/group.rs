@@ -26,6 +26,14 @@ pub(crate) trait SharedStorage: Sync {
     /// Returns the folder in which the group's state machine keeps its database.
     fn state_folder(&self) -> StateFolder;
 
+    /// Reads all data of the group, and returns whether it is damaged. If so, asks the host for a repair. This
+    /// function blocks.
+    fn find_damage(&self) -> bool;
+
+    /// Returns whether a read has met damage since the latest snapshot. That snapshot may itself be damaged, so it
+    /// must be replaced even if the state has not changed.
+    fn needs_new_snapshot(&self) -> bool;
+
     /// Returns a function that exports the group in the format of a single node's data directory.
     fn backup_source(&self) -> OpenSource;
 }

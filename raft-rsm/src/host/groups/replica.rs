@@ -146,6 +146,8 @@ pub(crate) enum DamageSign {
     Found,
     /// The replica has stopped for a reason that a damaged snapshot or database would explain.
     Possible,
+    /// A read has met damage, and the replica has since tried to take a snapshot.
+    Prepared,
     /// A read has met damage, but the replica keeps running, because no other voter could repair it.
     Endured,
 }
@@ -273,6 +275,14 @@ impl Replica {
             && let Err(error) = raft.snapshot().await
         {
             tracing::warn!(group = %self.group, %error, "cannot take a snapshot");
+        }
+    }
+
+    /// Asks the replica to transfer its leadership, if it leads, and waits for the end of the attempt.
+    pub(crate) async fn try_hand_over(&self) {
+        let raft = lock(&self.state).raft.as_ref().map(|it| it.raft.clone());
+        if let Some(raft) = raft {
+            let _ = raft.transfer_leadership(None).await;
         }
     }
 

@@ -3,12 +3,15 @@
 //! A single node ends its process for this, and its supervisor starts it again. A host is the supervisor of its
 //! replicas, because one bad sector must not interrupt all its groups.
 //!
-//! Invariant: the host stops a running replica only while another voter runs under a leader. The state in
-//! memory may be the last intact copy, and a damaged replica does not start without a source.
+//! Invariant: the host stops a running replica only while another voter follows a leader, and has all
+//! entries that the replica has committed. The state in memory may be the last intact copy, and a damaged
+//! replica does not start without a source.
 
 use std::time::Duration;
 
-use super::Healer;
+use futures::future::join;
+
+use super::{Healer, Next};
 use crate::host::groups::replica::{DamageSign, Replica};
 use crate::host::{GroupError, GroupId};
 use crate::sync::lock;
@@ -38,26 +41,41 @@ impl Healer {
         // A replica that is still starting verifies its data anyway.
         for replica in damaged.flat_map(|it| self.groups.replica(it)).filter(|it| it.has_started())
         {
+            // New damage needs a new snapshot. But a snapshot that keeps failing must not fill the disk again and again.
+            let is_endured = replica.with_notes(|it| it.damage) == Some(DamageSign::Endured);
+            if is_endured && self.take_attempt(replica.group) {
+                replica.with_notes(|it| it.damage = None);
+            }
             replica.with_notes(|it| _ = it.damage.get_or_insert(DamageSign::Found));
             self.healing().suspect(replica.group);
         }
     }
 
-    /// Returns whether it has restarted the replica. `has_source` tells whether another voter could repair it.
+    /// Takes the next step of a repair, or returns `None` if there is none. `has_source` tells whether another
+    /// voter could send the replica's data again.
     pub(super) async fn repair(
         &self,
         replica: &Replica,
         has_source: bool,
-    ) -> Result<bool, GroupError> {
-        let Some(sign) = replica.with_notes(|it| it.damage) else { return Ok(false) };
+    ) -> Result<Option<Next>, GroupError> {
+        let Some(sign) = replica.with_notes(|it| it.damage) else { return Ok(None) };
         let group = replica.group;
+        if replica.runs() && sign == DamageSign::Found {
+            // The snapshot lets the next start do without the damaged data, even if the other voters are damaged too.
+            // A failed read may stop the replica before the snapshot is complete, so a leader hands over meanwhile.
+            let hand_over = async {
+                if has_source {
+                    replica.try_hand_over().await;
+                }
+            };
+            join(hand_over, replica.try_snapshot()).await;
+            replica.with_notes(|it| it.damage = Some(DamageSign::Prepared));
+            // The source may have stopped in the meantime.
+            return Ok(Some(Next::Examine));
+        }
         if replica.runs() && !has_source {
-            if sign != DamageSign::Endured {
-                // A snapshot of the state in memory lets the next start do without the damaged entries.
-                replica.try_snapshot().await;
-                replica.with_notes(|it| it.damage = Some(DamageSign::Endured));
-            }
-            return Ok(false);
+            replica.with_notes(|it| it.damage = Some(DamageSign::Endured));
+            return Ok(None);
         }
         if sign == DamageSign::Possible {
             let found = replica.has_damage(&self.groups.parts).await;
@@ -65,22 +83,18 @@ impl Healer {
                 found.map_err(|error| self.groups.unavailable(&with_causes(&error)))?;
             replica.with_notes(|it| it.damage = is_damaged.then_some(DamageSign::Found));
             if !is_damaged {
-                return Ok(false);
+                return Ok(None);
             }
         }
-        if !self.take_restart(group) {
-            return Ok(false);
-        }
-        if replica.runs() {
-            // The other voters may be damaged too, and restart at the same moment. Then only this snapshot helps.
-            replica.try_snapshot().await;
+        if !self.take_attempt(group) {
+            return Ok(None);
         }
         tracing::warn!(host = %self.host(), %group, "restarting a replica to repair its data; check the disk");
-        self.groups.restart(replica).await.map(|()| true)
+        self.groups.restart(replica).await.map(|()| Some(Next::Rest))
     }
 
-    /// Returns whether the replica may restart now, and records the restart.
-    fn take_restart(&self, group: GroupId) -> bool {
+    /// Returns whether the pause after the last attempt at a repair has ended, and if so records a new attempt.
+    fn take_attempt(&self, group: GroupId) -> bool {
         let at = self.runtime.now();
         let restarts = &mut lock(&self.healing().0).restarts;
         let pause = match restarts.get(&group) {

@@ -90,7 +90,7 @@ impl Findings {
         // Two groups can be given the same id by mistake. They can be told apart by `origin`, a number that
         // is chosen when a group is created and is shared by all its replicas. If this host has a replica,
         // ignore the replicas with a different `origin`. If it has none, choose the group that names this host.
-        // If that leaves several, ignore them all, because a new replica would follow the leader of either.
+        // If that leaves several, ignore them all, because the host can have a replica of only one of them.
         let is_named = answers.values().flatten().any(|it| it.configuration.contains(host));
         let candidates =
             answers.values().flatten().filter(|it| !is_named || it.configuration.contains(host));
@@ -247,7 +247,9 @@ impl Findings {
 
     /// Returns whether a voter on another host could send the data of the local replica again.
     pub(super) fn has_source(&self) -> bool {
-        let mut voters = self.answers.values().flatten().filter(|it| it.is_voter);
+        let commit = self.own.as_ref().map(|own| own.status.commit).unwrap_or_default();
+        let mut voters =
+            self.answers.values().flatten().filter(|it| it.is_voter && it.last.index >= commit);
         self.leader().is_some_and(|leader| voters.any(|it| follows(it, leader)))
     }
 

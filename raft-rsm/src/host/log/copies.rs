@@ -50,10 +50,8 @@ impl ReplicaStorage {
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
         self.export_with(None).map_err(|it| self.advise_if_under_repair(it)).inspect_err(|error| {
             // Damage in a snapshot file may appear as an error of the copy, so verify the original.
-            if !matches!(error, StorageError::Refused { .. })
-                && matches!(self.first_damage(), Ok(Some(_)))
-            {
-                self.log.report_damage(self.claim.group);
+            if !matches!(error, StorageError::Refused { .. }) {
+                self.find_damage();
             }
         })
     }

@@ -137,6 +137,12 @@ impl ReplicaStorage {
         self.log.write(damage.repair, Some(&self.claim), IfFull::Wait)
     }
 
+    /// Asks the host to repair this replica.
+    pub(super) fn report_damage(&self) {
+        self.claim.flags.has_met_damage.store(true, Ordering::Relaxed);
+        self.log.report_damage(self.claim.group);
+    }
+
     /// Returns the first damage found in the entries or the snapshot, without repairing it. This function
     /// blocks.
     pub(crate) fn first_damage(&self) -> Result<Option<StorageError>, StorageError> {

@@ -25,9 +25,9 @@ use crate::storage::{
 };
 use crate::sync::lock;
 
-/// How long a read waits before it returns damage, which stops its replica. The host shuts the replica
-/// down meanwhile, so that a leader first hands over. Otherwise the leader might stop with entries that no
-/// other voter has, and a repair needs a voter with all entries.
+/// How long a read waits before it returns damage, which stops its replica. Meanwhile the replica takes a
+/// snapshot, and a leader hands over. Otherwise the leader might stop with entries that no other voter has, and a
+/// repair needs a voter with all entries.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 
 /// The data of one group on a host.
@@ -47,6 +47,8 @@ pub(super) struct Flags {
     pub(super) has_files: AtomicBool,
     /// Whether an earlier check has found database files in the group's folder.
     has_seen_database: AtomicBool,
+    /// See [`SharedStorage::needs_new_snapshot`].
+    pub(super) has_met_damage: AtomicBool,
 }
 
 impl ReplicaStorage {
@@ -174,6 +176,18 @@ impl SharedStorage for ReplicaStorage {
         StateFolder::new(Arc::clone(&self.log.env.fs), &self.dir()).with_clusters(clusters)
     }
 
+    fn find_damage(&self) -> bool {
+        let is_damaged = matches!(self.first_damage(), Ok(Some(_)));
+        if is_damaged {
+            self.report_damage();
+        }
+        is_damaged
+    }
+
+    fn needs_new_snapshot(&self) -> bool {
+        self.claim.flags.has_met_damage.load(Ordering::Relaxed)
+    }
+
     fn backup_source(&self) -> OpenSource {
         let storage = self.clone();
         Arc::new(move || storage.export())
@@ -215,7 +229,7 @@ impl Storage for ReplicaStorage {
         let read = blocking(&*self.log.env.runtime, "read", read).await;
         let read = read.map_err(|_| StorageError::Stopped)?;
         if let Err(StorageError::Damaged { .. }) = read {
-            self.log.report_damage(self.claim.group);
+            self.report_damage();
             self.log.env.runtime.sleep(HAND_OVER_WITHIN).await;
         }
         read

@@ -149,6 +149,7 @@ impl SnapshotWriter for Writer {
         let gains = self.small.len() as u64 <= claim.log_bytes.load(Ordering::Relaxed);
         let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
         let written = log.write_now(sections.with_purpose(purpose), claim);
+        claim.flags.has_met_damage.fetch_and(written.is_err(), Ordering::Relaxed);
         // Remove the snapshot file, old or new, that the log does not refer to. After a success, the log
         // refers to the new snapshot. After a disk-full error, it still refers to the old one. After any
         // other error, the record may or may not be stored, so both files must stay.

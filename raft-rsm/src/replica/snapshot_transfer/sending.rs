@@ -141,6 +141,25 @@ impl Sending {
     /// # Errors
     /// The disk has failed, and the node must stop.
     pub(crate) async fn run(self) -> Result<TransferResult, StopReason> {
+        // A new snapshot may replace the damaged one while this transfer still reads it.
+        let was_damaged = self.storage.on_host().is_some_and(|it| it.0.needs_new_snapshot());
+        let sent = self.send_stored().await;
+        if sent.is_ok() || self.storage.on_host().is_none() {
+            return sent;
+        }
+        // A host replaces a damaged snapshot from the state in memory, so its replica must keep running.
+        let storage = Arc::clone(&self.storage);
+        let verify = move || storage.on_host().is_some_and(|it| it.0.find_damage());
+        let is_damaged = Job::ReadSnapshot.run(&*self.runtime, verify).await.unwrap_or(false);
+        if !is_damaged && !was_damaged {
+            return sent;
+        }
+        // The core begins the next transfer at once, and that one would meet the same damage.
+        within(&*self.runtime, self.election_timeout, self.answers.cancelled()).await;
+        Ok(TransferResult::Failed)
+    }
+
+    async fn send_stored(&self) -> Result<TransferResult, StopReason> {
         let storage = Arc::clone(&self.storage);
         let opened = Job::OpenSnapshot.run(&*self.runtime, move || storage.open_snapshot());
         let Ok(opened) = opened.await else { return Ok(TransferResult::Failed) };

@@ -4,7 +4,7 @@ use futures::future::join_all;
 use raft_sim::disk::Disk;
 
 use super::healing::{TWO, assert_counts};
-use super::traps::{Count, ONE, SECOND, with_groups};
+use super::traps::{Count, ONE, SECOND, with_groups, write};
 
 #[test]
 fn running_leader_repairs_the_damage_that_a_healing_finds() {
@@ -44,6 +44,36 @@ fn group_survives_backups_that_find_all_replicas_damaged() {
             world.sleep(5 * SECOND).await;
             world.until(30 * SECOND, || world.check()).await;
             assert_counts(world, groups, 1).await;
+        })
+    });
+}
+
+#[test]
+fn sole_voter_replaces_its_damaged_snapshot() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            let group = client.group::<Count>(groups[0]);
+            let name = "a name that the snapshot has";
+            client.place(groups[0], &[ONE]).await.unwrap();
+            group.propose_once(name.as_bytes(), &String::new()).await.unwrap();
+            write(world, groups, 8).await;
+            let raft = world.host(ONE).unwrap().group::<Count>(groups[0]).unwrap();
+            let last = raft.snapshot().await.unwrap();
+            world.sleep(5 * SECOND).await;
+            world.damage(ONE, name);
+            // A backup finds the damage while the state is still that of the snapshot.
+            let target = || Disk::new(world.random("backup")).mount();
+            let back_up = || group.back_up_through_memory(ONE, target(), "/backup".as_ref());
+            back_up().await.unwrap_err();
+            world.sleep(5 * SECOND).await;
+            back_up().await.unwrap();
+            assert_eq!(raft.status().snapshot, Some(last));
+
+            world.damage(ONE, name);
+            client.place(groups[0], &world.ids).await.unwrap();
+            world.until(30 * SECOND, || world.check()).await;
+            assert_counts(world, groups, 9).await;
         })
     });
 }

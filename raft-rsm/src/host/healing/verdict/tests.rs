@@ -149,3 +149,13 @@ fn learner_that_knows_none_of_the_voters_begins_anew() {
     let one_remains = [(2, Ok(None)), (3, leader(3))];
     assert!(is_removed(&all_replaced) && !is_removed(&one_remains));
 }
+
+#[test]
+fn voter_that_lacks_committed_entries_is_no_source() {
+    let has_source = |index| {
+        let last = EntryId::new(Term(2), LogIndex(index));
+        let other = || Ok(Some(GroupStatus { last, ..replica(&[1, 2, 3], 2) }));
+        findings(Some(&[1, 2, 3]), &[(2, other()), (3, other())]).has_source()
+    };
+    assert_eq!([4, 5].map(has_source), [false, true]);
+}
