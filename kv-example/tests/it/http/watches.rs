@@ -1,6 +1,6 @@
 //! Tests of watches.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
@@ -43,8 +43,14 @@ impl Watch {
         let (mut id, mut name, mut data) = Default::default();
         loop {
             let mut line = String::new();
-            if self.stream.read_line(&mut line).ok()? == 0 {
-                return None;
+            match self.stream.read_line(&mut line) {
+                Err(error) if error.kind() == ErrorKind::ConnectionReset => return None,
+                // The connection stays open after the last HTTP chunk, whose size is 0.
+                read => {
+                    if read.expect("the stream goes on or ends") == 0 || line == "0\r\n" {
+                        return None;
+                    }
+                }
             }
             match line.trim_end().split_once(": ") {
                 Some(("id", value)) => id = value.to_owned(),
