@@ -85,7 +85,7 @@ fn sources(
     if let Some(advice) = group.same_id() {
         return Err(GroupError::Refused(advice));
     }
-    refuse_two_leaders(group)?;
+    refuse_old_copy(group)?;
     let mut replicas = Vec::from_iter(group.replicas());
     replicas.sort_by_key(|(host, it)| {
         Reverse((group.leader == Some(*host), it.last, it.problem.is_none()))
@@ -99,18 +99,24 @@ fn sources(
     Ok(replicas.into_iter().filter(|(_, it)| is_current(it)).map(|(host, _)| host).collect())
 }
 
-/// Fails if two leaders have no voter in common. One of them runs on an old copy, and may have the higher term.
-fn refuse_two_leaders(group: &Group) -> Result<(), GroupError> {
-    let GroupStatus { id, configuration, .. } = &group.freshest;
-    let is_apart = |it: &GroupStatus| {
-        it.configuration.voters().iter().all(|voter| !configuration.contains(voter.id))
+/// Fails if two replicas could each commit entries, and have no voter in common. One of them is an old copy, and may
+/// have the higher term.
+fn refuse_old_copy(group: &Group) -> Result<(), GroupError> {
+    let id = group.freshest.id;
+    let can_commit = |(host, it): &(NodeId, &GroupStatus)| {
+        it.leader == Some(*host)
+            || matches!(it.configuration.voters(), [voter] if voter.id == *host)
     };
-    let other = group.replicas().find(|(host, it)| it.leader == Some(*host) && is_apart(it));
-    let Some((one, (other, _))) = group.leader.zip(other) else { return Ok(()) };
-    // A former leader ends by itself after a move, so the caller tries again.
+    let mut replicas = group.replicas().filter(can_commit);
+    let Some((one, first)) = replicas.next() else { return Ok(()) };
+    let is_apart = |it: &GroupStatus| {
+        it.configuration.voters().iter().all(|voter| !first.configuration.contains(voter.id))
+    };
+    let Some((other, _)) = replicas.find(|(_, it)| is_apart(it)) else { return Ok(()) };
+    // The answers can look the same during a move, so the caller tries again.
     Err(GroupError::Unavailable(format!(
-        "hosts {one} and {other} both lead group {id}, with different voters; if this lasts, one of them runs on \
-         an old copy of its directory; name the host with the current data in --host"
+        "hosts {one} and {other} have group {id} with different voters; if this lasts, one of them runs on an \
+         old copy of its directory; name the host with the current data in --host"
     )))
 }
 

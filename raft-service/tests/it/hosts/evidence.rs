@@ -81,10 +81,7 @@ fn backup_does_not_choose_between_a_group_and_its_old_copy() {
     fs::rename(&copy, &data).unwrap();
     let _first = hosts.start(1, "");
     hosts.shows("group show 1", "leads this group too");
-    eventually("two leaders", || {
-        block_on(hosts.client().describe(NodeId(1), GroupId(1))).ok()?.leader
-    });
-    hosts.fails("group backup --all --to all", 1, "both lead group 1");
+    hosts.fails("group backup --all --to all", 1, "old copy of its directory");
     hosts.json("group backup 1 --host 2 --to one");
 }
 
