@@ -332,7 +332,10 @@ impl Groups {
         if self.replica(group)?.run == replica.run {
             self.stop(group).await?;
             let record = Record::Replica(replica.stored.clone());
-            self.follow_with(group, record, replica.need(), replica.age);
+            // With `verify_start`, the replica would wait for a lost voter, whose return needs this replica's vote.
+            let age =
+                if replica.with_notes(|it| it.has_caught_up) { Age::Current } else { replica.age };
+            self.follow_with(group, record, replica.need(), age);
         }
         Ok(())
     }
@@ -523,11 +526,16 @@ impl Groups {
     /// Updates the table to match `record`, a group label that has just become durable. If the label
     /// describes a replica, starts that replica in the background.
     fn follow(&self, group: GroupId, record: Record) {
-        // `Age::New` skips `verify_start`. Skipping is safe only for an incarnation that has never run, so a
-        // founder does not get `Age::New`. A repeated creation gives a founder the same incarnation. So if the
+        // `Age::Current` skips `verify_start`. Skipping is safe only for an incarnation that has never run, so a
+        // founder does not get `Age::Current`. A repeated creation gives a founder the same incarnation. So if the
         // host runs on an old copy of its directory, that founder may have run and voted before.
         let is_new = matches!(&record, Record::Replica(stored) if stored.first.is_none());
-        self.follow_with(group, record, Need::None, if is_new { Age::New } else { Age::Stored });
+        self.follow_with(
+            group,
+            record,
+            Need::None,
+            if is_new { Age::Current } else { Age::Stored },
+        );
     }
 
     fn follow_with(&self, group: GroupId, record: Record, need: Need, age: Age) {

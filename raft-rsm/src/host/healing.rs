@@ -311,6 +311,7 @@ impl Healer {
         replica.with_notes(|notes| {
             notes.other_leader = findings.other_leader(notes.other_leader);
             notes.conflict = conflict;
+            notes.has_caught_up |= findings.has_caught_up();
             let since = notes.without_vote_since.unwrap_or(now);
             notes.without_vote_since = is_idle_learner.then_some(since);
             notes.is_left_over = is_idle_learner && now.saturating_sub(since) >= LEFT_OVER_AFTER;

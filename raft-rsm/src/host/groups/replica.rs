@@ -87,9 +87,9 @@ pub(crate) struct Replica {
 /// Whether a replica's data might come from an old copy of the host's directory.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Age {
-    /// This process has created the replica with a new incarnation. So the replica cannot have forgotten
-    /// anything, and needs no [`Options::verify_start`].
-    New,
+    /// This process has created the replica with a new incarnation, or has seen it catch up. So the replica has
+    /// forgotten nothing, and needs no [`Options::verify_start`].
+    Current,
     /// The replica has run, or may have run, in an earlier process.
     Stored,
 }
@@ -133,6 +133,8 @@ pub(crate) struct Notes {
     /// A [`Warning::SameId`] or a [`Warning::Tombstone`].
     pub(crate) conflict: Option<Warning>,
     pub(crate) damage: Option<DamageSign>,
+    /// Whether an examination has found that the replica has all entries of its leader.
+    pub(crate) has_caught_up: bool,
     /// Since when the replica has been no voter, although the host is not healing it.
     pub(crate) without_vote_since: Option<Duration>,
     /// Whether `without_vote_since` is longer ago than a move usually takes.
@@ -391,7 +393,7 @@ impl Replica {
     fn judge(&self, status: &Status, state: &State) -> Health {
         let mut health =
             Health::of(status, state.need, |it| self.host.contacts.session(it).is_open);
-        let Notes { other_leader, conflict, damage, without_vote_since, is_left_over } =
+        let Notes { other_leader, conflict, damage, without_vote_since, is_left_over, .. } =
             state.notes;
         health.is_suspect |= damage.is_some() || without_vote_since.is_some();
         let damaged = (damage == Some(DamageSign::Endured)).then_some(Warning::Damaged);

@@ -245,6 +245,14 @@ impl Findings {
         self.members().is_some_and(|members| has_majority(members, runs))
     }
 
+    /// Returns whether the local replica follows a leader with a live majority, and has all its entries.
+    pub(super) fn has_caught_up(&self) -> bool {
+        let both = self.own.as_ref().zip(self.leader());
+        both.is_some_and(|(own, leader)| {
+            follows(&own.status, leader) && own.status.last >= leader.status.last
+        })
+    }
+
     /// Returns whether a voter on another host could send the data of the local replica again.
     pub(super) fn has_source(&self) -> bool {
         let commit = self.own.as_ref().map(|own| own.status.commit).unwrap_or_default();

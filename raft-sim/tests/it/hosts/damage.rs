@@ -2,6 +2,7 @@
 
 use futures::future::join_all;
 use raft_sim::disk::Disk;
+use raft_sim::event::Crash;
 
 use super::healing::{TWO, assert_counts};
 use super::traps::{Count, ONE, SECOND, with_groups, write};
@@ -22,6 +23,29 @@ fn running_leader_repairs_the_damage_that_a_healing_finds() {
             world.damage(leader, text);
             world.wipe(if leader == ONE { TWO } else { ONE });
             world.until(30 * SECOND, || world.check()).await;
+            assert_counts(world, groups, 1).await;
+        })
+    });
+}
+
+#[test]
+fn repair_does_not_verify_the_start_again() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let text = "an old command";
+            let group = world.patient_client().group::<Count>(groups[0]);
+            group.propose(&text.to_owned()).await.unwrap();
+            let leader = world.leader(groups[0]).unwrap().id;
+            world.copy_disk(leader);
+            world.roll_back(leader, true);
+            world.settle(groups, &[]).await;
+            // A verification would wait for this host.
+            world.crash(if leader == ONE { TWO } else { ONE }, Crash::Killed);
+            world.sleep(5 * SECOND).await;
+            world.damage(leader, text);
+            let target = Disk::new(world.random("backup")).mount();
+            group.back_up_through_memory(leader, target, "/backup".as_ref()).await.unwrap_err();
+            world.sleep(10 * SECOND).await;
             assert_counts(world, groups, 1).await;
         })
     });
