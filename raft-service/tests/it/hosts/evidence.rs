@@ -81,7 +81,7 @@ fn backup_does_not_choose_between_a_group_and_its_old_copy() {
     fs::rename(&copy, &data).unwrap();
     let _first = hosts.start(1, "");
     hosts.shows("group show 1", "leads this group too");
-    hosts.fails("group backup --all --to all", 1, "old copy of its directory");
+    hosts.fails("group backup --all --to all", 2, "old copy of its directory");
     hosts.json("group backup 1 --host 2 --to one");
 }
 
