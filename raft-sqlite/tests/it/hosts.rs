@@ -129,6 +129,9 @@ mod many {
 
     const REPLICA_KIB_MAX: u64 = 32;
 
+    /// Is set for the process that runs [`with_few_descriptors`] alone.
+    const ALONE: &str = "FEW_DESCRIPTORS";
+
     #[test]
     fn more_groups_than_descriptors_work_and_sleep() {
         let script = format!(
@@ -136,16 +139,20 @@ mod many {
             short_or_long(256, 1024)
         );
         let mut command = Command::new("sh");
-        command.args(["-c", &script]).arg(env::current_exe().unwrap());
+        command.args(["-c", &script]).arg(env::current_exe().unwrap()).env(ALONE, "1");
         let output = command.output().unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         println!("{text}");
-        assert!(text.contains("1 passed"));
+        assert!(text.contains("groups sleep with") && text.contains("1 passed"));
     }
 
     #[test]
     #[ignore = "another test runs it as a process"]
     fn with_few_descriptors() {
+        // With `--include-ignored`, this test also runs beside others, whose memory it would count.
+        if env::var_os(ALONE).is_none() {
+            return;
+        }
         let list = test_support::free_members(1).parse().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path());
