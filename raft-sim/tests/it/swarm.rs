@@ -219,8 +219,8 @@ fn swarm_of_seeds_160_to_239_has_no_violation() {
 
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
-fn swarm_of_seeds_240_to_319_has_no_violation() {
-    swarm(240..320);
+fn swarm_of_seeds_240_to_399_has_no_violation() {
+    swarm(240..400);
 }
 
 /// Another program fills the disk for a moment, while a leader with a database writes a snapshot for its
