@@ -9,6 +9,7 @@ mod plain;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::thread;
 use std::time::Duration;
 
 use raft_rsm::testing::while_in_force;
@@ -190,6 +191,35 @@ struct Counts {
     refused: BTreeMap<&'static str, u64>,
 }
 
+impl Counts {
+    fn add(&mut self, other: Counts) {
+        self.commands += other.commands;
+        self.succeeded += other.succeeded;
+        self.statements += other.statements;
+        self.trials += other.trials;
+        self.failed_trials += other.failed_trials;
+        for (reason, count) in other.refused {
+            *self.refused.entry(reason).or_default() += count;
+        }
+    }
+}
+
+/// Returns the counts of all seeds, and the seeds that have failed.
+fn check_seeds(seeds: impl Iterator<Item = u64>) -> (Counts, Vec<u64>) {
+    let mut counts = Counts::default();
+    let mut failed = Vec::new();
+    for seed in seeds {
+        if failure_of(seed, &[], &mut counts).is_some() {
+            println!("seed {seed} has failed");
+            if failed.is_empty() {
+                println!("{}", shortest_failure(seed));
+            }
+            failed.push(seed);
+        }
+    }
+    (counts, failed)
+}
+
 /// `skipped` are the indexes of the commands that are left out.
 fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut Vec<String>) {
     // A failed program may have left its migration.
@@ -311,17 +341,14 @@ fn generated_programs_show_no_difference() {
     let seeds =
         std::env::var("SQL_SEEDS").unwrap_or_else(|_| format!("0..{}", short_or_long(30, 3000)));
     let (first, end) = seeds.split_once("..").unwrap();
-    let mut counts = Counts::default();
-    let mut failed = Vec::new();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
-        if failure_of(seed, &[], &mut counts).is_some() {
-            println!("seed {seed} has failed");
-            if failed.is_empty() {
-                println!("{}", shortest_failure(seed));
-            }
-            failed.push(seed);
-        }
-    }
+    let seeds = first.parse::<u64>().unwrap()..end.parse().unwrap();
+    // The long form runs for minutes after all other tests have ended, so it uses two threads.
+    let ((mut counts, mut failed), (other_counts, other_failed)) = thread::scope(|scope| {
+        let other = scope.spawn(|| check_seeds(seeds.clone().skip(1).step_by(2)));
+        (check_seeds(seeds.clone().step_by(2)), other.join().unwrap())
+    });
+    counts.add(other_counts);
+    failed.extend(other_failed);
     println!("{counts:#?}");
     assert_eq!(failed, [0; 0]);
     assert!(counts.succeeded * 3 > counts.commands, "too few commands have an effect");
