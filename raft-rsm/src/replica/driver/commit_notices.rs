@@ -14,8 +14,10 @@ pub(super) struct CommitNotices {
     waiting: Vec<Envelope>,
     /// When the first waiting notice was added.
     added_at: Duration,
-    /// The earliest time for the next notices, which is `batch_delay_max` after the previous ones.
+    /// The earliest time for the next notices, which is at least `batch_delay_max` after the previous ones.
     send_at: Duration,
+    /// A commit before this time follows the previous one closely.
+    busy_until: Duration,
 }
 
 impl CommitNotices {
@@ -31,6 +33,9 @@ impl CommitNotices {
             let earlier = at.map(|at| self.waiting.remove(at));
             if let Message::Heartbeat { round: None, .. } = envelope.message {
                 if self.waiting.is_empty() {
+                    if earlier.is_none() {
+                        self.wait_if_busy(state);
+                    }
                     self.added_at = state.now;
                 }
                 self.waiting.push(envelope);
@@ -49,6 +54,16 @@ impl CommitNotices {
             self.take_all().for_each(send);
             self.send_at = state.after(state.options.batch_delay_max);
         }
+    }
+
+    /// If commits follow each other closely, the next message with entries will probably come soon. The notices
+    /// then wait for it, however long ago the previous notices were sent.
+    fn wait_if_busy(&mut self, state: &State) {
+        let delay = state.options.batch_delay_max;
+        if state.now < self.busy_until && !state.settings.is_on_host {
+            self.send_at = state.after(delay);
+        }
+        self.busy_until = state.after(delay);
     }
 
     pub(super) fn shrink(&mut self) {
@@ -80,6 +95,18 @@ mod tests {
     use super::*;
     use crate::replica::driver::fixtures::*;
 
+    fn envelope(message: Message) -> Envelope {
+        let incarnation = Incarnation(0);
+        Envelope {
+            from: NodeId(1),
+            incarnation,
+            is_meant: true,
+            to: NodeId(2),
+            term: Term(1),
+            message,
+        }
+    }
+
     #[test]
     fn notice_of_a_slow_follower_does_not_delay_the_others() {
         let mut notices = CommitNotices::default();
@@ -102,18 +129,51 @@ mod tests {
     }
 
     #[test]
+    fn steady_writer_causes_no_notices_until_it_stops() {
+        let mut notices = CommitNotices::default();
+        let mut state = follower();
+        let mut sent_at = Vec::new();
+        let mut pass = |message: Option<Message>, state: &State| {
+            notices.pass(&mut message.map(envelope).into_iter().collect(), state, |it| {
+                sent_at.extend(
+                    matches!(it.message, Message::Heartbeat { round: None, .. })
+                        .then_some(state.now),
+                );
+            });
+        };
+        state.now += SECOND;
+        let first_at = state.now;
+        for commit in (1..20).map(LogIndex) {
+            pass(Some(Message::Heartbeat { commit, round: Some(1) }), &state);
+            pass(Some(Message::Heartbeat { commit, round: None }), &state);
+            state.now += MS;
+        }
+        state.now += MS;
+        pass(None, &state);
+        assert_eq!(sent_at, [first_at, state.now]);
+    }
+
+    #[test]
+    fn newer_notice_does_not_prolong_the_wait() {
+        let mut notices = CommitNotices::default();
+        let mut state = follower();
+        let mut sent = 0;
+        for commit in (1..=10).map(LogIndex) {
+            let notice = envelope(Message::Heartbeat { commit, round: None });
+            notices.pass(&mut vec![notice], &state, |_| sent += 1);
+            state.now += MS;
+        }
+        assert_eq!(sent, 5);
+    }
+
+    #[test]
     fn later_message_replaces_a_notice_or_follows_it() {
         let mut notices = CommitNotices::default();
         let mut state = follower();
         let heartbeat = |commit, round| Message::Heartbeat { commit: LogIndex(commit), round };
         let mut pass = |message: Option<Message>, state: &State| {
-            let from = NodeId(1);
-            let to = NodeId(2);
-            let incarnation = Incarnation(0);
-            let term = Term(1);
-            let wrap = |message| Envelope { from, incarnation, is_meant: true, to, term, message };
             let mut sent = Vec::new();
-            notices.pass(&mut message.map(wrap).into_iter().collect(), state, |it| {
+            notices.pass(&mut message.map(envelope).into_iter().collect(), state, |it| {
                 sent.push(it.message)
             });
             sent
