@@ -37,6 +37,7 @@ mod process;
 mod raft_engine;
 mod replicas;
 mod sql;
+mod system_calls;
 mod threads_node;
 
 pub use self::compare::compare;

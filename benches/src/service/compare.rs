@@ -22,7 +22,7 @@ use self::report::{Series, rounded};
 use super::bare_log::BareNode;
 use super::hosts::HostNode;
 use super::threads_node::ThreadsNode;
-use super::{kv, process, sql};
+use super::{kv, process, sql, system_calls};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,8 +62,8 @@ struct Arguments {
     /// The contestants, separated by commas. Ratios need a variant of `this`. Default: all
     #[arg(long, value_delimiter = ',', value_name = "CONTESTANTS")]
     only: Vec<Contestant>,
-    /// The numbers of clients for `runtime`, `durable`, `large-values`, `disk-bytes` and SQL,
-    /// separated by commas. They replace the default numbers
+    /// The numbers of clients for `runtime`, `durable`, `large-values`, `snapshots`, `disk-bytes`
+    /// and SQL, separated by commas. They replace the default numbers
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     clients: Vec<u16>,
     /// The operations per second for `slow-disk`, `long-link` and `open-loop`, separated by
@@ -180,12 +180,18 @@ impl Arguments {
         if contestant == Contestant::RaftEngine {
             return Ok(self.raft_engine.is_none().then_some("name its program with --raft-engine"));
         }
-        let is_baseline = matches!(contestant, Contestant::BareLog | Contestant::SingleNode);
+        let is_baseline = matches!(
+            contestant,
+            Contestant::BareLog | Contestant::SingleNode | Contestant::NoSnapshots
+        );
         if !contestant.is_ours() && !is_baseline && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));
         }
         if scenario == Scenario::Instructions && version(Path::new("valgrind")).is_none() {
             return Ok(Some("valgrind is not installed"));
+        }
+        if scenario == Scenario::SystemCalls && !system_calls::can_count() {
+            return Ok(Some("perf is not installed, or may not count system calls"));
         }
         if scenario == Scenario::DiskBytes && process::device_written_bytes().is_err() {
             return Ok(Some("the system counts no writes for the device of TMPDIR"));

@@ -36,6 +36,8 @@ pub(super) struct Setup<'a> {
     /// An empty folder for certificates. With it, the cluster uses TLS.
     pub(super) certs: Option<&'a Path>,
     pub(super) serves_http: bool,
+    /// Whether the nodes take no snapshots.
+    pub(super) keeps_log: bool,
     /// Whether the nodes run as `compare threads-node`, on plain threads instead of tokio.
     pub(super) runs_on_threads: bool,
     /// The time that is added to a round trip between two nodes.
@@ -91,7 +93,8 @@ impl Kv {
 
     /// Returns when the cluster has a leader. `program` is `kv-example` or `compare`.
     pub(super) async fn start_with(program: &Path, setup: Setup<'_>) -> Result<Kv> {
-        let Setup { certs, serves_http, runs_on_threads, round_trip, leader_sync_delay } = setup;
+        let Setup { certs, serves_http, keeps_log, runs_on_threads, round_trip, leader_sync_delay } =
+            setup;
         let mut listen = free_addresses(6)?;
         let http_addresses = listen.split_off(3);
         let advertised = reachable(&listen, round_trip)?;
@@ -111,6 +114,9 @@ impl Kv {
             command.arg("--data").arg(data);
             if serves_http {
                 command.args(["--http", &http_addresses[node]]);
+            }
+            if keeps_log {
+                command.args(["--snapshot-log-bytes", &(1_u64 << 40).to_string()]);
             }
             if let (Some(delay), 0) = (leader_sync_delay, node) {
                 command.args(["--sync-delay", &delay.as_secs_f64().to_string()]);

@@ -135,6 +135,10 @@ impl Servers {
         Ok(())
     }
 
+    pub(super) fn ids(&self) -> Vec<u32> {
+        self.children.iter().map(Child::id).collect()
+    }
+
     pub(super) fn descriptors(&self, node: usize) -> Result<usize> {
         Ok(fs::read_dir(format!("/proc/{}/fd", self.children[node].id()))?.count())
     }

@@ -34,8 +34,13 @@ pub(super) enum Scenario {
     Durable,
     /// One client waits for each put
     LonePut,
-    /// 64 clients put values of 4 KiB
+    /// The system calls and the sleeps of such a put. Needs Linux, and the right to run `perf`
+    SystemCalls,
+    /// 64 clients put values of 4 KiB, and then of 64 KiB
     LargeValues,
+    /// The slowest puts, with and without snapshots: 256 clients with values of 256 bytes, and 64
+    /// clients with 4 KiB
+    Snapshots,
     /// 64 clients put new keys with 4 KiB: 256 MiB times --seconds, at most 1 GiB. Counts all
     /// writes to the device of TMPDIR, on Linux, in at most 3 rounds
     DiskBytes,
@@ -63,6 +68,8 @@ pub(super) enum Contestant {
     ThisInline,
     /// kv-example over HTTP/1.1, in `durable`
     ThisHttp,
+    /// kv-example with a log that is never compacted, in `snapshots`
+    NoSnapshots,
     /// The store of kv-example on raft-service, with the default options and allocator, in
     /// `durable`
     ThisService,
@@ -91,7 +98,7 @@ pub(super) enum Contestant {
     /// Always over gRPC, from `durable` on. It also keeps a history and a B-tree on disk
     Etcd,
     /// The least that a replicated log can do: send, write, sync, and acknowledge by majority. In
-    /// `lone-put` and `large-values`
+    /// `lone-put`, `system-calls` and `large-values`
     BareLog,
     /// Version 0.15 with a sync for each write of its log, in `sql-inserts`
     Hiqlite,
@@ -105,7 +112,7 @@ impl Contestant {
     }
 
     pub(super) fn runs_kv_example(self) -> bool {
-        matches!(self, Contestant::This | Contestant::ThisHttp)
+        matches!(self, Contestant::This | Contestant::ThisHttp | Contestant::NoSnapshots)
     }
 }
 
@@ -140,6 +147,7 @@ impl Scenario {
     pub(super) fn has_servers(self) -> bool {
         matches!(self, Self::Durable | Self::LonePut | Self::LargeValues | Self::DiskBytes)
             || matches!(self, Self::SqlInserts | Self::SqlReport | Self::Groups | Self::OneGroup)
+            || matches!(self, Self::SystemCalls | Self::Snapshots)
             || self.has_fixed_rate()
     }
 
@@ -162,7 +170,8 @@ impl Scenario {
             Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
             Self::ElectionClosed => &[This],
             Self::Durable => &[This, ThisService, Etcd, ThisHttp, ThisThreads],
-            Self::LonePut | Self::LargeValues => &[This, BareLog, Etcd],
+            Self::LonePut | Self::SystemCalls | Self::LargeValues => &[This, BareLog, Etcd],
+            Self::Snapshots => &[This, NoSnapshots],
             Self::SlowDisk => &[ThisThreads],
             Self::DiskBytes | Self::LongLink | Self::OpenLoop => &[This, Etcd],
             Self::SqlInserts => &[ThisSqlite, Hiqlite],
@@ -190,13 +199,20 @@ impl Scenario {
             .concat(),
             Self::Restart | Self::Election | Self::ElectionClosed => cases(&[1], SMALL_BYTES),
             Self::Durable => cases(given_or(&[256]), PAYLOAD_BYTES),
-            Self::LonePut | Self::OneGroup => cases(&[1], PAYLOAD_BYTES),
+            Self::LonePut | Self::SystemCalls | Self::OneGroup => cases(&[1], PAYLOAD_BYTES),
             Self::Groups => Vec::from_iter(groups.iter().map(|&count| Case {
                 scenario: self,
                 concurrency: count as usize,
                 payload_bytes: PAYLOAD_BYTES,
             })),
-            Self::LargeValues | Self::DiskBytes => cases(given_or(&[64]), LARGE_BYTES),
+            Self::LargeValues => {
+                [LARGE_BYTES, 16 * LARGE_BYTES].map(|bytes| cases(given_or(&[64]), bytes)).concat()
+            }
+            Self::Snapshots => {
+                [cases(given_or(&[256]), PAYLOAD_BYTES), cases(given_or(&[64]), LARGE_BYTES)]
+                    .concat()
+            }
+            Self::DiskBytes => cases(given_or(&[64]), LARGE_BYTES),
             Self::SlowDisk | Self::LongLink => cases(given_or(&[500]), PAYLOAD_BYTES),
             Self::OpenLoop => cases(given_or(&[2000]), PAYLOAD_BYTES),
             Self::SqlInserts => cases(given_or(&[1, 64, 256]), PAYLOAD_BYTES),
@@ -223,6 +239,13 @@ impl Scenario {
                 less("µs of the servers' CPU per get"),
             ],
             Self::LonePut => vec![less("µs for the median put"), put_cpu],
+            Self::SystemCalls => {
+                vec![
+                    less("system calls of all servers per put"),
+                    less("sleeps of all servers per put"),
+                ]
+            }
+            Self::Snapshots => vec![less("ms for a put, p99"), puts],
             Self::LargeValues | Self::OneGroup => vec![puts, put_cpu],
             Self::Groups => vec![puts, put_cpu, less("syncs of all servers per put")],
             Self::DiskBytes => vec![less("bytes to a node's disk per byte of the values")],
@@ -254,7 +277,8 @@ impl fmt::Display for Case {
         write!(f, "{}, {payload_bytes} bytes", name(scenario))?;
         match scenario {
             Core | Instructions => write!(f, ", batches of {concurrency}"),
-            Runtime | Durable | LonePut | LargeValues | DiskBytes | SqlInserts | SqlReport => {
+            Runtime | Durable | LonePut | SystemCalls | LargeValues | Snapshots | DiskBytes
+            | SqlInserts | SqlReport => {
                 write!(f, ", {concurrency} client{}", if concurrency == 1 { "" } else { "s" })
             }
             SlowDisk | LongLink | OpenLoop => write!(f, ", {concurrency} per second"),

@@ -16,9 +16,16 @@ use crate::service::load::{KEYS, Load, Tally, Values, key, open_loop, payload};
 #[cfg(feature = "peers")]
 use crate::service::peers::Etcd;
 use crate::service::process::{allow_open_files, device_written_bytes};
-use crate::service::raft_engine;
 use crate::service::sql::{Sql, hiqlite};
+use crate::service::{raft_engine, system_calls};
 use crate::statistics::{median, percentile};
+
+/// With large values, a scenario uses fewer keys, so that all values together have at most this size.
+const STATE_BYTES_MAX: u64 = 16 << 20;
+
+/// The limits on the puts that are in flight while a scenario fills the store.
+const FILL_CLIENTS_MAX: usize = 512;
+const FILL_BYTES_MAX: usize = 2 << 20;
 
 /// Starts the servers of `contestant` from `program`, and returns the figures of one measurement.
 pub(super) async fn measure(
@@ -30,6 +37,7 @@ pub(super) async fn measure(
     allow_open_files()?;
     let setup = Setup {
         serves_http: contestant == Contestant::ThisHttp,
+        keeps_log: contestant == Contestant::NoSnapshots,
         runs_on_threads: contestant == Contestant::ThisThreads,
         round_trip: (case.scenario == Scenario::LongLink).then_some(ROUND_TRIP),
         leader_sync_delay: (case.scenario == Scenario::SlowDisk).then_some(DISK_DELAY),
@@ -49,7 +57,10 @@ pub(super) async fn measure(
         Contestant::RaftEngine if has_groups => {
             raft_engine::writes(program, groups, bytes, 2 * window).await
         }
-        Contestant::This | Contestant::ThisService | Contestant::ThisThreads => {
+        Contestant::This
+        | Contestant::NoSnapshots
+        | Contestant::ThisService
+        | Contestant::ThisThreads => {
             let kv = Kv::start_with(program, setup).await?;
             let term = kv.leader().await?.term;
             let figures = run(&kv, case, window).await?;
@@ -104,15 +115,20 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
         connections.push(database.connect().await?);
     }
     // The latency scenarios use fewer keys, so that filling the store takes less time.
-    let keys = if scenario.has_fixed_rate() || scenario == Scenario::LonePut { 1000 } else { KEYS };
+    let has_one_client = matches!(scenario, Scenario::LonePut | Scenario::SystemCalls);
+    let keys = if scenario.has_fixed_rate() || has_one_client { 1000 } else { KEYS };
+    let keys = keys.min(STATE_BYTES_MAX.div_ceil(bytes as u64));
     let values = Values { keys, bytes };
     let mut run = Run { database, connections, values, concurrency, window: 2 * window };
     if scenario != Scenario::DiskBytes {
-        run.puts(Load::counted(512, keys)).await?;
+        let clients = (FILL_BYTES_MAX / bytes).clamp(1, FILL_CLIENTS_MAX);
+        run.puts(Load::counted(clients, keys)).await?;
     }
     let figures = match scenario {
         Scenario::Durable => run.puts_and_gets().await?,
         Scenario::LonePut => run.lone_put().await?,
+        Scenario::SystemCalls => run.system_calls().await?,
+        Scenario::Snapshots => run.slowest_puts().await?,
         Scenario::LargeValues => run.rate_and_cpu(run.puts(run.load())).await?.into(),
         Scenario::DiskBytes => vec![run.disk_bytes().await?],
         Scenario::SlowDisk => vec![median(&run.puts_at_rate().await?) / millis(DISK_DELAY)],
@@ -211,6 +227,22 @@ impl<D: Database> Run<'_, D> {
         };
         let [_, cpu_micros] = self.rate_and_cpu(puts).await?;
         Ok(vec![median(&millis) * 1e3, cpu_micros])
+    }
+
+    async fn system_calls(&self) -> Result<Vec<f64>> {
+        const WARM_UP_PUTS: u64 = 500;
+        const PUTS: u64 = 4000;
+        self.puts(Load::counted(self.concurrency, WARM_UP_PUTS)).await?;
+        let puts = async { self.puts(Load::counted(self.concurrency, PUTS)).await.map(drop) };
+        let counts = system_calls::count(&self.database.servers().ids(), puts).await?;
+        Ok([counts.calls, counts.sleeps].map(|count| count as f64 / PUTS as f64).into())
+    }
+
+    async fn slowest_puts(&self) -> Result<Vec<f64>> {
+        let values = self.values;
+        let put = move |connection, number| values.put(connection, number);
+        let (tally, millis) = self.load().with_latencies(&self.connections, put).await;
+        Ok(vec![percentile(&millis, 99.0), tally.without_failures()?.rate()?])
     }
 
     /// Writes new keys, and returns the write amplification: the bytes that a node writes to disk per byte of
