@@ -9,6 +9,7 @@
 //! | `wal.rs` | the write-ahead log |
 //! | `append.rs` | the rules for appending a record, here and in a host's shared log |
 //! | `snapshots.rs` | the snapshot files |
+//! | `background.rs` | paces snapshots and other writes that run beside the log |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
 //! | `state_folder.rs` | the folder for the state machine's database |
 //! | `incomplete.rs` | the marker of an interrupted backup or restore |
@@ -34,6 +35,7 @@
 
 mod advice;
 pub(crate) mod append;
+pub(crate) mod background;
 pub(crate) mod backup;
 pub(crate) mod data_dir;
 mod disaster_recovery;
@@ -72,6 +74,7 @@ pub use disaster_recovery::{Recovered, Recovery};
 pub(crate) use empty_dir::EmptyDir;
 pub(crate) use env::Env;
 pub use file::{FileStorage, FileStorageOptions};
+use futures::future::BoxFuture;
 #[doc(hidden)]
 pub use group::GroupStorage;
 pub(crate) use incomplete::INCOMPLETE;
@@ -88,6 +91,7 @@ pub(crate) use state_folder::StateFolder;
 
 use crate::codec::image::STUB_BYTES;
 pub use crate::error::StorageError;
+use crate::runtime::Job;
 
 /// The log, the hard state and the snapshots of one node.
 ///
@@ -130,6 +134,14 @@ pub trait Storage: Send + Sync + 'static {
     /// After any error, every later write is refused ([`StorageError::Stopped`]). Only a restart
     /// shows whether the failed write is stored.
     async fn write(&self, write: Write) -> Result<(), StorageError>;
+
+    /// Like [`Storage::write`], for a short write of a replica that has nothing else to do. The library's
+    /// event loop may carry it out on its own thread. The type of `_job` is not exported, so only this crate's
+    /// storages can override the method.
+    #[doc(hidden)]
+    fn write_alone(&self, write: Write, _job: Job) -> BoxFuture<'_, Result<(), StorageError>> {
+        self.write(write)
+    }
 
     /// Reads consecutive entries, from `first` up to and including `last`. Reading stops earlier if
     /// the sum of [`Entry::cost_bytes`] would exceed `bytes_max`. The first entry is always

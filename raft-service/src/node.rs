@@ -78,7 +78,7 @@ impl<M: StateMachine> Node<M> {
         self
     }
 
-    /// Runs the node on the tokio runtime of the caller, until SIGTERM or SIGINT stops it. The node
+    /// Runs the node until SIGTERM or SIGINT stops it. The caller must run on a tokio runtime. The node
     /// logs to stderr, unless the program has set up `tracing` already.
     ///
     /// # Errors

@@ -24,6 +24,7 @@
 //! | `commit_schedule.rs` | when the machine's database commits |
 //! | `duties.rs` | everything that the node does by itself; add a periodic duty there |
 //! | `commit_notices.rs` | delays messages that carry only the commit index |
+//! | `lone_writes.rs` | which writes may block the driver's thread |
 //! | `fetches.rs` | limits the reads of old log entries |
 //! | `peer_message.rs` | the messages between drivers that are not part of Raft |
 //! | `log_clock.rs` | the log time, with which a leader stamps its entries |
@@ -47,6 +48,7 @@ mod hosting;
 mod inputs;
 mod io;
 mod log_clock;
+mod lone_writes;
 mod meter;
 mod migration_trial;
 mod node_map;
@@ -84,6 +86,7 @@ use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
 use crate::replica::intake::{Batch, Intake, Pending};
 use crate::replica::machine::Machine;
 use crate::replica::mailbox::Alert;
+use crate::replica::worker::prefetch::{Region, Regions};
 use crate::runtime::Job;
 use crate::transport::Packet;
 
@@ -229,6 +232,24 @@ impl Driver {
 
     pub(super) fn intake(&self) -> &Arc<Intake> {
         &self.io.handle().intake
+    }
+
+    /// Returns the allocations that most visits read. They stay in place for the life of the driver.
+    pub(super) fn regions(&self) -> Regions {
+        let handle = self.io.handle();
+        let [hosting, link] = self.hosting.as_ref().map(|it| it.regions()).unwrap_or_default();
+        [
+            Region::of(self),
+            hosting,
+            Region::of(&*self.io.parts.storage),
+            Region::of(&*self.io.parts.transport),
+            Region::of(&*self.applying.queue),
+            Region::of(&handle.published),
+            Region::of(&*handle.published),
+            Region::of(&*handle.intake),
+            self.applying.queue.region_of_applier(),
+            link,
+        ]
     }
 
     /// Returns the span for the log lines of this replica.

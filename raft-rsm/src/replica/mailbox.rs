@@ -44,6 +44,8 @@ pub(super) struct Next {
     pub(super) alert: Alert,
     /// The number of the other replicas that are ready.
     pub(super) others: usize,
+    /// The first two of these replicas.
+    pub(super) following: [Option<Slot>; 2],
 }
 
 #[derive(Default)]
@@ -133,7 +135,8 @@ impl Mailbox {
                 inner.take(slot, batch);
                 // The waker is not needed now, because the worker calls this method again before it sleeps.
                 inner.worker = None;
-                return Poll::Ready(Next { slot, alert, others: inner.ready.len() });
+                let following = [0, 1].map(|at| inner.ready.get(at).copied());
+                return Poll::Ready(Next { slot, alert, others: inner.ready.len(), following });
             }
         }
         inner.worker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());

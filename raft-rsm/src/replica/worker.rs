@@ -9,6 +9,7 @@
 //! busy replica cannot keep the others waiting.
 
 mod deadlines;
+pub(crate) mod prefetch;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +28,7 @@ use futures::{FutureExt, StreamExt};
 use tracing::Span;
 
 use self::deadlines::Deadlines;
+use self::prefetch::{Region, Regions};
 use super::driver::{Driver, Lists, Visited};
 use super::intake::Intake;
 use super::mailbox::{Mailbox, Next, Slot};
@@ -70,6 +72,7 @@ struct Replica {
     driver: Box<Driver>,
     waker: Waker,
     span: Span,
+    regions: Regions,
 }
 
 /// The result of a visit.
@@ -147,7 +150,8 @@ impl Worker {
         }
         intake.lock().attach();
         let span = driver.span();
-        self.replicas[slot.0] = Some(Replica { driver, waker: intake.into(), span });
+        let regions = driver.regions();
+        self.replicas[slot.0] = Some(Replica { driver, waker: intake.into(), span, regions });
         self.running += 1;
     }
 
@@ -157,6 +161,7 @@ impl Worker {
         while visits_left > 0 {
             let next = std::task::ready!(self.mailbox.poll_next(cx, &mut self.lists.batch));
             visits_left -= 1;
+            self.prefetch(&next);
             let Some(replica) = self.replicas[next.slot.0].take() else {
                 self.refuse_inputs();
                 continue;
@@ -177,9 +182,20 @@ impl Worker {
         Poll::Ready(())
     }
 
+    /// Prefetches the next replica's memory, and the list of regions of the replica after it.
+    fn prefetch(&self, next: &Next) {
+        let [first, second] = next.following.map(|slot| self.replicas.get(slot?.0));
+        if let Some(second) = second {
+            Region::of(second).prefetch();
+        }
+        if let Some(Some(first)) = first {
+            first.regions.iter().for_each(|region| region.prefetch());
+        }
+    }
+
     /// If the visit panics, the driver is dropped.
     fn visit(&mut self, mut replica: Replica, next: &Next) -> Outcome {
-        let Replica { driver, waker, span } = &mut replica;
+        let Replica { driver, waker, span, regions: _ } = &mut replica;
         let cx = &mut Context::from_waker(waker);
         match span.in_scope(|| driver.visit(cx, next.alert, &mut self.lists)) {
             Ok(Visited { answered, deadline }) => {

@@ -13,14 +13,17 @@
 //! each task. Without this check, the old thread would continue the loop when its task returns, and two
 //! threads would wait for the same sockets.
 //!
-//! `poller.rs` waits for the sockets, and `task.rs` polls one task.
+//! `poller.rs` waits for the sockets, and `task.rs` polls one task. `lone_write.rs` explains when a round ends
+//! with a write to the disk.
 
+mod lone_write;
 mod poller;
 mod task;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
@@ -29,12 +32,14 @@ use std::{io, mem};
 use futures::future::BoxFuture;
 use mio::Events;
 
+use self::lone_write::WriteTime;
 use self::poller::{EVENTS_MAX, Poller};
 pub(crate) use self::poller::{Registered, Side};
 use self::task::Task;
-use super::Runtime;
+use super::pool::Work;
 use super::suspension::Suspension;
 use super::timer::Timer;
+use super::{Job, Runtime};
 use crate::sync::{OnDrop, lock};
 
 /// The standby thread checks the loop's progress at this interval. So that thread takes over once a round has
@@ -50,9 +55,10 @@ const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
 /// The pause before the next attempt to start the standby thread.
 const STANDBY_AGAIN: Duration = Duration::from_secs(1);
 
-/// The maximum number of passes over the ready tasks in one round. Without this limit, tasks that are always
-/// ready would starve the sockets and timers.
-const PASSES_MAX: usize = 4;
+/// The maximum number of passes over the ready tasks in one round, and again after its lone write. Without this
+/// limit, tasks that are always ready would starve the sockets and timers. The passes must suffice to take a
+/// message from its reader through the driver to its writer, which yields once.
+const PASSES_MAX: usize = 5;
 
 /// A runtime whose tasks share one thread. That thread and the standby thread run only while the loop has
 /// tasks.
@@ -86,6 +92,20 @@ struct State {
     is_standby_parked: bool,
     /// Set by [`EventLoop::expect_long_rounds`].
     has_long_rounds: bool,
+    /// The [`Job::LoneWrite`] that the loop's thread carries out once its tasks are idle.
+    lone_write: Option<Work>,
+    write_time: WriteTime,
+}
+
+/// The threads on which a round runs its work.
+#[derive(Copy, Clone, PartialEq)]
+enum Threads {
+    /// The loop's thread runs the tasks and the lone write.
+    Loop,
+    /// The loop's thread runs only the tasks, because no standby thread could take over from a hanging write.
+    LoopWithoutStandby,
+    /// Each task runs on a separate thread, and so does the lone write.
+    Separate,
 }
 
 #[derive(Copy, Clone, Default, PartialEq)]
@@ -125,6 +145,9 @@ impl EventLoop {
 
 impl Runtime for EventLoop {
     fn spawn(&self, _name: &str, task: BoxFuture<'static, ()>) {
+        if self.has_ended() {
+            return;
+        }
         let mut state = lock(&self.0.state);
         state.last_id += 1;
         let task = Task::new(state.last_id, task, Arc::clone(&self.0));
@@ -149,6 +172,28 @@ impl Runtime for EventLoop {
         self.0.threads.spawn_blocking(name, work);
     }
 
+    fn spawn_job(&self, job: Job, work: Box<dyn FnOnce() + Send>) {
+        if job != Job::LoneWrite {
+            return self.spawn_blocking(job.name(), work);
+        }
+        let shared = Arc::clone(&self.0);
+        let timed = Box::new(move || {
+            let began = shared.timer.now();
+            work();
+            let took = shared.timer.now().saturating_sub(began);
+            lock(&shared.state).write_time.add(took);
+        });
+        let mut state = lock(&self.0.state);
+        // During a round, the loop needs no interruption, because `end_round` will see the write.
+        if state.phase == Phase::Round && state.write_time.is_short() && state.lone_write.is_none()
+        {
+            state.lone_write = Some(timed);
+        } else {
+            drop(state);
+            self.spawn_blocking(job.name(), timed);
+        }
+    }
+
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         Box::pin(self.0.timer.sleep(duration))
     }
@@ -159,6 +204,10 @@ impl Runtime for EventLoop {
 
     fn counts_suspension(&self) -> bool {
         Suspension::IS_COUNTED
+    }
+
+    fn has_ended(&self) -> bool {
+        self.0.threads.has_ended()
     }
 
     fn random(&self) -> u64 {
@@ -190,21 +239,25 @@ impl Shared {
         }
     }
 
-    /// Runs the loop until no task is left, or until another thread has taken over. Until the clock reaches
-    /// `threads_until`, each ready task is handed to a separate thread.
+    /// Runs the loop until no task is left, the underlying runtime has shut down, or another thread has taken
+    /// over. Until the clock reaches `threads_until`, each ready task is handed to a separate thread.
     fn run(self: &Arc<Self>, generation: u64, threads_until: Duration) {
         self.timer.attach(Waker::from(Arc::clone(self)));
         let mut standby = self.start_standby(generation);
         let mut standby_at = Duration::ZERO;
         let mut events = Events::with_capacity(EVENTS_MAX);
         let mut uses_threads = !threads_until.is_zero();
-        while let Some(mut state) = self.run_round(generation, uses_threads) {
-            if state.tasks.is_empty() {
+        loop {
+            let threads = match (uses_threads, standby.strong_count()) {
+                (true, _) => Threads::Separate,
+                (false, 0) => Threads::LoopWithoutStandby,
+                (false, _) => Threads::Loop,
+            };
+            let Some(state) = self.run_round(generation, threads) else { return };
+            if state.tasks.is_empty() || self.threads.has_ended() {
                 return self.stop(state);
             }
-            let is_idle = state.ready.is_empty();
-            state.phase = if is_idle { Phase::Waiting } else { Phase::Awake };
-            drop(state);
+            let is_idle = end_round(state) == Phase::Waiting;
             // `phase` must be set to `Waiting` before `next_wait` is called. If another thread registers a
             // sleep just after that call, `timeout` misses the sleep. But that thread then sees `Waiting`, and
             // interrupts the wait below.
@@ -238,14 +291,37 @@ impl Shared {
         reference
     }
 
-    /// Runs the ready tasks. Returns `None` if another thread has taken over meanwhile.
-    fn run_round(&self, generation: u64, uses_threads: bool) -> Option<MutexGuard<'_, State>> {
+    /// Runs the ready tasks, and then the lone write. Returns `None` if another thread has taken over
+    /// meanwhile.
+    fn run_round(&self, generation: u64, threads: Threads) -> Option<MutexGuard<'_, State>> {
         let mut state = lock(&self.state);
         state.phase = Phase::Round;
         state.progress += 1;
         if mem::take(&mut state.is_standby_parked) {
             self.changed.notify_all();
         }
+        state = self.run_tasks(state, generation, threads)?;
+        let Some(write) = state.lone_write.take() else { return Some(state) };
+        // A task that is still ready may have a message to send, which must not wait for the disk.
+        let writes_here = threads == Threads::Loop && state.ready.is_empty();
+        drop(state);
+        if writes_here {
+            // After a panic, the caller of the write learns that the work was lost.
+            let _ = catch_unwind(AssertUnwindSafe(write));
+        } else {
+            self.threads.spawn_blocking(Job::LoneWrite.name(), write);
+        }
+        state = Some(lock(&self.state)).filter(|it| it.generation == generation)?;
+        self.run_tasks(state, generation, threads)
+    }
+
+    fn run_tasks<'s>(
+        &'s self,
+        mut state: MutexGuard<'s, State>,
+        generation: u64,
+        threads: Threads,
+    ) -> Option<MutexGuard<'s, State>> {
+        let uses_threads = threads == Threads::Separate;
         for _ in 0..PASSES_MAX {
             // Take the tasks from the queue one at a time. If a task blocks, the others are then still in the
             // queue, where the standby thread can find them.
@@ -324,13 +400,22 @@ impl Shared {
         state.generation += 1;
         let tasks = mem::take(&mut state.tasks);
         let ready = mem::take(&mut state.ready);
+        let lone_write = state.lone_write.take();
         let sleepers = self.timer.detach();
         drop(state);
         self.changed.notify_all();
         drop(ready);
+        drop(lone_write);
         tasks.values().for_each(|task| task.cancel());
         sleepers.for_each(Waker::wake);
     }
+}
+
+/// Returns the phase after a round. The loop may wait only if it has no work left.
+fn end_round(mut state: MutexGuard<'_, State>) -> Phase {
+    let is_idle = state.ready.is_empty() && state.lone_write.is_none();
+    state.phase = if is_idle { Phase::Waiting } else { Phase::Awake };
+    state.phase
 }
 
 /// The timer uses this waker to interrupt the loop when a new sleep has the earliest deadline.

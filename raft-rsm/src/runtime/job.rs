@@ -1,4 +1,4 @@
-//! The kinds of blocking work that a replica starts, apart from the I/O of its log.
+//! The kinds of blocking work that a replica starts. Most I/O of its log has no kind.
 //!
 //! A user-defined runtime sees only the name of each kind. A host's runtime, which has a limited number of
 //! threads, uses the kind to choose a pool, so that slow snapshots, for example, cannot occupy the threads
@@ -21,6 +21,8 @@ pub enum Job {
     OpenStorage,
     OpenDatabase,
     DropMachine,
+    /// See [`crate::Storage::write_alone`].
+    LoneWrite,
 }
 
 impl Job {
@@ -36,6 +38,7 @@ impl Job {
             Job::OpenStorage => "open storage",
             Job::OpenDatabase => "open database",
             Job::DropMachine => "drop machine",
+            Job::LoneWrite => "write",
         }
     }
 

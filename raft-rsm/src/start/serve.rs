@@ -198,6 +198,20 @@ impl ServeOptions {
         self
     }
 
+    /// Runs the replica on its own threads, as by default, but within the context of a tokio runtime. So the
+    /// state machine can call functions of tokio, such as `tokio::spawn`. If that runtime shuts down, the
+    /// replica ends soon afterwards.
+    ///
+    /// A single write is faster than with [`ServeOptions::tokio`], because it needs fewer thread switches.
+    /// But one thread serves all connections.
+    #[cfg(feature = "tokio")]
+    #[must_use]
+    pub fn tokio_context(mut self, handle: tokio::runtime::Handle) -> ServeOptions {
+        self.sockets.runtime = None;
+        self.sockets.loop_threads = Some(Arc::new(TokioRuntime::new(handle)));
+        self
+    }
+
     /// Protects all connections of the replica with mutual TLS. Default: `None`, which is plain TCP.
     #[cfg(feature = "tls")]
     #[must_use]

@@ -45,6 +45,8 @@ pub(crate) struct Sockets {
     pub(crate) limits: TcpLimits,
     /// `None` selects the default: an event loop on the library's own threads.
     pub(crate) runtime: Option<RuntimeKind>,
+    /// The runtime that starts the threads of that event loop. `None` selects plain threads.
+    pub(crate) loop_threads: Option<Arc<dyn Runtime>>,
     pub(crate) tls: MaybeTls,
     pub(crate) streams: Option<Streams>,
     pub(crate) own_transport: Option<Arc<dyn TransportFactory>>,
@@ -90,6 +92,7 @@ impl Sockets {
             advertise: None,
             limits: TcpLimits::default(),
             runtime: None,
+            loop_threads: None,
             tls: None,
             streams: None,
             own_transport: None,
@@ -124,8 +127,8 @@ impl Sockets {
             let (runtime, network) = kind.with_network(self.streams.clone());
             return Ok(Prepared { sockets: self, runtime, event_loop: None, network });
         }
-        let event_loop = EventLoop::new(Arc::new(ThreadRuntime::new()));
-        let event_loop = event_loop.map_err(|source| self.cannot_listen(source))?;
+        let threads = self.loop_threads.clone().unwrap_or_else(|| Arc::new(ThreadRuntime::new()));
+        let event_loop = EventLoop::new(threads).map_err(|source| self.cannot_listen(source))?;
         let runtime: Arc<dyn Runtime> = Arc::new(event_loop.clone());
         let network = match self.streams.clone() {
             Some(streams) => Network::Streams(streams, Arc::clone(&runtime)),

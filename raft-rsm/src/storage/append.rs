@@ -174,6 +174,17 @@ pub(crate) fn rewrite(file: &dyn File, bytes: &[u8], path: &Path) -> Result<(), 
     attempt().map_err(|error| classify(error, StorageError::io("write", path)))
 }
 
+/// Like [`write_at`], for data in several parts.
+pub(crate) fn write_parts_at(
+    file: &dyn File,
+    parts: &[&[u8]],
+    offset: u64,
+    path: &Path,
+) -> Result<(), AppendError> {
+    file.write_parts_at(parts, offset)
+        .map_err(|error| classify(error, StorageError::io("write", path)))
+}
+
 /// Returns how many zeroes to write after a record that has extended its segment. `record` is the record's
 /// range in the file. Returns `None` if the zeroed space would be shorter than `records_min` such records.
 pub(crate) fn zeroes_after(

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use raft_core::LogIndex;
 
+use super::background::LogTraffic;
 use super::fs::FileSystem;
 use super::{FileStorageOptions, StorageError};
 use crate::runtime::{Job, Runtime, blocking};
@@ -16,6 +17,7 @@ pub(crate) struct Env {
     /// The index of the last entry that the state machine's database contains. `None` if no database is known
     /// to be in the data directory.
     pub(crate) database: Option<LogIndex>,
+    pub(crate) log_traffic: LogTraffic,
 }
 
 impl Env {
@@ -24,7 +26,7 @@ impl Env {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Env {
-        Env { options, fs, runtime, database: None }
+        Env { options, fs, runtime, database: None, log_traffic: LogTraffic::default() }
     }
 
     /// Runs `work` on a thread that may block.

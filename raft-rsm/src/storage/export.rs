@@ -146,7 +146,7 @@ fn copy_image(
 ) -> Result<(), StorageError> {
     let path = dir.join(SNAPSHOTS).join(snapshots::name(image.meta().last));
     let file = env.fs.create(&path).map_err(StorageError::io("create", &path))?;
-    let mut copy = ImageWriter::new(file, false);
+    let mut copy = ImageWriter::new(file, false, &env.log_traffic);
     io::copy(&mut image, &mut copy).map_err(StorageError::io("write", &path))?;
     copy.finish(&path, image.meta())
 }

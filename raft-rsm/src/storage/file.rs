@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use raft_core::{
     Configuration, Entry, EntryId, HardState, LogIndex, NodeId, Payload, Restored, SnapshotMeta,
     Term, Write, WriteId,
@@ -288,7 +289,7 @@ impl FileStorage {
         let wal = reserve::at_start(env, || Wal::open(env, &dir.path, &dir.owner, replay.take()))?;
         let lost = Mutex::new(dir.owner.lost);
         let dir = Arc::new(dir);
-        let open_snapshots = || Snapshots::open(Arc::clone(fs), Arc::clone(&dir));
+        let open_snapshots = || Snapshots::open(env, Arc::clone(&dir));
         let snapshots = Arc::new(reserve::at_start(env, open_snapshots)?);
         let reserve = Arc::new(Reserve::new(env, Arc::clone(&wal.spare)));
         let lock_file = fs.open(&dir.path.join(data_dir::LOCK)).ok();
@@ -302,6 +303,30 @@ impl FileStorage {
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.inner.dir.owner.identity
+    }
+
+    /// Repeats the write for as long as the disk is full.
+    async fn write_as(&self, write: Write, job: Option<Job>) -> Result<(), StorageError> {
+        let mut waiting = Some(write);
+        let mut was_full = false;
+        while let Some(write) = waiting {
+            if was_full {
+                self.runtime.sleep(WRITE_AGAIN).await;
+            }
+            let inner = Arc::clone(&self.inner);
+            let reserve = Arc::clone(&self.reserve);
+            let work = move || inner.write(write, &reserve, was_full);
+            // A retry may have to wait for locks and for the removal of files, so it needs a thread of its own.
+            let written = match job.filter(|_| !was_full) {
+                Some(job) => job.run(&*self.runtime, work).await,
+                None => blocking(&*self.runtime, "write", work).await,
+            };
+            waiting = written
+                .map_err(|_| StorageError::Stopped)?
+                .map_err(StorageError::in_running_node)?;
+            was_full = true;
+        }
+        Ok(())
     }
 
     async fn blocking<T: Send + 'static>(
@@ -347,18 +372,11 @@ impl Storage for FileStorage {
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        let mut waiting = Some(write);
-        let mut was_full = false;
-        while let Some(write) = waiting {
-            if was_full {
-                self.runtime.sleep(WRITE_AGAIN).await;
-            }
-            let reserve = Arc::clone(&self.reserve);
-            waiting =
-                self.blocking("write", move |inner| inner.write(write, &reserve, was_full)).await?;
-            was_full = true;
-        }
-        Ok(())
+        self.write_as(write, None).await
+    }
+
+    fn write_alone(&self, write: Write, job: Job) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(self.write_as(write, Some(job)))
     }
 
     async fn room_bytes(&self) -> Option<u64> {

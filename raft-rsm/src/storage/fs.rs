@@ -115,6 +115,12 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     /// Any error of the operating system. Any part of `data` may have been written.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
 
+    /// Like [`File::write_at`], for data in several parts.
+    #[doc(hidden)]
+    fn write_parts_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+        self.write_at(&parts.concat(), offset)
+    }
+
     /// Makes the contents and the length of the file durable.
     ///
     /// # Errors
@@ -386,6 +392,23 @@ impl File for StdFile {
         Ok(())
     }
 
+    #[cfg(target_os = "linux")]
+    fn write_parts_at(&self, parts: &[&[u8]], mut offset: u64) -> io::Result<()> {
+        let parts = parts.iter().filter(|part| !part.is_empty());
+        let mut slices: Vec<_> = parts.map(|part| io::IoSlice::new(part)).collect();
+        let mut rest = &mut slices[..];
+        while !rest.is_empty() {
+            match rustix::io::retry_on_intr(|| rustix::io::pwritev(&self.0, rest, offset))? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => {
+                    io::IoSlice::advance_slices(&mut rest, written);
+                    offset += written as u64;
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
     }
@@ -437,6 +460,17 @@ impl Drop for StdLock {
         // After an error, the lock ends with the last handle of the file.
         let _ = self.file.unlock();
     }
+}
+
+/// Linux takes at most 1,024 parts in one call.
+#[test]
+fn parts_are_written_in_order_however_many_they_are() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
+    let data: Vec<u8> = (0..=250).cycle().take(10_000).collect();
+    let parts: Vec<&[u8]> = data.chunks(3).flat_map(|part| [part, &[]]).collect();
+    StdFileSystem.create(&path).unwrap().write_parts_at(&parts, 2).unwrap();
+    assert_eq!(fs::read(path).unwrap(), [&[0, 0], &data[..]].concat());
 }
 
 #[cfg(unix)]

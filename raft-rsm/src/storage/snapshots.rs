@@ -15,10 +15,11 @@ use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
 use self::image::ImageReader;
 pub(crate) use self::image::ImageWriter;
+use super::background::LogTraffic;
 use super::data_dir::{DataDir, SNAPSHOTS, STATE, create_dirs};
 use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
-use super::{SnapshotReader, SnapshotWriter, StorageError};
+use super::{Env, SnapshotReader, SnapshotWriter, StorageError};
 use crate::codec::image::STUB_BYTES;
 use crate::sync::lock;
 
@@ -37,14 +38,14 @@ pub(super) struct Snapshots {
     newest: Mutex<Option<SnapshotMeta>>,
     /// The number in the name of the next temporary file.
     temporaries: AtomicU64,
+    log_traffic: LogTraffic,
 }
 
 impl Snapshots {
     /// Finds the newest complete snapshot, and removes older ones and unfinished files.
-    pub(super) fn open(
-        fs: Arc<dyn FileSystem>,
-        data_dir: Arc<DataDir>,
-    ) -> Result<Snapshots, StorageError> {
+    pub(super) fn open(env: &Env, data_dir: Arc<DataDir>) -> Result<Snapshots, StorageError> {
+        let fs = Arc::clone(&env.fs);
+        let log_traffic = env.log_traffic.clone();
         let dir = data_dir.path.join(SNAPSHOTS);
         if fs.list(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             // The data directory may be a copy, and many copy tools omit empty folders. So a missing folder
@@ -53,7 +54,8 @@ impl Snapshots {
         }
         let newest = Mutex::new(None);
         let temporaries = AtomicU64::new(0);
-        let snapshots = Snapshots { fs, dir, _data_dir: data_dir, newest, temporaries };
+        let snapshots =
+            Snapshots { fs, dir, _data_dir: data_dir, newest, temporaries, log_traffic };
         let names = snapshots.list()?;
         for name in names.iter().filter(|name| is_temporary(name)) {
             let path = snapshots.dir.join(name);
@@ -86,7 +88,7 @@ impl Snapshots {
         let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("{number}{TEMPORARY_SUFFIX}"));
         let file = self.fs.create(&temporary).map_err(StorageError::io("create", &temporary))?;
-        let image = ImageWriter::new(file, is_received);
+        let image = ImageWriter::new(file, is_received, &self.log_traffic);
         let unfinished = Unfinished { snapshots: self.clone(), temporary, renamed: false };
         Ok(Box::new(Writer { image, meta, unfinished }))
     }

@@ -102,9 +102,10 @@ struct Writer {
     /// between, such as writing the sync marker, finds the disk full, the caller retries the [`Write`]. This
     /// field keeps the retry from appending the record a second time.
     synced: Option<Synced>,
-    /// The encoded record. The writer keeps the buffer to save an allocation for the next record.
+    /// The encoded record, without its long commands. The writer keeps the buffer to save an allocation for the
+    /// next record.
     buffer: Vec<u8>,
-    /// The offset of each entry within `buffer`.
+    /// The offset of each entry within the record.
     offsets: Vec<u32>,
     /// A buffer of `preallocate_bytes` zeroes, with which the log extends its file.
     zeroes: Vec<u8>,
@@ -292,6 +293,7 @@ impl Wal {
         let bytes = writer.append(write, &self.env.options)?;
         let before = std::mem::replace(&mut writer.state, state);
         let offset = writer.last.end;
+        self.env.log_traffic.add(bytes);
         writer.sync(bytes)?;
         self.publish(writer, write, before.terms.last().index, offset, bytes);
         let vote = |state: &LogState| (state.hard_state.term, state.hard_state.vote);
@@ -304,7 +306,7 @@ impl Wal {
             && writer.last.end >= segment_bytes / 2
             && writer.appended.are_short(preallocate_bytes)
         {
-            self.spare.begin(&*self.reader.fs, &*self.env.runtime, &self.reader.dir, segment_bytes);
+            self.spare.begin(&self.env, &self.reader.dir);
         }
     }
 
@@ -367,11 +369,17 @@ impl Writer {
         self.buffer.clear();
         self.offsets.clear();
         let LastRecord { salt, end: offset, .. } = self.last;
-        encode_write(write, self.next_sequence, salt, &mut self.buffer, &mut self.offsets)?;
-        let bytes = self.buffer.len() as u64;
+        let long =
+            encode_write(write, self.next_sequence, salt, &mut self.buffer, &mut self.offsets)?;
+        let bytes = (self.buffer.len() + long.bytes) as u64;
         let end = offset + bytes;
         self.is_torn = true;
-        append::write_at(&*self.file, &self.buffer, offset, || &self.path)?;
+        match long.bytes {
+            0 => append::write_at(&*self.file, &self.buffer, offset, || &self.path)?,
+            _ => {
+                append::write_parts_at(&*self.file, &long.parts(&self.buffer), offset, &self.path)?
+            }
+        }
         if end > self.allocated {
             self.allocated = end;
             self.write_zeroes_after(offset..end, options)?;

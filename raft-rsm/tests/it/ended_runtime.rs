@@ -1,12 +1,16 @@
 //! Futures that outlive their tokio runtime.
 
+use std::io;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
 use raft_rsm::host::GroupId;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::testing::Counter;
-use raft_rsm::{Cluster, ClusterId, ConnectOptions, Runtime, SubscriptionError, block_on};
+use raft_rsm::{
+    Begin, Cluster, ClusterId, ConnectOptions, Context, NodeId, Runtime, ServeOptions,
+    SnapshotView, StateMachine, SubscriptionError, block_on, checked_snapshot_of,
+};
 
 fn new_tokio() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
@@ -49,4 +53,51 @@ fn clients_return_errors_after_their_runtime_has_ended() {
         assert!(block_on(hosts.destroy(GroupId(1))).is_err());
         assert!(block_on(hosts.group::<Counter>(GroupId(1)).query(&())).is_err());
     }
+}
+
+/// Answers each command with whether it has found a tokio runtime.
+#[derive(Default)]
+struct FindsTokio<const NEVER_BLOCKS: bool>;
+
+impl<const NEVER_BLOCKS: bool> StateMachine for FindsTokio<NEVER_BLOCKS> {
+    type Command = ();
+    type Response = bool;
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: &Context, (): ()) -> bool {
+        tokio::runtime::Handle::try_current().is_ok()
+    }
+
+    fn query(&self, (): ()) {}
+
+    fn never_blocks(&self) -> bool {
+        NEVER_BLOCKS
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        checked_snapshot_of(&())
+    }
+
+    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn node_in_tokios_context_finds_tokio_and_ends_with_it() {
+    fn check<M: StateMachine<Command = (), Response = bool>>(machine: M) {
+        let cluster: Cluster = test_support::free_members(1).parse().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let tokio = new_tokio();
+        let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
+        let raft = block_on(options.tokio_context(tokio.handle().clone()).serve(machine)).unwrap();
+        let client = ConnectOptions::new(&cluster).connect::<M>();
+        assert!(block_on(client.propose(&())).unwrap());
+        drop(tokio);
+        block_on(raft.stopped());
+        assert!(block_on(raft.propose(())).is_err());
+    }
+    check(FindsTokio::<true>);
+    check(FindsTokio::<false>);
 }

@@ -156,7 +156,7 @@ impl NodeProcess {
         routes: Routes<M>,
         tasks: Vec<Task<M>>,
     ) -> Result<(), Failure> {
-        let raft = self.settings.start(machine).await?;
+        let raft = self.settings.start_in_process(machine).await?;
         let erased = raft.erased();
         let start_work: StartWork = Box::new(move |server| {
             let serving = server.map(|server| server.serve(raft.clone(), client, routes));

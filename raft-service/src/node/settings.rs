@@ -126,6 +126,25 @@ impl NodeSettings {
         self.serve_options()?.serve(machine).await.map_err(|error| self.start_failure(&error))
     }
 
+    /// Starts the replica of a node that has a process to itself. If possible, the replica gets its own
+    /// threads, on which a write needs fewer thread switches.
+    pub(super) async fn start_in_process<M: StateMachine>(
+        &self,
+        machine: M,
+    ) -> Result<Raft<M>, Failure> {
+        let mut serve = self.serve_options()?;
+        if !self.needs_tokio() {
+            serve = serve.tokio_context(tokio::runtime::Handle::current());
+        }
+        serve.serve(machine).await.map_err(|error| self.start_failure(&error))
+    }
+
+    /// The work of TLS should spread over the cores. HTTP and the application's streams run on tokio, so each of
+    /// their requests would switch threads twice if the replica ran elsewhere.
+    fn needs_tokio(&self) -> bool {
+        self.tls.is_some() || self.http.is_some() || streams::current().is_some()
+    }
+
     fn serve_options(&self) -> Result<ServeOptions, Failure> {
         let NodeSettings { id, cluster, listen, advertise, data, begin, start, options, .. } = self;
         self.address()?;

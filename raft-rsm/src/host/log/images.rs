@@ -95,7 +95,8 @@ impl Writer {
         })?;
         let path = dir.join(format!("{}.tmp", env.runtime.random()));
         let is_received = self.storage.with(|_, log| !log.state.terms.contains(self.meta.last));
-        let large = ImageWriter::new(env.fs.create(&path)?, is_received.unwrap_or(false));
+        let large =
+            ImageWriter::new(env.fs.create(&path)?, is_received.unwrap_or(false), &env.log_traffic);
         self.large = Some(large);
         self.temporary = Some(path);
         self.storage.claim.flags.has_files.store(true, Ordering::Relaxed);

@@ -472,6 +472,7 @@ impl Writer {
         let header = record::encode(self.next, oldest, parts, &mut self.buffer)?;
         let offset = self.next.offset;
         append::write_at(&*self.file, &self.buffer, offset, || log.segments.path(self.segment))?;
+        log.env.log_traffic.add(self.buffer.len() as u64);
         let end = header.end();
         if end > self.length {
             self.length = end;

@@ -46,6 +46,7 @@ use crate::host::sleep::link::{Delivered, HostInputs, HostLink, Published};
 use crate::replica::driver::state::State;
 use crate::replica::driver::{DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits};
 use crate::replica::intake::{Batch, Completion, Intake};
+use crate::replica::worker::prefetch::Region;
 use crate::sync::{Pace, Permit, lock};
 use crate::transport::Packet;
 
@@ -122,6 +123,10 @@ impl Hosting for OnHost {
 
     fn span(&self, host: NodeId) -> tracing::Span {
         tracing::error_span!(parent: None, "group", id = self.link.group.0, node = host.0)
+    }
+
+    fn regions(&self) -> [Region; 2] {
+        [Region::of(self), Region::of(&*self.link)]
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {

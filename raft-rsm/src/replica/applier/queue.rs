@@ -20,6 +20,7 @@ use crate::replica::machine::Value;
 use crate::replica::read_scope::{LatestCommit, ReadScope};
 use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
+use crate::replica::worker::prefetch::Region;
 use crate::subscription::Position;
 use crate::sync::{OnDrop, lock};
 use crate::versions::Rules;
@@ -202,6 +203,11 @@ pub(crate) struct Progress {
 
 /// The driver's side.
 impl Queue {
+    /// Returns an empty region while the applier runs.
+    pub(crate) fn region_of_applier(&self) -> Region {
+        lock(&self.inner).idle.as_deref().map(Region::of).unwrap_or_default()
+    }
+
     pub(crate) fn push(&self, work: Work) {
         let Inner { work: queued, reads, .. } = &mut *lock(&self.inner);
         match work {

@@ -111,7 +111,8 @@ impl Driver {
         let new_write = write.as_ref().map(|write| write.id);
         if let Some(write) = write.take() {
             state.writing_since = Some(state.now);
-            self.io.write(write);
+            let is_lone = state.lone_writes.includes(&write, state.now);
+            self.io.write(write, is_lone);
         }
         let is_writing = state.writing_since.is_some();
         duties.snapshots.compaction.drained(new_write, is_writing, state.log_bytes);

@@ -21,6 +21,7 @@ pub(crate) use self::round::{DutyTimers, Round};
 use super::state::State;
 use crate::Options;
 use crate::replica::intake::{Batch, Intake};
+use crate::replica::worker::prefetch::Region;
 use crate::sync::{Pace, Permits};
 use crate::transport::Packet;
 
@@ -91,6 +92,9 @@ pub(crate) trait Hosting: Send + Sync {
 
     /// Returns the span that adds the group and the node to the log lines of the driver.
     fn span(&self, node: NodeId) -> tracing::Span;
+
+    /// Returns the host's allocations that most rounds of this replica read.
+    fn regions(&self) -> [Region; 2];
 
     /// Takes the inputs from the host. Returns `Ready` if they need a round.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;

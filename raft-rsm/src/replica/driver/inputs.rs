@@ -293,6 +293,9 @@ impl Driver {
         let is_of_leader =
             matches!(envelope.message, Message::AppendEntries { .. } | Message::Heartbeat { .. });
         let is_round = matches!(envelope.message, Message::Heartbeat { round: Some(_), .. });
+        if is_round || matches!(envelope.message, Message::ReadIndex { .. }) {
+            state.lone_writes.read_arrived(state.now);
+        }
         state.node.step(Input::Receive(envelope));
         if is_of_leader && term == state.node.term() && state.node.leader() == Some(from) {
             duties.routes.heard_leader(term, from, incarnation);

@@ -132,10 +132,16 @@ impl Io {
     }
 
     /// Prepares a write. [`Io::poll_write`] starts it. The storage syncs before the write ends.
-    pub(super) fn write(&mut self, write: Write) {
+    pub(super) fn write(&mut self, write: Write, is_lone: bool) {
         let written = Written { id: write.id, entry_bytes: write.entries.cost_bytes() as u64 };
         let storage = Arc::clone(&self.parts.storage);
-        let writing = async move { storage.write(write).await.map(|()| written) };
+        let writing = async move {
+            let writing = match is_lone {
+                true => storage.write_alone(write, Job::LoneWrite),
+                false => storage.write(write),
+            };
+            writing.await.map(|()| written)
+        };
         self.write = MaybeDone::Future(Box::pin(writing));
     }
 

@@ -46,6 +46,7 @@ impl Driver {
                     self.proposals.push(draft, respond, state);
                 }
                 Request::Query { query, consistency, wait, seen, len_bytes, respond } => {
+                    state.lone_writes.read_arrived(state.now);
                     let query = callers.add_query(query, wait, len_bytes, respond, state);
                     let query = Query { seen, ..query };
                     match consistency {

@@ -10,6 +10,7 @@ use raft_core::{EntryId, LogIndex, Member, Node, NodeId, Role, Term};
 use super::date_clock::DateClock;
 use super::hosting::Settings;
 use super::log_clock::LogClock;
+use super::lone_writes::LoneWrites;
 use super::migration_trial::Trial;
 use super::peer_message::{PeerMessage, Program};
 use crate::codec::payload::Draft;
@@ -35,6 +36,7 @@ pub(crate) struct State {
     pub(super) log_bytes: u64,
     /// When the write in progress began.
     pub(super) writing_since: Option<Duration>,
+    pub(super) lone_writes: LoneWrites,
     /// The last entry that the state machine will have applied once the applier has finished its queue.
     pub(crate) queued: LogIndex,
     /// The last entry that the applier has reported as applied.
@@ -125,6 +127,7 @@ impl State {
             now,
             log_bytes: 0,
             writing_since: None,
+            lone_writes: LoneWrites::default(),
             queued: LogIndex::ZERO,
             applied: LogIndex::ZERO,
             up_to_date_in: None,

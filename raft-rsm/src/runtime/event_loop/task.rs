@@ -5,7 +5,7 @@
 //! during a poll only sets a flag, and the polling thread queues the task afterwards.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 
@@ -24,13 +24,20 @@ pub(super) struct Task {
     /// `None` while a thread is polling the future, and after the future has completed.
     future: Mutex<Option<BoxFuture<'static, ()>>>,
     flags: AtomicU8,
+    is_cancelled: AtomicBool,
     shared: Arc<Shared>,
 }
 
 impl Task {
     /// Creates a task, which the caller must add to the queue of ready tasks.
     pub(super) fn new(id: u64, future: BoxFuture<'static, ()>, shared: Arc<Shared>) -> Arc<Task> {
-        Arc::new(Task { id, future: Mutex::new(Some(future)), flags: WOKEN.into(), shared })
+        Arc::new(Task {
+            id,
+            future: Mutex::new(Some(future)),
+            flags: WOKEN.into(),
+            is_cancelled: false.into(),
+            shared,
+        })
     }
 
     /// Polls the future once. A panic ends only this task, and the panic hook reports it.
@@ -45,6 +52,9 @@ impl Task {
             return self.shared.remove(self.id);
         };
         *lock(&self.future) = Some(future);
+        if self.is_cancelled.load(Ordering::SeqCst) {
+            return self.cancel();
+        }
         let flags = self.flags.fetch_and(!TAKEN, Ordering::AcqRel);
         let was_woken_meanwhile = flags & WOKEN != 0;
         if was_woken_meanwhile {
@@ -52,8 +62,9 @@ impl Task {
         }
     }
 
-    /// Drops the future.
+    /// Drops the future. If another thread is polling it, that thread drops it after the poll.
     pub(super) fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::SeqCst);
         self.flags.fetch_or(TAKEN, Ordering::AcqRel);
         let future = lock(&self.future).take();
         drop(future);

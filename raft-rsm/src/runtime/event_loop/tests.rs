@@ -1,9 +1,11 @@
+mod lone_writes;
+
 use std::future::poll_fn;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 use std::thread;
 
 use futures::FutureExt;
@@ -232,4 +234,18 @@ fn end_that_arrives_with_the_last_data_is_read() {
         [read(&socket).await.unwrap(), read(&socket).await.unwrap()]
     });
     assert_eq!(got.recv_timeout(HANG), Ok([2, 0]));
+}
+
+#[test]
+fn task_that_is_cancelled_during_its_poll_is_dropped() {
+    crate::sync::interleavings::explore(200, || {
+        let (sender, dropped) = channel::<()>();
+        let future = std::future::pending().map(move |()| drop(sender));
+        let task = Task::new(1, future.boxed(), event_loop().0);
+        let polled = Arc::clone(&task);
+        let poller = shuttle::thread::spawn(move || polled.run());
+        task.cancel();
+        poller.join().unwrap();
+        assert_eq!(dropped.try_recv(), Err(TryRecvError::Disconnected));
+    });
 }

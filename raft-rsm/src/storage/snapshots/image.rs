@@ -22,6 +22,7 @@ use bytes::Buf;
 use raft_core::{EntryId, SnapshotMeta};
 
 use super::super::advice::in_snapshot;
+use super::super::background::{LogTraffic, Steps};
 use super::super::fs::{File, read_up_to};
 use super::super::{SnapshotReader, StorageError, salted_checksum, zeroes};
 
@@ -33,14 +34,41 @@ const TRAILER_BYTES: usize = 32;
 /// The maximum length of the encoded [`SnapshotMeta`], in bytes. Even the largest cluster needs
 /// less, so a greater length in a file means that the file is damaged.
 const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// The writer syncs the file each time it has written this many bytes. A single sync at the end of a large
-/// image would take long, and log syncs would have to wait for it.
-const SYNC_BYTES: u64 = 8 * 1024 * 1024;
-/// Used instead of [`SYNC_BYTES`] for a snapshot that the node receives from the leader. The interval is
-/// longer because each sync pauses the transfer. Long syncs do no harm here: the node writes no entries until
-/// it has the snapshot, so there are no log syncs to delay. Between two syncs, the writer calls
-/// `File::start_write_back`, which does not wait for the disk.
-const RECEIVED_SYNC_BYTES: u64 = 8 * SYNC_BYTES;
+/// A snapshot from the leader is synced each time this many bytes are written. The interval is long because
+/// each sync pauses the transfer. Long syncs do no harm here: the node writes no entries until it has the
+/// snapshot, so there are no log syncs to delay.
+const RECEIVED_SYNC_BYTES: u64 = 64 * 1024 * 1024;
+/// Between these syncs, the writer calls `File::start_write_back` at this interval, which does not wait for the
+/// disk.
+const WRITE_BACK_BYTES: u64 = 8 * 1024 * 1024;
+
+/// When an [`ImageWriter`] syncs its file before the end. All positions are offsets in the file.
+#[derive(Debug)]
+enum Syncs {
+    /// The node writes its own snapshot beside its log.
+    Own(Steps),
+    /// `flushed` is the end of the data for which a sync or a write-back has begun.
+    Received { flushed: u64, synced: u64 },
+}
+
+impl Syncs {
+    fn follow(&mut self, file: &dyn File, written: u64) -> io::Result<()> {
+        match self {
+            Syncs::Own(steps) => steps.sync_if_due(file, written)?,
+            Syncs::Received { flushed, synced } if written - *synced >= RECEIVED_SYNC_BYTES => {
+                file.sync()?;
+                *flushed = written;
+                *synced = written;
+            }
+            Syncs::Received { flushed, .. } if written - *flushed >= WRITE_BACK_BYTES => {
+                file.start_write_back(*flushed..written);
+                *flushed = written;
+            }
+            Syncs::Received { .. } => {}
+        }
+        Ok(())
+    }
+}
 
 fn meta_checksum(meta: &[u8], lengths: &[u8]) -> u32 {
     crc32fast::hash(&[meta, lengths].concat())
@@ -63,12 +91,7 @@ pub(crate) struct ImageWriter {
     image_bytes: u64,
     /// The number of bytes that were written to the file.
     written: u64,
-    /// The file offset up to which the writer has either synced the file or called `File::start_write_back`.
-    flushed: u64,
-    /// The number of bytes that were synced.
-    synced: u64,
-    /// The number of bytes between two syncs.
-    sync_bytes: u64,
+    syncs: Syncs,
     /// The data of the current block. It is written to the file when the block is full.
     block: Vec<u8>,
     /// Whether a part of the image could not be written.
@@ -76,14 +99,16 @@ pub(crate) struct ImageWriter {
 }
 
 impl ImageWriter {
-    pub(crate) fn new(file: Arc<dyn File>, is_received: bool) -> ImageWriter {
+    pub(crate) fn new(file: Arc<dyn File>, is_received: bool, log: &LogTraffic) -> ImageWriter {
+        let syncs = match is_received {
+            true => Syncs::Received { flushed: 0, synced: 0 },
+            false => Syncs::Own(Steps::beside(log)),
+        };
         ImageWriter {
             file,
             image_bytes: 0,
             written: 0,
-            flushed: 0,
-            synced: 0,
-            sync_bytes: if is_received { RECEIVED_SYNC_BYTES } else { SYNC_BYTES },
+            syncs,
             block: Vec::with_capacity(BLOCK_BYTES + CHECKSUM_BYTES),
             failed: false,
         }
@@ -97,14 +122,7 @@ impl ImageWriter {
         self.file.write_at(&self.block, block_offset(number))?;
         self.written += self.block.len() as u64;
         self.block.clear();
-        if self.written - self.synced >= self.sync_bytes {
-            self.file.sync()?;
-            self.flushed = self.written;
-            self.synced = self.written;
-        } else if self.written - self.flushed >= SYNC_BYTES {
-            self.file.start_write_back(self.flushed..self.written);
-            self.flushed = self.written;
-        }
+        self.syncs.follow(&*self.file, self.written)?;
         self.failed = false;
         Ok(())
     }

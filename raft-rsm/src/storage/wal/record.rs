@@ -31,10 +31,15 @@ use serde::Serialize;
 
 use super::super::log_state::{LogState, StoredState};
 use super::super::{StorageError, salted_checksum};
-use crate::codec::entry_codec::{ENTRY_HEADER_BYTES, encode_entry, peek_configuration, peek_entry};
+use crate::codec::entry_codec::{
+    ENTRY_HEADER_BYTES, encode_without_command, peek_configuration, peek_entry,
+};
 
 pub(super) const HEADER_BYTES: usize = 32;
 pub(super) const ENTRY_CHECKSUM_BYTES: usize = 4;
+
+/// A shorter command costs less to copy than to write as a part of its own.
+const LONG_COMMAND_BYTES_MIN: usize = 16 * 1024;
 
 const MAGIC: [u8; 4] = *b"rec\x01";
 const RESET: u8 = 1;
@@ -107,15 +112,38 @@ fn too_long<E>(_: E) -> StorageError {
     StorageError::Inconsistent { problem: "it is longer than 4 GiB".to_owned() }
 }
 
-/// Encodes `write` as one record into `out`, which must be empty. Adds each entry's offset from the
-/// start of the record, in bytes, to `offsets`.
-pub(super) fn encode_write(
-    write: &Write,
+/// The long commands of a record, which are written from their own memory and not from the record's buffer.
+#[derive(Default)]
+pub(super) struct LongCommands<'w> {
+    /// Each command, with the offset in the buffer at which it belongs.
+    commands: Vec<(usize, &'w [u8])>,
+    /// The length of all commands together.
+    pub(super) bytes: usize,
+}
+
+impl LongCommands<'_> {
+    /// Returns the parts of the record whose other bytes are in `buffer`.
+    pub(super) fn parts<'p>(&'p self, buffer: &'p [u8]) -> Vec<&'p [u8]> {
+        let mut parts = Vec::with_capacity(2 * self.commands.len() + 1);
+        let mut from = 0;
+        for &(at, command) in &self.commands {
+            parts.extend([&buffer[from..at], command]);
+            from = at;
+        }
+        parts.push(&buffer[from..]);
+        parts
+    }
+}
+
+/// Encodes `write` as one record into `out`, which must be empty, but leaves out the long commands. Adds each
+/// entry's offset from the start of the record, in bytes, to `offsets`.
+pub(super) fn encode_write<'w>(
+    write: &'w Write,
     sequence: u64,
     salt: u64,
     out: &mut Vec<u8>,
     offsets: &mut Vec<u32>,
-) -> Result<(), StorageError> {
+) -> Result<LongCommands<'w>, StorageError> {
     let Write { id: _, reset, compact, entries, hard_state } = write;
     out.resize(HEADER_BYTES, 0);
     let flag = |set: bool, flag| if set { flag } else { 0 };
@@ -133,16 +161,30 @@ pub(super) fn encode_write(
     let meta_len = out.len() - HEADER_BYTES;
     let mut payload = crc32fast::Hasher::new();
     payload.update(&out[HEADER_BYTES..]);
+    let mut long = LongCommands::default();
     for entry in entries {
         let start = out.len();
-        offsets.push(u32::try_from(start).map_err(too_long)?);
+        offsets.push(u32::try_from(start + long.bytes).map_err(too_long)?);
         out.extend_from_slice(&[0; ENTRY_CHECKSUM_BYTES]);
-        encode_entry(entry, out);
-        let (checksum, entry) = out[start..].split_at_mut(ENTRY_CHECKSUM_BYTES);
-        checksum.copy_from_slice(&crc32fast::hash(entry).to_le_bytes());
-        payload.update(checksum);
+        let command = encode_without_command(entry, out).map_or(&[][..], |command| command);
+        let is_long = command.len() >= LONG_COMMAND_BYTES_MIN;
+        if !is_long {
+            out.extend_from_slice(command);
+        }
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(&out[start + ENTRY_CHECKSUM_BYTES..]);
+        if is_long {
+            hasher.update(command);
+            long.commands.push((out.len(), command));
+            long.bytes += command.len();
+        }
+        let checksum = hasher.finalize().to_le_bytes();
+        out[start..start + ENTRY_CHECKSUM_BYTES].copy_from_slice(&checksum);
+        payload.update(&checksum);
     }
-    finish(out, meta_len, entries.len(), payload, sequence, salt)
+    let payload_len = out.len() - HEADER_BYTES + long.bytes;
+    finish(out, payload_len, meta_len, entries.len(), payload, sequence, salt)?;
+    Ok(long)
 }
 
 /// Encodes the first record of a segment into `out`, which must be empty.
@@ -158,11 +200,12 @@ pub(super) fn encode_state(
     let mut payload = crc32fast::Hasher::new();
     payload.update(&out[HEADER_BYTES..]);
     let meta_len = out.len() - HEADER_BYTES;
-    finish(out, meta_len, 0, payload, sequence, salt)
+    finish(out, meta_len, meta_len, 0, payload, sequence, salt)
 }
 
 fn finish(
     out: &mut [u8],
+    payload_len: usize,
     meta_len: usize,
     entries: usize,
     payload: crc32fast::Hasher,
@@ -170,7 +213,7 @@ fn finish(
     salt: u64,
 ) -> Result<(), StorageError> {
     let header = Header {
-        payload_len: u32::try_from(out.len() - HEADER_BYTES).map_err(too_long)?,
+        payload_len: u32::try_from(payload_len).map_err(too_long)?,
         meta_len: u32::try_from(meta_len).map_err(too_long)?,
         sequence,
         entries: u32::try_from(entries).map_err(too_long)?,
@@ -387,6 +430,26 @@ mod tests {
         assert_eq!(record.meta, Meta::Write { reset, compact, hard_state });
         assert_eq!(record.entries, entries.iter().map(|entry| entry.id).collect::<Vec<_>>());
         assert_eq!(u64::from(record.offsets[0]), header.entries_offset());
+    }
+
+    #[test]
+    fn long_commands_are_part_of_the_record_without_a_copy() {
+        let lengths =
+            [LONG_COMMAND_BYTES_MIN, 100, 2 * LONG_COMMAND_BYTES_MIN, LONG_COMMAND_BYTES_MIN];
+        let entry =
+            |(len, index)| Entry::command(EntryId::new(Term(3), LogIndex(index)), vec![7; len]);
+        let write = Write { entries: lengths.into_iter().zip(6..).map(entry).collect(), ..write() };
+        let mut buffer = Vec::new();
+        let mut offsets = Vec::new();
+        let long = encode_write(&write, 9, SALT, &mut buffer, &mut offsets).unwrap();
+        assert!(buffer.len() < LONG_COMMAND_BYTES_MIN);
+
+        let bytes = long.parts(&buffer).concat();
+        let header = Header::decode(&bytes, SALT).unwrap();
+        assert_eq!(header.record_bytes(), (buffer.len() + long.bytes) as u64);
+        let record = decode_record(&header, &bytes).unwrap();
+        assert_eq!(record.entries.len(), lengths.len());
+        assert_eq!(record.offsets, offsets);
     }
 
     #[test]

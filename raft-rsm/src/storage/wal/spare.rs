@@ -4,19 +4,20 @@
 //! prepared file, the thread that appends records must write these zeroes itself, and spends about a quarter
 //! of its time on them.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures::channel::oneshot;
 
-use super::super::fs::{File, FileSystem, create_empty};
+use super::super::Env;
+use super::super::background::{LogTraffic, Steps};
+use super::super::fs::{File, create_empty};
 use super::segment;
-use crate::runtime::Runtime;
 use crate::sync::lock;
 
-/// The file is synced each time this many zero bytes have been written. One large sync would keep the disk
-/// busy, and delay the syncs of the log.
-const STEP_BYTES: usize = 1024 * 1024;
+/// The number of zeroes in one write.
+const PART_BYTES: usize = 256 * 1024;
 /// The next segment is prepared only if the disk has room for at least this many segments.
 const ROOM_SEGMENTS_MIN: u64 = 8;
 
@@ -29,9 +30,11 @@ pub(super) type Filled = (Arc<dyn File>, PathBuf);
 pub(in super::super) struct Spare(Mutex<Option<oneshot::Receiver<Filled>>>);
 
 impl Spare {
-    /// Starts writing `bytes` zeroes to the next segment's file, on another thread. Does nothing while an
+    /// Starts writing zeroes to the next segment's file, on another thread. Does nothing while an
     /// earlier file is being filled or is still unused.
-    pub(super) fn begin(&self, fs: &dyn FileSystem, runtime: &dyn Runtime, dir: &Path, bytes: u64) {
+    pub(super) fn begin(&self, env: &Env, dir: &Path) {
+        let fs = &*env.fs;
+        let bytes = env.options.segment_bytes;
         let mut spare = lock(&self.0);
         if spare.is_some() {
             return;
@@ -49,21 +52,12 @@ impl Spare {
             return;
         }
         let Ok(file) = create_empty(fs, &path) else { return };
-        let fill = move || {
-            let bytes = usize::try_from(bytes).unwrap_or(0);
-            let zeroes = vec![0; bytes.min(STEP_BYTES)];
-            for offset in (0..bytes).step_by(STEP_BYTES) {
-                let part = &zeroes[..STEP_BYTES.min(bytes - offset)];
-                let is_written = !done.is_canceled()
-                    && file.write_at(part, offset as u64).and_then(|()| file.sync()).is_ok();
-                if !is_written {
-                    let _ = file.set_len(0);
-                    return;
-                }
-            }
-            let _ = done.send((file, path));
+        let traffic = env.log_traffic.clone();
+        let fill = move || match fill_with_zeroes(&*file, bytes, &traffic, || done.is_canceled()) {
+            Ok(()) => drop(done.send((file, path))),
+            Err(_) => drop(file.set_len(0)),
         };
-        runtime.spawn_blocking("spare segment", Box::new(fill));
+        env.runtime.spawn_blocking("spare segment", Box::new(fill));
     }
 
     /// Returns the file if it is ready.
@@ -78,6 +72,26 @@ impl Spare {
         let mut spare = lock(&self.0);
         take(&mut spare).is_some_and(|(file, _)| file.set_len(0).is_ok())
     }
+}
+
+/// Writes `bytes` zeroes, and syncs them. Fails as soon as the file `is_unwanted`.
+fn fill_with_zeroes(
+    file: &dyn File,
+    bytes: u64,
+    traffic: &LogTraffic,
+    is_unwanted: impl Fn() -> bool,
+) -> io::Result<()> {
+    let bytes = usize::try_from(bytes).unwrap_or(0);
+    let zeroes = vec![0; bytes.min(PART_BYTES)];
+    let mut steps = Steps::beside(traffic);
+    for offset in (0..bytes).step_by(PART_BYTES) {
+        if is_unwanted() {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        steps.sync_if_due(file, offset as u64)?;
+        file.write_at(&zeroes[..PART_BYTES.min(bytes - offset)], offset as u64)?;
+    }
+    file.sync()
 }
 
 fn take(spare: &mut Option<oneshot::Receiver<Filled>>) -> Option<Filled> {
