@@ -234,11 +234,12 @@ impl Driver {
         &self.io.handle().intake
     }
 
-    /// Returns the allocations that most visits read. They stay in place for the life of the driver.
-    pub(super) fn regions(&self) -> Regions {
+    /// Returns the allocations that most visits read. They stay in place for the life of the driver. Returns
+    /// `None` for a single node, whose worker has no next replica to prefetch.
+    pub(super) fn regions(&self) -> Option<Box<Regions>> {
         let handle = self.io.handle();
-        let [hosting, link] = self.hosting.as_ref().map(|it| it.regions()).unwrap_or_default();
-        [
+        let [hosting, link] = self.hosting.as_ref()?.regions();
+        Some(Box::new([
             Region::of(self),
             hosting,
             Region::of(&*self.io.parts.storage),
@@ -249,7 +250,7 @@ impl Driver {
             Region::of(&*handle.intake),
             self.applying.queue.region_of_applier(),
             link,
-        ]
+        ]))
     }
 
     /// Returns the span for the log lines of this replica.

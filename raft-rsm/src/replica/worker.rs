@@ -72,7 +72,7 @@ struct Replica {
     driver: Box<Driver>,
     waker: Waker,
     span: Span,
-    regions: Regions,
+    regions: Option<Box<Regions>>,
 }
 
 /// The result of a visit.
@@ -184,13 +184,12 @@ impl Worker {
 
     /// Prefetches the next replica's memory, and the list of regions of the replica after it.
     fn prefetch(&self, next: &Next) {
-        let [first, second] = next.following.map(|slot| self.replicas.get(slot?.0));
+        let regions = |slot: Option<Slot>| self.replicas.get(slot?.0)?.as_ref()?.regions.as_deref();
+        let [first, second] = next.following.map(regions);
         if let Some(second) = second {
             Region::of(second).prefetch();
         }
-        if let Some(Some(first)) = first {
-            first.regions.iter().for_each(|region| region.prefetch());
-        }
+        first.into_iter().flatten().for_each(|region| region.prefetch());
     }
 
     /// If the visit panics, the driver is dropped.

@@ -13,11 +13,9 @@ pub(super) struct CommitNotices {
     /// At most one notice for each peer.
     waiting: Vec<Envelope>,
     /// When the first waiting notice was added.
-    added_at: Duration,
+    added_at: Option<Duration>,
     /// The earliest time for the next notices, which is at least `batch_delay_max` after the previous ones.
     send_at: Duration,
-    /// A commit before this time follows the previous one closely.
-    busy_until: Duration,
 }
 
 impl CommitNotices {
@@ -36,7 +34,7 @@ impl CommitNotices {
                     if earlier.is_none() {
                         self.wait_if_busy(state);
                     }
-                    self.added_at = state.now;
+                    self.added_at = Some(state.now);
                 }
                 self.waiting.push(envelope);
                 continue;
@@ -60,10 +58,10 @@ impl CommitNotices {
     /// then wait for it, however long ago the previous notices were sent.
     fn wait_if_busy(&mut self, state: &State) {
         let delay = state.options.batch_delay_max;
-        if state.now < self.busy_until && !state.settings.is_on_host {
+        let is_busy = self.added_at.is_some_and(|at| state.now < at.saturating_add(delay));
+        if is_busy && !state.settings.is_on_host {
             self.send_at = state.after(delay);
         }
-        self.busy_until = state.after(delay);
     }
 
     pub(super) fn shrink(&mut self) {
@@ -79,12 +77,10 @@ impl CommitNotices {
     }
 
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
-        match self.are_waiting() {
-            true => {
-                self.send_at.max(self.added_at.saturating_add(state.settings.commit_notice_delay))
-            }
-            false => Duration::MAX,
-        }
+        let Some(added_at) = self.added_at.filter(|_| self.are_waiting()) else {
+            return Duration::MAX;
+        };
+        self.send_at.max(added_at.saturating_add(state.settings.commit_notice_delay))
     }
 }
 
@@ -163,7 +159,7 @@ mod tests {
             notices.pass(&mut vec![notice], &state, |_| sent += 1);
             state.now += MS;
         }
-        assert_eq!(sent, 5);
+        assert_eq!(sent, 4);
     }
 
     #[test]
