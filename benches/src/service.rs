@@ -10,6 +10,7 @@
 //! | `kv` | this library in three processes |
 //! | `http` | the same processes with clients that use HTTP |
 //! | `threads_node` | a server with the same store on plain threads, optionally with a slow disk |
+//! | `checked_map` | a store that reads its snapshots back |
 //! | `sql` | inserts into SQLite, in three processes of `raft-sqlite` or of hiqlite |
 //! | `hosts` | many groups in three processes |
 //! | `raft_engine` | the same with raft-rs and raft-engine |
@@ -21,6 +22,7 @@
 //! | `process` | the runtime, signals, CPU time and server processes |
 
 mod bare_log;
+mod checked_map;
 mod compare;
 mod contestant;
 mod delay;

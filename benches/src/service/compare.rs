@@ -1,6 +1,7 @@
 //! The program `compare`: its command line, and the order of its measurements.
 
 mod case;
+mod catch_up;
 mod child;
 mod durable;
 mod measure;
@@ -20,6 +21,7 @@ use self::case::{Case, Contestant, Scenario, name};
 use self::measure::Measurement;
 use self::report::{Series, rounded};
 use super::bare_log::BareNode;
+use super::checked_map::CheckedMap;
 use super::hosts::HostNode;
 use super::threads_node::ThreadsNode;
 use super::{kv, process, sql, system_calls};
@@ -101,6 +103,9 @@ pub fn compare() -> Result<ExitCode> {
     match std::env::args_os().nth(1).unwrap_or_default().to_str() {
         Some("measure") => measure_once(&Measurement::parse_from(rest))?,
         Some("node") => return Ok(Service::new(Node::new(Store::default())).run()),
+        Some("checked-map") => {
+            return Ok(Service::new(Node::new(CheckedMap::default())).run_with(rest));
+        }
         Some("sql") => return Ok(sql::service().run_with(rest)),
         Some("threads-node") => ThreadsNode::parse_from(rest).run()?,
         Some("host-node") => HostNode::parse_from(rest).run()?,
@@ -182,7 +187,10 @@ impl Arguments {
         }
         let is_baseline = matches!(
             contestant,
-            Contestant::BareLog | Contestant::SingleNode | Contestant::NoSnapshots
+            Contestant::BareLog
+                | Contestant::SingleNode
+                | Contestant::NoSnapshots
+                | Contestant::MapWithoutSnapshots
         );
         if !contestant.is_ours() && !is_baseline && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));

@@ -111,6 +111,14 @@ pub(crate) trait Database: Sized {
     async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>>;
 }
 
+/// A `Database` whose followers can be killed and restarted.
+pub(crate) trait Restartable: Database {
+    fn servers_mut(&mut self) -> &mut Servers;
+    async fn leader_index(&self) -> Result<usize>;
+    /// Makes sure that the leader would send its current state to a follower that is far behind.
+    async fn compact(&self) -> Result<()>;
+}
+
 /// A client's connection to a `Database`. Clones share the socket.
 pub(crate) trait Connection: Clone + Send + Sync + 'static {
     fn put(self, key: String, value: Bytes) -> impl Future<Output = Result<()>> + Send;

@@ -14,7 +14,7 @@ use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, Tls, TokioConnector};
 use raft_rsm::{Client, Cluster, NodeId, Role, Status};
 
-use super::contestant::{CONNECTIONS, Connection, Database, eventually};
+use super::contestant::{CONNECTIONS, Connection, Database, Restartable, eventually};
 use super::delay::reachable;
 use super::load::{self, KEYS, Load};
 use super::network::id_of;
@@ -38,12 +38,34 @@ pub(super) struct Setup<'a> {
     pub(super) serves_http: bool,
     /// Whether the nodes take no snapshots.
     pub(super) keeps_log: bool,
-    /// Whether the nodes run as `compare threads-node`, on plain threads instead of tokio.
-    pub(super) runs_on_threads: bool,
+    pub(super) server: Server,
     /// The time that is added to a round trip between two nodes.
     pub(super) round_trip: Option<Duration>,
-    /// The time that is added to each sync of the first leader. This needs `runs_on_threads`.
+    /// The time that is added to each sync of the first leader. This needs [`Server::Threads`].
     pub(super) leader_sync_delay: Option<Duration>,
+}
+
+/// The subcommand that runs a node.
+#[derive(Copy, Clone, Default, PartialEq, Eq)]
+pub(super) enum Server {
+    #[default]
+    New,
+    /// The same command line serves for the first start and for a restart.
+    Automatic,
+    /// Plain threads instead of `raft-service`.
+    Threads,
+    CheckedMap,
+}
+
+impl Server {
+    fn arguments(self) -> &'static [&'static str] {
+        match self {
+            Server::New => &["node", "--init"],
+            Server::Automatic => &["node", "--auto"],
+            Server::Threads => &["threads-node"],
+            Server::CheckedMap => &["checked-map", "node", "--init"],
+        }
+    }
 }
 
 /// Returns the path of `kv-example`. By default, it is in the directory of this program.
@@ -93,8 +115,7 @@ impl Kv {
 
     /// Returns when the cluster has a leader. `program` is `kv-example` or `compare`.
     pub(super) async fn start_with(program: &Path, setup: Setup<'_>) -> Result<Kv> {
-        let Setup { certs, serves_http, keeps_log, runs_on_threads, round_trip, leader_sync_delay } =
-            setup;
+        let Setup { certs, serves_http, keeps_log, server, round_trip, leader_sync_delay } = setup;
         let mut listen = free_addresses(6)?;
         let http_addresses = listen.split_off(3);
         let advertised = reachable(&listen, round_trip)?;
@@ -108,7 +129,7 @@ impl Kv {
             ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         }
         let mut servers = Servers::start(program, |command, node, data| {
-            command.args(if runs_on_threads { &["threads-node"][..] } else { &["node", "--init"] });
+            command.args(server.arguments());
             command.args(["--id", &id_of(node).to_string(), "--cluster", &peers]);
             command.args(["--listen", &listen[node], "--advertise", &advertised[node]]);
             command.arg("--data").arg(data);
@@ -177,6 +198,23 @@ impl Database for Kv {
             Ok(found.value)
         };
         try_join_all(keys.iter().cloned().map(read)).await
+    }
+}
+
+impl Restartable for Kv {
+    fn servers_mut(&mut self) -> &mut Servers {
+        &mut self.servers
+    }
+
+    async fn leader_index(&self) -> Result<usize> {
+        let NodeId(id) = self.leader().await?.id;
+        (0..3).find(|node| id_of(*node) == id).context("the leader is not a member")
+    }
+
+    async fn compact(&self) -> Result<()> {
+        let leader = self.leader().await?.id;
+        self.observer.client().snapshot(leader, Duration::from_secs(60)).await?;
+        Ok(())
     }
 }
 

@@ -11,7 +11,7 @@ use crate::service::load::PAYLOAD_BYTES;
 
 /// The time that `slow-disk` adds to each sync of the leader.
 pub(super) const DISK_DELAY: Duration = Duration::from_millis(20);
-/// The round trip between two nodes in `long-link`.
+/// The round trip between two nodes in `long-link` and `far-catch-up`.
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(30);
 const LARGE_BYTES: usize = 4096;
 
@@ -41,6 +41,12 @@ pub(super) enum Scenario {
     /// The slowest puts, with and without snapshots: 256 clients with values of 256 bytes, and 64
     /// clients with 4 KiB
     Snapshots,
+    /// The same with a map that uses `checked_snapshot_of`
+    CheckedSnapshots,
+    /// A follower restarts, and gets 98 MB by snapshot
+    CatchUp,
+    /// The same with a round trip of 30 ms between the nodes
+    FarCatchUp,
     /// 64 clients put new keys with 4 KiB: 256 MiB times --seconds, at most 1 GiB. Counts all
     /// writes to the device of TMPDIR, on Linux, in at most 3 rounds
     DiskBytes,
@@ -68,6 +74,12 @@ pub(super) enum Contestant {
     ThisInline,
     /// kv-example over HTTP/1.1, in `durable`
     ThisHttp,
+    /// kv-example with its native client over TLS, in `durable`
+    ThisTls,
+    /// A map on raft-service that reads its snapshots back, in `checked-snapshots`
+    ThisMap,
+    /// The same map with a log that is never compacted
+    MapWithoutSnapshots,
     /// kv-example with a log that is never compacted, in `snapshots`
     NoSnapshots,
     /// The store of kv-example on raft-service, with the default options and allocator, in
@@ -109,10 +121,14 @@ impl Contestant {
         use Contestant::{This, ThisHttp, ThisInline, ThisService, ThisSqlite, ThisThreads};
         matches!(self, This | ThisInline | ThisHttp | ThisService | ThisSqlite | ThisThreads)
             || matches!(self, Contestant::ThisHost | Contestant::ThisHostBlocking)
+            || matches!(self, Contestant::ThisTls | Contestant::ThisMap)
     }
 
     pub(super) fn runs_kv_example(self) -> bool {
-        matches!(self, Contestant::This | Contestant::ThisHttp | Contestant::NoSnapshots)
+        matches!(
+            self,
+            Contestant::This | Contestant::ThisHttp | Contestant::ThisTls | Contestant::NoSnapshots
+        )
     }
 }
 
@@ -147,8 +163,13 @@ impl Scenario {
     pub(super) fn has_servers(self) -> bool {
         matches!(self, Self::Durable | Self::LonePut | Self::LargeValues | Self::DiskBytes)
             || matches!(self, Self::SqlInserts | Self::SqlReport | Self::Groups | Self::OneGroup)
-            || matches!(self, Self::SystemCalls | Self::Snapshots)
+            || matches!(self, Self::SystemCalls | Self::Snapshots | Self::CheckedSnapshots)
+            || self.is_catch_up()
             || self.has_fixed_rate()
+    }
+
+    pub(super) fn is_catch_up(self) -> bool {
+        matches!(self, Self::CatchUp | Self::FarCatchUp)
     }
 
     pub(super) fn has_fixed_rate(self) -> bool {
@@ -169,9 +190,11 @@ impl Scenario {
             Self::Runtime => &[This, Openraft09, ThisInline, RaftRs, Omnipaxos, Openraft010],
             Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
             Self::ElectionClosed => &[This],
-            Self::Durable => &[This, ThisService, Etcd, ThisHttp, ThisThreads],
+            Self::Durable => &[This, ThisService, Etcd, ThisHttp, ThisTls, ThisThreads],
             Self::LonePut | Self::SystemCalls | Self::LargeValues => &[This, BareLog, Etcd],
             Self::Snapshots => &[This, NoSnapshots],
+            Self::CheckedSnapshots => &[ThisMap, MapWithoutSnapshots],
+            Self::CatchUp | Self::FarCatchUp => &[This, Etcd],
             Self::SlowDisk => &[ThisThreads],
             Self::DiskBytes | Self::LongLink | Self::OpenLoop => &[This, Etcd],
             Self::SqlInserts => &[ThisSqlite, Hiqlite],
@@ -208,7 +231,9 @@ impl Scenario {
             Self::LargeValues => {
                 [LARGE_BYTES, 16 * LARGE_BYTES].map(|bytes| cases(given_or(&[64]), bytes)).concat()
             }
-            Self::Snapshots => {
+            // A value of 4 KiB would not fit into one page of etcd's database.
+            Self::CatchUp | Self::FarCatchUp => cases(&[1], 4000),
+            Self::Snapshots | Self::CheckedSnapshots => {
                 [cases(given_or(&[256]), PAYLOAD_BYTES), cases(given_or(&[64]), LARGE_BYTES)]
                     .concat()
             }
@@ -245,7 +270,8 @@ impl Scenario {
                     less("sleeps of all servers per put"),
                 ]
             }
-            Self::Snapshots => vec![less("ms for a put, p99"), puts],
+            Self::CatchUp | Self::FarCatchUp => vec![more("MB per second")],
+            Self::Snapshots | Self::CheckedSnapshots => vec![less("ms for a put, p99"), puts],
             Self::LargeValues | Self::OneGroup => vec![puts, put_cpu],
             Self::Groups => vec![puts, put_cpu, less("syncs of all servers per put")],
             Self::DiskBytes => vec![less("bytes to a node's disk per byte of the values")],
@@ -278,12 +304,12 @@ impl fmt::Display for Case {
         match scenario {
             Core | Instructions => write!(f, ", batches of {concurrency}"),
             Runtime | Durable | LonePut | SystemCalls | LargeValues | Snapshots | DiskBytes
-            | SqlInserts | SqlReport => {
+            | CheckedSnapshots | SqlInserts | SqlReport => {
                 write!(f, ", {concurrency} client{}", if concurrency == 1 { "" } else { "s" })
             }
             SlowDisk | LongLink | OpenLoop => write!(f, ", {concurrency} per second"),
             Groups => write!(f, ", {concurrency} group{}", if concurrency == 1 { "" } else { "s" }),
-            Restart | Election | ElectionClosed | OneGroup => Ok(()),
+            Restart | Election | ElectionClosed | OneGroup | CatchUp | FarCatchUp => Ok(()),
         }
     }
 }

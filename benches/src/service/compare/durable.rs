@@ -7,11 +7,12 @@ use anyhow::{Result, bail, ensure};
 use futures::future::try_join_all;
 
 use super::case::{Case, Contestant, DISK_DELAY, ROUND_TRIP, Scenario};
+use super::catch_up;
 use crate::service::bare_log::BareLog;
 use crate::service::contestant::{CONNECTIONS, Connection, Database, eventually};
 use crate::service::hosts::{Hosts, Kind};
 use crate::service::http::OverHttp;
-use crate::service::kv::{Kv, Setup};
+use crate::service::kv::{Kv, Server, Setup};
 use crate::service::load::{KEYS, Load, Tally, Values, key, open_loop, payload};
 #[cfg(feature = "peers")]
 use crate::service::peers::Etcd;
@@ -27,6 +28,27 @@ const STATE_BYTES_MAX: u64 = 16 << 20;
 const FILL_CLIENTS_MAX: usize = 512;
 const FILL_BYTES_MAX: usize = 2 << 20;
 
+fn setup(scenario: Scenario, contestant: Contestant, certs: &Path) -> Setup<'_> {
+    let server = if contestant == Contestant::ThisThreads {
+        Server::Threads
+    } else if matches!(contestant, Contestant::ThisMap | Contestant::MapWithoutSnapshots) {
+        Server::CheckedMap
+    } else if scenario.is_catch_up() {
+        Server::Automatic
+    } else {
+        Server::New
+    };
+    Setup {
+        certs: (contestant == Contestant::ThisTls).then_some(certs),
+        serves_http: contestant == Contestant::ThisHttp,
+        keeps_log: matches!(contestant, Contestant::NoSnapshots | Contestant::MapWithoutSnapshots),
+        server,
+        round_trip: matches!(scenario, Scenario::LongLink | Scenario::FarCatchUp)
+            .then_some(ROUND_TRIP),
+        leader_sync_delay: (scenario == Scenario::SlowDisk).then_some(DISK_DELAY),
+    }
+}
+
 /// Starts the servers of `contestant` from `program`, and returns the figures of one measurement.
 pub(super) async fn measure(
     case: Case,
@@ -35,15 +57,9 @@ pub(super) async fn measure(
     window: Duration,
 ) -> Result<Vec<f64>> {
     allow_open_files()?;
-    let setup = Setup {
-        serves_http: contestant == Contestant::ThisHttp,
-        keeps_log: contestant == Contestant::NoSnapshots,
-        runs_on_threads: contestant == Contestant::ThisThreads,
-        round_trip: (case.scenario == Scenario::LongLink).then_some(ROUND_TRIP),
-        leader_sync_delay: (case.scenario == Scenario::SlowDisk).then_some(DISK_DELAY),
-        ..Setup::default()
-    };
-    if setup.leader_sync_delay.is_some() && !setup.runs_on_threads {
+    let certs = tempfile::tempdir()?;
+    let setup = setup(case.scenario, contestant, certs.path());
+    if setup.leader_sync_delay.is_some() && setup.server != Server::Threads {
         return case.unsupported(contestant);
     }
     let Case { concurrency: groups, payload_bytes: bytes, .. } = case;
@@ -57,7 +73,13 @@ pub(super) async fn measure(
         Contestant::RaftEngine if has_groups => {
             raft_engine::writes(program, groups, bytes, 2 * window).await
         }
+        Contestant::This if case.scenario.is_catch_up() => {
+            Ok(vec![catch_up::rate(Kv::start_with(program, setup).await?, bytes).await?])
+        }
         Contestant::This
+        | Contestant::ThisTls
+        | Contestant::ThisMap
+        | Contestant::MapWithoutSnapshots
         | Contestant::NoSnapshots
         | Contestant::ThisService
         | Contestant::ThisThreads => {
@@ -89,7 +111,14 @@ pub(super) async fn measure(
         }
         Contestant::BareLog => run(&BareLog::start(program).await?, case, window).await,
         #[cfg(feature = "peers")]
-        Contestant::Etcd => run(&Etcd::start(program, setup.round_trip).await?, case, window).await,
+        Contestant::Etcd if case.scenario.is_catch_up() => {
+            let etcd = Etcd::start(program, setup.round_trip, Etcd::SHORT_LOG).await?;
+            Ok(vec![catch_up::rate(etcd, bytes).await?])
+        }
+        #[cfg(feature = "peers")]
+        Contestant::Etcd => {
+            run(&Etcd::start(program, setup.round_trip, &[]).await?, case, window).await
+        }
         #[cfg(not(feature = "peers"))]
         Contestant::Etcd => case.unsupported(contestant),
         Contestant::ThisInline
@@ -128,7 +157,7 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
         Scenario::Durable => run.puts_and_gets().await?,
         Scenario::LonePut => run.lone_put().await?,
         Scenario::SystemCalls => run.system_calls().await?,
-        Scenario::Snapshots => run.slowest_puts().await?,
+        Scenario::Snapshots | Scenario::CheckedSnapshots => run.slowest_puts().await?,
         Scenario::LargeValues => run.rate_and_cpu(run.puts(run.load())).await?.into(),
         Scenario::DiskBytes => vec![run.disk_bytes().await?],
         Scenario::SlowDisk => vec![median(&run.puts_at_rate().await?) / millis(DISK_DELAY)],
@@ -138,6 +167,7 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
             .flat_map(|millis| [50.0, 99.0, 99.9].map(|percent| percentile(millis, percent)))
             .collect(),
         Scenario::SqlInserts | Scenario::SqlReport => bail!("this scenario needs SQL"),
+        Scenario::CatchUp | Scenario::FarCatchUp => bail!("this scenario needs kv-example or etcd"),
         Scenario::Groups | Scenario::OneGroup => bail!("this scenario needs hosts"),
         Scenario::Core
         | Scenario::Instructions

@@ -12,7 +12,7 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-use crate::service::contestant::{Connection, Database, eventually};
+use crate::service::contestant::{Connection, Database, Restartable, eventually};
 use crate::service::delay::reachable;
 use crate::service::process::{Servers, free_addresses};
 
@@ -20,13 +20,21 @@ pub(crate) struct Etcd {
     servers: Servers,
     /// One connection to each node.
     observers: Vec<Channel>,
+    leader: usize,
     leader_url: String,
 }
 
 impl Etcd {
+    /// By default, etcd 3.5 compacts its log only after 100,000 entries.
+    pub(crate) const SHORT_LOG: &[&str] = &["--snapshot-count=10000"];
+
     /// Starts the cluster, and waits until it has a leader. `round_trip` is an artificial delay that is added
-    /// to each round trip between two nodes.
-    pub(crate) async fn start(program: &Path, round_trip: Option<Duration>) -> Result<Etcd> {
+    /// to each round trip between two nodes. Each node also gets `arguments`.
+    pub(crate) async fn start(
+        program: &Path,
+        round_trip: Option<Duration>,
+        arguments: &[&str],
+    ) -> Result<Etcd> {
         let urls = |all: &[String]| Vec::from_iter(all.iter().map(|at| format!("http://{at}")));
         let addresses = free_addresses(6)?;
         let for_clients = &urls(&addresses[..3]);
@@ -40,20 +48,20 @@ impl Etcd {
                 command.args([flag, &for_clients[node]]);
             }
             command.args(["--listen-peer-urls", &for_peers[node]]);
-            command.args(["--initial-advertise-peer-urls", &advertised[node]]);
+            command.args(["--initial-advertise-peer-urls", &advertised[node]]).args(arguments);
         })?;
         let elected = eventually(async || {
             let observers = try_join_all(for_clients.iter().map(|url| connect(url))).await?;
-            for (channel, url) in observers.iter().cloned().zip(for_clients) {
+            for (node, channel) in observers.iter().cloned().enumerate() {
                 let status: Status = call(channel, "/etcdserverpb.Maintenance/Status", ()).await?;
                 if status.header.is_some_and(|header| header.member_id == status.leader) {
-                    return Ok((observers, url.clone()));
+                    return Ok((observers, node));
                 }
             }
             bail!("no node of etcd leads")
         });
-        let (observers, leader_url) = servers.watch(elected).await?;
-        Ok(Etcd { servers, observers, leader_url })
+        let (observers, leader) = servers.watch(elected).await?;
+        Ok(Etcd { servers, observers, leader, leader_url: for_clients[leader].clone() })
     }
 }
 
@@ -71,6 +79,21 @@ impl Database for Etcd {
     async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
         let read = |key| read(self.observers[node].clone(), Range { key, serializable: true });
         try_join_all(keys.iter().cloned().map(read)).await
+    }
+}
+
+impl Restartable for Etcd {
+    fn servers_mut(&mut self) -> &mut Servers {
+        &mut self.servers
+    }
+
+    async fn leader_index(&self) -> Result<usize> {
+        Ok(self.leader)
+    }
+
+    /// With [`Etcd::SHORT_LOG`], the log is compacted already. etcd always sends its current database.
+    async fn compact(&self) -> Result<()> {
+        Ok(())
     }
 }
 
