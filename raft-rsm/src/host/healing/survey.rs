@@ -143,8 +143,9 @@ impl Surveys {
         for host in contacts.open() {
             let peer = self.peers.entry(host).or_default();
             let number = contacts.session(host).number;
-            let before = peer.session.replace(number);
-            peer.is_outdated |= before.is_some_and(|it| it != number);
+            // The first session counts too. A survey needs no session, so the peer may have answered one, and
+            // restarted, before this task has seen a session with it.
+            peer.is_outdated |= peer.session.replace(number) != Some(number);
             if let Some(address) = parts.routes.transport.address_of(host) {
                 parts.hosts.follow(host, address);
             }
