@@ -30,6 +30,10 @@ const READ_BYTES_MAX: usize = 256 << 10;
 /// that arrives in small pieces would cost quadratic time.
 const READ_GROWTH_MAX: usize = 8;
 
+/// A frame from this length on is read into a buffer of its own, and only a few bytes are read beyond its end.
+/// Such bytes must be copied, because they belong in the buffer of the next frame.
+const LONG_BYTES_MIN: usize = 64 << 10;
+
 /// A frame below this length is copied out of the read buffer, so that a small payload does not keep a large
 /// buffer in memory. The payloads of longer frames are slices of the buffer, except in a `GroupPacket`, which
 /// is always copied.
@@ -164,23 +168,43 @@ pub(crate) struct FrameDecoder {
     read_bytes: usize,
     /// The number of bytes that the previous read has got.
     got_bytes: usize,
+    /// The length of the longest complete frame so far.
+    longest_bytes: usize,
 }
 
 impl FrameDecoder {
     pub(crate) fn new(body_bytes_max: usize) -> FrameDecoder {
         let buffer = BytesMut::new();
-        FrameDecoder { buffer, body_bytes_max, read_bytes: READ_BYTES_MIN, got_bytes: 0 }
+        FrameDecoder {
+            buffer,
+            body_bytes_max,
+            read_bytes: READ_BYTES_MIN,
+            got_bytes: 0,
+            longest_bytes: 0,
+        }
     }
 
     /// Returns the buffer to append to, and the number of bytes to read at once. The buffer has
     /// room for them.
     pub(crate) fn buffer(&mut self) -> (&mut BytesMut, usize) {
-        // A header may state a false length, so the memory for a long body is not reserved at once.
-        // Each read at most doubles the buffer, or adds `READ_BYTES_MAX` if that is more.
-        let missing = self.missing_bytes().min(self.buffer.len().max(READ_BYTES_MAX));
-        self.buffer.reserve(self.read_bytes.max(missing));
-        let expected = missing.min(self.got_bytes.saturating_mul(READ_GROWTH_MAX));
-        (&mut self.buffer, self.read_bytes.max(expected))
+        let missing = self.missing_bytes();
+        if missing == 0 || self.buffer.len() + missing < LONG_BYTES_MIN {
+            let wanted = self.read_bytes.max(missing.min(self.expected_bytes()));
+            self.buffer.reserve(wanted.max(missing));
+            return (&mut self.buffer, wanted);
+        }
+        // A header may state a false length. So the buffer grows by no more than the peer has already sent in
+        // one frame, or by `READ_BYTES_MAX` if that is more.
+        let trusted = missing.min(self.buffer.len().max(self.longest_bytes).max(READ_BYTES_MAX));
+        let wanted = self.expected_bytes().clamp(READ_BYTES_MIN, trusted + READ_BYTES_MIN);
+        if self.buffer.capacity() - self.buffer.len() < wanted {
+            self.buffer.reserve(trusted + READ_BYTES_MIN);
+        }
+        (&mut self.buffer, wanted)
+    }
+
+    fn expected_bytes(&self) -> usize {
+        self.got_bytes.saturating_mul(READ_GROWTH_MAX)
     }
 
     /// Returns the bytes that have arrived and are not decoded yet.
@@ -227,6 +251,10 @@ impl FrameDecoder {
             0 => HEADER_BYTES,
             group => return Err(FrameError::Group(group)),
         };
+        if whole >= LONG_BYTES_MIN {
+            self.longest_bytes = self.longest_bytes.max(whole);
+            self.read_bytes = READ_BYTES_MIN;
+        }
         // The body of a `GroupPacket` is copied even if it is long. Otherwise its entries would be slices of
         // the read buffer. An idle group keeps its entries for a long time, and would thereby keep the whole
         // buffer in memory.
@@ -276,6 +304,29 @@ mod tests {
     fn frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
         let len = u32::try_from(body.len()).unwrap();
         [&header(kind, 0, len, &[body])[..], body].concat()
+    }
+
+    #[test]
+    fn long_frames_are_hardly_moved_while_they_arrive() {
+        for body_bytes in [100_000, 1 << 20] {
+            let stream = frame(FrameKind::Packet, &vec![7; body_bytes]).repeat(20);
+            let mut rest = &stream[..];
+            let mut decoder = FrameDecoder::new(body_bytes);
+            let mut frames = Vec::new();
+            let mut moved_bytes = 0;
+            while !rest.is_empty() {
+                let before = decoder.received().as_ptr();
+                let (buffer, wanted) = decoder.buffer();
+                moved_bytes += if buffer.as_ptr() == before { 0 } else { buffer.len() };
+                let got = wanted.min(rest.len()).min(150_000);
+                buffer.extend_from_slice(&rest[..got]);
+                rest = &rest[got..];
+                decoder.filled(wanted, got);
+                frames.extend(std::iter::from_fn(|| decoder.next_frame().unwrap()));
+            }
+            assert_eq!(frames.len(), 20);
+            assert!(moved_bytes < stream.len() / 8, "{moved_bytes} of {}", stream.len());
+        }
     }
 
     fn decode(bytes: &[u8], piece: usize) -> Result<Vec<Frame>, FrameError> {
