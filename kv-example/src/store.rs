@@ -29,7 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use imbl::OrdMap;
 use raft_rsm::raft_core::LogIndex;
-use raft_rsm::{Admission, Context, SnapshotView, StateMachine};
+use raft_rsm::{Admission, Context, Restorer, SnapshotView, StateMachine};
 
 pub use self::command::*;
 use self::history::{At, Happened, History};
@@ -305,6 +305,18 @@ impl Store {
         self.happened(at, key, Some(modified), Happened::Deleted(version));
     }
 
+    /// Takes over the state of a snapshot.
+    fn set_state(&mut self, state: State) {
+        self.state = state;
+        let State { map, revision, hidden, .. } = &self.state;
+        self.history = match hidden {
+            Some(hidden) => History::after_restore(*revision, recent::recent_keys(map, hidden)),
+            None => History::since(*revision),
+        };
+        self.set_used_bytes(self.iter().map(|(key, it)| entry_bytes(key, &it.value)).sum());
+        self.publish_repeats();
+    }
+
     fn set_used_bytes(&mut self, bytes: u64) {
         self.used_bytes = bytes;
         self.quota.publish(bytes);
@@ -525,15 +537,24 @@ impl StateMachine for Store {
         // together.
         self.state = State::default();
         self.used_bytes = 0;
-        self.state = image::read(image)?;
-        let State { map, revision, hidden, .. } = &self.state;
-        self.history = match hidden {
-            Some(hidden) => History::after_restore(*revision, recent::recent_keys(map, hidden)),
-            None => History::since(*revision),
-        };
-        self.set_used_bytes(self.iter().map(|(key, it)| entry_bytes(key, &it.value)).sum());
-        self.publish_repeats();
+        self.set_state(image::read(image)?);
         Ok(())
+    }
+
+    fn restorer(&self) -> Option<Restorer<Store>> {
+        // A restorer needs memory for both states. With a larger old state, the node waits for `restore`.
+        const OLD_BYTES_MAX: u64 = 64 << 20;
+        let quota = Arc::clone(&self.quota);
+        Some(Restorer::new(move |image| {
+            if quota.used_bytes() > OLD_BYTES_MAX {
+                return Err(io::ErrorKind::OutOfMemory.into());
+            }
+            let state = image::read(image)?;
+            Ok(|store: &mut Store| {
+                store.set_state(state);
+                Ok(())
+            })
+        }))
     }
 }
 

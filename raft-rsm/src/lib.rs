@@ -204,6 +204,7 @@ pub use state_machine::{Context, SnapshotView, StateMachine};
 /// | Task | Items |
 /// |---|---|
 /// | Check a command or its sender before the command enters the log | [`Admission`], [`Authorization`], [`Principal`], [`Access`] |
+/// | Restore a snapshot while it arrives | [`Restorer`] |
 /// | Keep the state in a database | [`Database`], [`Reader`] |
 /// | Add fields in a later release | [`Since`], [`encode_row`], [`decode_row`] |
 pub mod machine {
@@ -212,7 +213,7 @@ pub mod machine {
     #[doc(inline)]
     pub use crate::database::{Database, Reader};
     #[doc(inline)]
-    pub use crate::state_machine::{Admission, Authorization};
+    pub use crate::state_machine::{Admission, Authorization, Restorer};
     #[doc(inline)]
     pub use crate::versions::{Since, decode_row, encode_row};
 }

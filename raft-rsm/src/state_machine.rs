@@ -1,8 +1,8 @@
 //! The trait that a replicated service implements.
 
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, io};
 
 use raft_core::{LogIndex, Term};
 use serde::Serialize;
@@ -89,6 +89,14 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     /// The image cannot be read or is invalid. The node stops.
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
+
+    /// Returns a [`Restorer`], which reads the leader's snapshot while that is still arriving. With the default
+    /// `None`, a follower calls [`StateMachine::restore`] after the transfer, and so catches up later.
+    ///
+    /// The node calls this method once at its start, after [`Database::open`].
+    fn restorer(&self) -> Option<Restorer<Self>> {
+        None
+    }
 
     // Time
 
@@ -351,6 +359,66 @@ pub type Admission<C> = Arc<dyn Fn(&C) -> Result<(), String> + Send + Sync>;
 /// may not send the command. See [`StateMachine::authorization`].
 pub type Authorization<C> = Arc<dyn Fn(Option<&Principal>, &C) -> Result<(), String> + Send + Sync>;
 
+/// Does the work of [`StateMachine::restore`] in two steps, so that the first can run during a transfer.
+///
+/// The first step reads the image, and builds a new state beside the current one. It runs on a plain thread of
+/// its own, outside any async runtime. It must not change the machine, because the transfer may fail. The second
+/// step replaces the machine's state. The node drops it if it no longer needs the snapshot.
+///
+/// If the first step fails or panics, the node calls `restore` after the transfer. So the step may decline, for
+/// example if two states would not fit into memory. An error in the second step stops the node.
+///
+/// For a machine with a [`Database`], the node stores no copy of the snapshot, and saves the database after the
+/// second step. If the first step fails with [`io::ErrorKind::StorageFull`], the leader sends the snapshot again
+/// later. Any other error of its own stops the node.
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use raft_rsm::Restorer;
+///
+/// struct Prices(BTreeMap<String, u64>);
+///
+/// let restorer = Restorer::new(|image| {
+///     let mut new = BTreeMap::new();
+///     raft_rsm::restore_into(&mut new, image)?;
+///     Ok(move |prices: &mut Prices| {
+///         prices.0 = new;
+///         Ok(())
+///     })
+/// });
+/// ```
+#[non_exhaustive]
+pub struct Restorer<M: ?Sized>(Box<ReadImage<M>>);
+
+type ReadImage<M> = dyn Fn(&mut dyn io::Read) -> io::Result<Replace<M>> + Send + Sync;
+
+/// The second step of a [`Restorer`].
+pub(crate) type Replace<M> = Box<dyn FnOnce(&mut M) -> io::Result<()> + Send>;
+
+impl<M: ?Sized + 'static> Restorer<M> {
+    /// `read` is the first step, and returns the second one.
+    pub fn new<R>(read: impl Fn(&mut dyn io::Read) -> io::Result<R> + Send + Sync + 'static) -> Self
+    where
+        R: FnOnce(&mut M) -> io::Result<()> + Send + 'static,
+    {
+        Restorer(Box::new(move |image| Ok(Box::new(read(image)?))))
+    }
+
+    /// Runs the first step, and returns the second one. This is for tests, and for a machine that wraps another.
+    ///
+    /// # Errors
+    /// The error of the first step.
+    pub fn read(&self, image: &mut dyn io::Read) -> io::Result<Replace<M>> {
+        (self.0)(image)
+    }
+}
+
+impl<M: ?Sized> fmt::Debug for Restorer<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Restorer").finish_non_exhaustive()
+    }
+}
+
 /// A frozen view of the state, from which the node writes a snapshot.
 pub trait SnapshotView: Send + 'static {
     /// Writes the image (the snapshot data). The image should not be much larger than the state, and
@@ -361,6 +429,13 @@ pub trait SnapshotView: Send + 'static {
     /// stops.
     #[doc(alias = "snapshot data")]
     fn write_to(&self, image: &mut dyn io::Write) -> io::Result<()>;
+
+    /// Returns the length of the image, if it is known without writing the image. Such an image must not
+    /// contain [`Since`](crate::Since) fields.
+    #[doc(hidden)]
+    fn known_image_bytes(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// A closure can serve as a view, if it owns the data that it writes.

@@ -89,7 +89,7 @@ use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 pub use redb::RedbStorage;
 pub(crate) use state_folder::StateFolder;
 
-use crate::codec::image::STUB_BYTES;
+use crate::codec::image::{STUB, STUB_BYTES};
 pub use crate::error::StorageError;
 use crate::runtime::Job;
 
@@ -241,6 +241,13 @@ pub trait SnapshotReader: io::Read + io::Seek + Send {
 /// Returns whether the newest snapshot is a stub, which means that the state is only in a database.
 pub(crate) fn has_stub(storage: &dyn Storage) -> Result<bool, StorageError> {
     Ok(storage.open_snapshot()?.is_some_and(|image| image.len_bytes() == STUB_BYTES))
+}
+
+/// Makes a stub the newest snapshot. The database must durably have the entry `meta.last`.
+pub(crate) fn store_stub(storage: &dyn Storage, meta: SnapshotMeta) -> Result<(), StorageError> {
+    let mut writer = storage.create_snapshot(meta)?;
+    writer.write_all(&STUB).map_err(StorageError::io("write a stub in", Path::new("snapshots")))?;
+    writer.finish()
 }
 
 impl StorageError {

@@ -35,6 +35,10 @@ pub(crate) const LIBRARY_WITH_FINGERPRINTS: u32 = 1;
 /// to the second version of its rules for applying commands.
 pub(crate) const LIBRARY_WITH_DATES: u32 = 2;
 
+/// From this version of the library on, a follower may receive a snapshot straight into its database. Earlier
+/// programs would refuse the database that a crash can leave in that case.
+pub(crate) const LIBRARY_WITH_STAGING: u32 = 3;
+
 /// The date that corresponds to log time 0 when a state machine is called outside a node, as in a test. It is
 /// the beginning of 2025, in nanoseconds since 1970.
 const TEST_DATE_NANOS: u64 = 1_735_689_600_000_000_000;

@@ -10,6 +10,7 @@
 //! checksums      the checksums of the database's pages
 //! migrations     the checksums of the migrations that have run
 //! trial          while the node tries a migration
+//! .incoming-*    while the leader's snapshot arrives; it then becomes restoring.db
 //! restoring.db   while a snapshot is restored, or the database shrinks
 //! restored.db    the same file once it is saved, until it has replaced the database
 //! damaged        a page has changed on this disk, so the next start rebuilds the database
@@ -27,6 +28,7 @@ use crate::checksums::CHECKSUMS;
 use crate::damage::Damage;
 use crate::error::{to_io, wait_for_descriptors};
 use crate::image::Size;
+use crate::incoming::Incoming;
 use crate::pages::{Found, Pages};
 use crate::writer::Writer;
 use crate::{AddFunctions, SqlError};
@@ -214,6 +216,11 @@ impl Folder {
         })
     }
 
+    /// Renames the received file to `restoring.db`. Its connection must be closed.
+    pub(crate) fn adopt(&self, incoming: Incoming) -> io::Result<()> {
+        fs::rename(&incoming.path, self.path.join(RESTORING))
+    }
+
     /// Writes `restoring.db` as a copy without free pages, and returns its size in bytes. A failure leaves no file.
     pub(crate) fn write_shrunk(&self, writer: &Writer) -> io::Result<u64> {
         let path = self.path.join(RESTORING);
@@ -264,7 +271,7 @@ impl Folder {
         self.sync()
     }
 
-    fn remove(&self, name: &str) -> io::Result<()> {
+    pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
         match fs::remove_file(self.path.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,

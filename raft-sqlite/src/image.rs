@@ -22,8 +22,11 @@ use crate::raw::prepare_buffer;
 
 const PAGES_FORMAT: u8 = 2;
 
+/// The length of the fields before the pages.
+pub(crate) const HEAD_BYTES: usize = 9;
+
 /// These bytes of the first page tell whether the file uses a WAL. An image sets them to 1, which means no.
-const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
+pub(crate) const JOURNAL_MODE: std::ops::Range<usize> = 18..20;
 
 const COPY_BYTES: usize = 1024 * 1024;
 
@@ -65,6 +68,10 @@ impl Size {
             page_bytes: number("page_size")? as usize,
             pages: number("page_count")? as usize,
         })
+    }
+
+    pub(crate) fn file_bytes(self) -> u64 {
+        self.pages as u64 * self.page_bytes as u64
     }
 
     /// Begins an image. Returns a function that writes the next pages.
@@ -143,6 +150,6 @@ fn read_array<const N: usize>(image: &mut dyn Read) -> io::Result<[u8; N]> {
     image.read_exact(&mut array).map(|()| array)
 }
 
-fn invalid(problem: &str) -> io::Error {
+pub(crate) fn invalid(problem: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the image is invalid: {problem}"))
 }

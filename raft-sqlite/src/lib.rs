@@ -82,6 +82,7 @@ mod functions;
 mod guard;
 mod hidden_column;
 mod image;
+mod incoming;
 mod keys;
 mod machine;
 mod merges;

@@ -11,7 +11,7 @@ use std::{fmt, io};
 
 use raft_rsm::testing::while_in_force;
 use raft_rsm::{
-    Admission, Authorization, Context, Database, PlainFiles, ReadScope, Reader, Rules,
+    Admission, Authorization, Context, Database, PlainFiles, ReadScope, Reader, Restorer, Rules,
     SnapshotView, StateMachine,
 };
 use rusqlite::Connection;
@@ -19,8 +19,11 @@ use rusqlite::Connection;
 use crate::folder::Folder;
 use crate::guard::{Clock, Role};
 use crate::image::{self, statements};
+use crate::incoming::Incoming;
+use crate::pages::Layout;
 use crate::schema::check_tables;
 use crate::store::{Share, Store};
+use crate::views::View;
 use crate::{SqlError, SqlMachine, bookmark, lock, migrations, plain, trial};
 
 const NO_SCHEMA: &str = "the first migration needs the date, which a cluster has once all its members have \
@@ -189,13 +192,7 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
         }
         let view = or_stop(store.view());
         let layout = view.layout();
-        Box::new(move |image: &mut dyn io::Write| {
-            let written = match has_pages {
-                true => view.write_pages(&layout, image),
-                false => view.write_statements(&layout, image),
-            };
-            written.map_err(|error| store.failure(error))
-        })
+        Box::new(FileSnapshot { view, layout, has_pages, store })
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
@@ -204,6 +201,37 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
 
     fn database(&mut self) -> Option<&mut dyn Database<M::Query, Self::Answer>> {
         Some(self)
+    }
+
+    fn restorer(&self) -> Option<Restorer<Self>> {
+        let folder = self.store.get()?.folder()?.path.clone();
+        Some(Restorer::new(move |image| {
+            let incoming = Box::new(Incoming::read(&folder, image)?);
+            Ok(|machine: &mut Self| machine.store().restore_incoming(incoming))
+        }))
+    }
+}
+
+/// The snapshot of a database in a folder.
+struct FileSnapshot {
+    view: View,
+    layout: Layout,
+    /// Whether the image consists of pages, or else of statements.
+    has_pages: bool,
+    store: Arc<Store>,
+}
+
+impl SnapshotView for FileSnapshot {
+    fn write_to(&self, image: &mut dyn io::Write) -> io::Result<()> {
+        let written = match self.has_pages {
+            true => self.view.write_pages(&self.layout, image),
+            false => self.view.write_statements(&self.layout, image),
+        };
+        written.map_err(|error| self.store.failure(error))
+    }
+
+    fn known_image_bytes(&self) -> Option<u64> {
+        self.has_pages.then(|| image::HEAD_BYTES as u64 + self.layout.size().file_bytes())
     }
 }
 

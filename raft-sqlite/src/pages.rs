@@ -22,6 +22,7 @@ use rusqlite::Connection;
 use crate::bookmark::{self, CommitId};
 use crate::checksums::{ChecksumFile, Checksums, Stored};
 use crate::damage::Damage;
+use crate::image::Size;
 use crate::raw::{open_shared, prepare_buffer, read_at};
 use crate::schema::check_tables;
 use crate::wal::{Salt, Wal};
@@ -47,6 +48,10 @@ pub(crate) struct Layout {
 impl Layout {
     pub(crate) fn pages(&self) -> usize {
         self.checksums.of_pages.len()
+    }
+
+    pub(crate) fn size(&self) -> Size {
+        Size { page_bytes: self.checksums.page_bytes, pages: self.pages() }
     }
 
     /// Returns the pages in the WAL, each with its checksum.
@@ -166,6 +171,19 @@ impl Pages {
         let pages = Pages::with(database, wal, stored.clone(), (CommitId(0), None), file)?;
         let found = pages.compute(&pages.layout(), stored.of_pages.len())?;
         Ok(Some((0..found.len()).filter(|page| found[*page] != stored.of_pages[*page]).collect()))
+    }
+
+    /// Returns the checksums after all commits in `wal`. `before` has those of the database file alone.
+    pub(crate) fn checksums_after(
+        database: &Path,
+        wal: File,
+        before: Checksums,
+    ) -> io::Result<Checksums> {
+        let file = ChecksumFile::new(database.parent().unwrap_or(database));
+        let pages = Pages::with(database, wal, before, (CommitId(0), Some(0)), file)?;
+        let mut layout = pages.layout();
+        pages.take_frames(&mut layout, pages.wal.committed_frames()?)?;
+        Ok(layout.checksums)
     }
 
     fn compute_all(&self, count: usize) -> io::Result<()> {

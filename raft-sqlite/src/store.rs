@@ -16,11 +16,12 @@ use rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
 
 use crate::bookmark::{self, CommitId};
 use crate::checkpoints::Checkpoints;
-use crate::checksums::CHECKSUMS;
+use crate::checksums::{CHECKSUMS, ChecksumFile};
 use crate::damage::Damage;
 use crate::error::{to_io, wait_for_descriptors, wait_for_descriptors_while, wait_while};
 use crate::folder::Folder;
 use crate::image::{self, Head, statements};
+use crate::incoming::Incoming;
 use crate::views::{NoView, OpenFile, View};
 use crate::writer::{Change, Writer};
 use crate::{AddFunctions, SqlError, lock, upkeep};
@@ -76,8 +77,9 @@ pub(crate) struct Store {
 }
 
 enum State {
-    /// The writer has an in-memory database, or a restored file that is not saved yet.
-    Detached(Box<Writer>),
+    /// The writer has an in-memory database, or a restored file that is not saved yet. That file is
+    /// `restoring.db`, unless it has come straight from the leader.
+    Detached(Box<Writer>, Option<Box<Incoming>>),
     Open(Box<Open>),
     /// The files are closed. Holds the id of the latest database commit, and the uncommitted changes, which
     /// are repeated at the next use.
@@ -96,7 +98,7 @@ struct Open {
 
 impl Store {
     pub(crate) fn in_memory(writer: Writer, add_functions: AddFunctions) -> Arc<Store> {
-        Store::new(None, add_functions, Share::Whole, State::Detached(Box::new(writer)))
+        Store::new(None, add_functions, Share::Whole, State::Detached(Box::new(writer), None))
     }
 
     /// Opens or creates the database in `folder`.
@@ -104,6 +106,7 @@ impl Store {
         let store = Store::new(Some(folder.clone()), folder.add_functions, share, State::Ended);
         let mut state = lock(&store.state);
         wait_for_descriptors(|| folder.recover())?;
+        Incoming::remove_all(&folder)?;
         *state = State::Open(store.open_files(&folder)?);
         drop(state);
         Ok(store)
@@ -193,7 +196,7 @@ impl Store {
         let mut state = lock(&self.state);
         self.wake_patiently(&mut state)?;
         let writer = match &mut *state {
-            State::Detached(writer) => writer,
+            State::Detached(writer, _) => writer,
             State::Open(open) => &mut open.writer,
             State::Idle(..) | State::Ended => return Err(closed()),
         };
@@ -231,13 +234,13 @@ impl Store {
                 }
                 Ok(())
             }
-            State::Detached(writer) => {
+            State::Detached(writer, incoming) => {
                 // An in-memory database gets a fixed rowid, because it may run in a simulation, which must be
                 // deterministic. A random rowid is needed only for the page checksums, which it does not have.
                 let first_row =
                     is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
                 let shrinks = writer.wants_to_shrink();
-                writer.commit(frame, first_row).map_err(SqlError::into_io)?;
+                let commit = writer.commit(frame, first_row).map_err(SqlError::into_io)?;
                 let Some(folder) = &self.folder else {
                     if shrinks
                         && let Ok(shrunk) =
@@ -247,12 +250,20 @@ impl Store {
                     }
                     return Ok(());
                 };
+                let checksums = incoming.as_ref().map(|it| it.checkpoint(&writer.connection));
+                let checksums = checksums.transpose().map_err(io::Error::other)?;
+                let incoming = incoming.take();
                 self.close(&mut state);
-                let saved =
-                    folder.save_restore().and_then(|()| wait_for_descriptors(|| folder.recover()));
-                *state = State::Open(
-                    saved.and_then(|()| self.open_files(folder)).map_err(io::Error::other)?,
-                );
+                let replace = || {
+                    incoming.map_or(Ok(()), |it| folder.adopt(*it))?;
+                    folder.save_restore()?;
+                    wait_for_descriptors(|| folder.recover())?;
+                    if let Some(checksums) = checksums {
+                        ChecksumFile::new(&folder.path).replace(commit, &checksums);
+                    }
+                    self.open_files(folder)
+                };
+                *state = State::Open(replace().map_err(io::Error::other)?);
                 Ok(())
             }
             State::Idle(..) | State::Ended => Err(closed()),
@@ -300,10 +311,24 @@ impl Store {
         if let Head::Statements = head {
             statements::read(&writer.connection, image)?;
         }
+        self.detach(writer, None)
+    }
+
+    /// Like [`Store::restore`], for an image that is in a file already.
+    pub(crate) fn restore_incoming(self: &Arc<Store>, incoming: Box<Incoming>) -> io::Result<()> {
+        let writer = Writer::new(incoming.connect()?, self.add_functions);
+        self.detach(writer.map_err(SqlError::into_io)?, Some(incoming))
+    }
+
+    fn detach(
+        self: &Arc<Store>,
+        writer: Writer,
+        incoming: Option<Box<Incoming>>,
+    ) -> io::Result<()> {
         let version = writer.set_up().and_then(|()| writer.version()).map_err(SqlError::into_io)?;
         let mut state = lock(&self.state);
         self.wake_patiently(&mut state)?;
-        *state = State::Detached(Box::new(writer));
+        *state = State::Detached(Box::new(writer), incoming);
         self.lacks_schema.store(version == 0, Ordering::Relaxed);
         Ok(())
     }

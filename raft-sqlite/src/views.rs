@@ -10,7 +10,7 @@ use rusqlite::{Connection, StatementStatus};
 use crate::checkpoints::WalLength;
 use crate::folder::Folder;
 use crate::guard::{Clock, Guard, Role, prepare_own, run_own};
-use crate::image::{Size, statements};
+use crate::image::statements;
 use crate::pages::{Layout, Pages};
 use crate::{SqlError, lock};
 
@@ -114,8 +114,7 @@ impl View {
     }
 
     pub(crate) fn write_pages(&self, layout: &Layout, image: &mut dyn Write) -> io::Result<()> {
-        let size = Size { page_bytes: layout.checksums.page_bytes, pages: layout.pages() };
-        self.file.pages.read_all(layout, size.begin(image)?)
+        self.file.pages.read_all(layout, layout.size().begin(image)?)
     }
 
     pub(crate) fn write_statements(

@@ -129,6 +129,8 @@ impl Kv {
             ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         }
         let mut servers = Servers::start(program, |command, node, data| {
+            // An automatic start needs the directory, and reports if it is missing.
+            let _ = std::fs::create_dir(data);
             command.args(server.arguments());
             command.args(["--id", &id_of(node).to_string(), "--cluster", &peers]);
             command.args(["--listen", &listen[node], "--advertise", &advertised[node]]);

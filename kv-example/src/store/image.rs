@@ -210,10 +210,10 @@ fn array<const N: usize>(image: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(array)
 }
 
-/// Reads `len` bytes. The buffer grows only as bytes are read, so a wrong length in a damaged image
-/// cannot exhaust the memory.
+/// Reads `len` bytes. Beyond a megabyte, the buffer grows only as bytes are read, so a wrong length in a
+/// damaged image cannot exhaust the memory.
 fn bytes(image: &mut impl Read, len: u32) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(len.min(1 << 20) as usize);
     image.take(u64::from(len)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 != u64::from(len) {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -12,10 +12,12 @@
 //! | `query.rs` | answers queries |
 //! | `snapshot.rs` | takes and restores snapshots |
 //! | `database.rs` | saves and commits the state of a machine that has a database |
+//! | `install.rs` | replaces a database by the leader's snapshot, without a stored copy |
 //! | `trial.rs` | tries to restore a backup into a machine, without a node |
 
 mod apply;
 mod database;
+mod install;
 mod query;
 mod queue;
 mod snapshot;
@@ -30,6 +32,7 @@ use raft_core::{Configuration, EntryId, LogIndex};
 
 pub(crate) use self::database::Opened;
 use self::database::{Commits, Read};
+pub(crate) use self::install::{Installed, Staged};
 pub(crate) use self::query::PollResult;
 pub(crate) use self::queue::{Answer, Progress, Query, QueryId, Queue, Report, Summary, Work};
 pub(crate) use self::snapshot::Frozen;
@@ -88,6 +91,8 @@ pub(crate) struct Applier {
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
+    /// A bookmark at this index gets the mark that `install.rs` describes.
+    installed: Option<LogIndex>,
     /// The cluster id that the applier writes into each bookmark.
     cluster: Option<ClusterId>,
     /// The state of the database commits. `None` unless the machine has a [`crate::Database`].
@@ -139,6 +144,7 @@ impl Applier {
             waited_for: LogIndex::ZERO,
             handed_out: LogIndex::ZERO,
             has_database: false,
+            installed: None,
             cluster: None,
             commits: None,
             pace,
@@ -192,6 +198,7 @@ impl Applier {
         for work in work {
             match work {
                 Work::Restore(meta) => self.restore(meta)?,
+                Work::Install(staged, done) => self.install(*staged, done)?,
                 Work::Apply(applies, callers) => {
                     if let Some(rest) = self.apply(applies, callers)? {
                         self.shared.queue.put_back(rest);

@@ -4,11 +4,11 @@
 //!
 //! ```text
 //! plain = [checksum of base: u32 LE] base
-//! base  = [SnapshotMeta: postcard][header of an image][table of sessions][cluster id: u64 LE]
+//! base  = [SnapshotMeta: postcard][header of an image][table of sessions][cluster id: u64 LE][1: u8, optional]
 //! ```
 //!
 //! The cluster id is absent if the storage has none, and in bookmarks written by release 0.1.1. That release
-//! ignores the id when it reads a bookmark.
+//! ignores the id when it reads a bookmark. The optional byte is [`INSTALLED`].
 //!
 //! A [`crate::Database`] gets the bookmark as a series of frames. Each save starts a new series, with a frame
 //! that holds the base. Each database commit appends a frame that holds a change. The checksum of each frame
@@ -23,10 +23,14 @@ use std::io::{self, Read};
 
 use raft_core::{Configuration, EntryId, LogIndex, Member, Restored, SnapshotMeta};
 
-use crate::codec::image::{ImageHeader, read_number};
+use crate::codec::image::ImageHeader;
 use crate::codec::payload::PayloadError;
 use crate::replica::sessions::Sessions;
 use crate::{ClusterId, versions};
+
+/// Ends the base of a state that comes straight from the leader, and so may be ahead of the log: see
+/// `applier/install.rs`.
+pub(crate) const INSTALLED: u8 = 1;
 
 /// A decoded bookmark.
 pub(crate) struct Bookmark {
@@ -34,6 +38,8 @@ pub(crate) struct Bookmark {
     pub(crate) header: ImageHeader,
     pub(crate) sessions: Sessions,
     cluster: Option<ClusterId>,
+    /// The encoded base, if it ends with [`INSTALLED`] and no commit has followed.
+    pub(crate) installed: Option<Vec<u8>>,
     /// `None` for the plain form, to which no commit can be appended.
     pub(crate) frames: Option<Frames>,
 }
@@ -152,7 +158,9 @@ impl Bookmark {
         let (mut meta, mut rest): (SnapshotMeta, _) =
             postcard::take_from_bytes(base).map_err(io::Error::other)?;
         let (mut header, mut sessions) = read_state(&mut rest, own_version)?;
-        let cluster = read_number(&mut rest).ok().map(ClusterId);
+        let (ids, mark) = rest.as_chunks::<8>();
+        let cluster = ids.first().map(|id| ClusterId(u64::from_le_bytes(*id)));
+        let installed = (mark == [INSTALLED] && changes.is_empty()).then(|| base.to_vec());
         for change in changes {
             let configuration: Option<Configuration>;
             ((meta.last, configuration), rest) =
@@ -161,13 +169,19 @@ impl Bookmark {
             header = read_header(&mut rest, own_version)?;
             sessions.read_changes(&mut rest, header.version)?;
         }
-        Ok(Bookmark { meta, header, sessions, cluster, frames })
+        Ok(Bookmark { meta, header, sessions, cluster, installed, frames })
     }
 
     /// Returns the bookmark's cluster id if it is not in `own`. `own` holds the data directory's present and
     /// former cluster ids, as far as they are known.
     pub(crate) fn other_cluster(&self, own: &[ClusterId]) -> Option<ClusterId> {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
+    }
+
+    /// Returns whether the log may still lack this bookmark's entry, because the state comes from the leader.
+    /// After a recovery, the entry would never arrive: the new cluster uses its index for another entry.
+    pub(crate) fn awaits_log(&self, clusters: &[ClusterId]) -> bool {
+        self.installed.is_some() && self.cluster == clusters.first().copied()
     }
 
     /// If a recovery has removed this bookmark's entry from the log, but the database is still safe to use,
@@ -228,6 +242,7 @@ impl Bookmark {
         let (frames, bytes) = Frames::begin(&base)?;
         self.meta = meta;
         self.cluster = cluster;
+        self.installed = None;
         self.frames = Some(frames);
         Ok(bytes)
     }

@@ -86,6 +86,7 @@ use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
 use crate::replica::intake::{Batch, Intake, Pending};
 use crate::replica::machine::Machine;
 use crate::replica::mailbox::Alert;
+use crate::replica::snapshot_transfer::receiving::Staging;
 use crate::replica::worker::prefetch::{Region, Regions};
 use crate::runtime::Job;
 use crate::transport::Packet;
@@ -176,7 +177,7 @@ impl Driver {
         mut machine: Box<dyn Machine>,
         own_version: u32,
         stored: Stored,
-        io: Io,
+        mut io: Io,
         mut hosting: Option<Box<dyn Hosting>>,
     ) -> Box<Driver> {
         if machine.commits() {
@@ -193,6 +194,7 @@ impl Driver {
         let claim = io.parts.storage.on_host().map(|storage| storage.0.claim());
         let random = io.parts.runtime.random();
         let duties = Duties::new(&mut state, &stored, claim, machine.version(), listed, random);
+        io.staging = Staging::of(&*machine, own_version, stored.database.as_ref());
         let mut schedule = ApplySchedule::default();
         schedule.commits = machine.commits().then(Box::default);
         let shared = Shared {

@@ -11,7 +11,7 @@ use raft_core::{Envelope, FetchId, Fetched, Message, NodeId, SnapshotMeta};
 
 use crate::error::StopReason;
 use crate::options::Options;
-use crate::replica::applier::Frozen;
+use crate::replica::applier::{Frozen, Installed, Staged};
 use crate::replica::mailbox::{LockedSlot, Mailbox, Slot};
 use crate::replica::request::{Refusal, Request};
 use crate::replica::snapshot_transfer::sending::TransferResult;
@@ -23,8 +23,10 @@ use crate::transport::{Inbox, Packet};
 /// queue of completions needs no limit of its own.
 #[derive(Debug)]
 pub(crate) enum Completion {
+    /// A snapshot from the leader is ready to replace the database.
+    SnapshotStaged(Box<Staged>, oneshot::Sender<Installed>),
     /// A snapshot from the leader is durable.
-    SnapshotReceived { meta: SnapshotMeta, image_bytes: u64 },
+    SnapshotReceived { meta: SnapshotMeta, image_bytes: u64, staged: Option<Box<Staged>> },
     /// A snapshot transfer to a follower has ended.
     SnapshotSent { to: NodeId, transfer: u64, result: Result<TransferResult, StopReason> },
     /// A snapshot transfer has got the host's permission to start, and now requests a read view of the

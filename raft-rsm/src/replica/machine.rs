@@ -26,7 +26,7 @@ use crate::codec::payload::{
 use crate::codec::protocol::{ProtocolError, RequestVersions};
 use crate::panics::catch;
 use crate::versions::{self, FIRST};
-use crate::{Admission, Authorization, Context, Principal, SnapshotView, StateMachine};
+use crate::{Admission, Authorization, Context, Principal, Restorer, SnapshotView, StateMachine};
 
 /// The names of the user's functions, for the error after a panic in one of them.
 pub(crate) const ADMISSION: &str = "the admission";
@@ -175,6 +175,7 @@ pub(crate) trait Machine: Any + Send {
     fn migrations_checksum(&mut self) -> Option<u32>;
     fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String>;
     fn share_process(&mut self);
+    fn erased_restorer(&self) -> Option<Restorer<dyn Any>>;
     fn reader(&mut self) -> Option<Reader>;
 }
 
@@ -325,6 +326,16 @@ impl<M: StateMachine> Machine for M {
 
     fn wants_commit(&mut self) -> bool {
         self.database().is_some_and(|database| database.wants_commit())
+    }
+
+    fn erased_restorer(&self) -> Option<Restorer<dyn Any>> {
+        let restorer = self.restorer()?;
+        Some(Restorer::new(move |image| {
+            let replace = restorer.read(image)?;
+            Ok(|machine: &mut dyn Any| {
+                replace(machine.downcast_mut().ok_or(io::ErrorKind::InvalidInput)?)
+            })
+        }))
     }
 
     fn share_process(&mut self) {

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_rsm::raft_core::EntryId;
@@ -30,6 +31,10 @@ pub(crate) struct Folder<M> {
     pub(super) features: Features,
     /// The number of commands since the latest commit or save.
     pub(super) uncommitted: u32,
+    /// Whether a restorer has replaced the state since the latest save.
+    pub(super) is_installing: bool,
+    /// Whether the node has asked for the reader, which it does at the end of its start.
+    has_started: AtomicBool,
     /// `None` unless the node has opened the database.
     file: Option<DatabaseFile>,
     bookmark: Vec<u8>,
@@ -77,6 +82,8 @@ impl<M: StateMachine> Folder<M> {
             marker,
             features,
             uncommitted: 0,
+            is_installing: false,
+            has_started: AtomicBool::new(false),
             file: None,
             bookmark: Vec::new(),
             committed,
@@ -112,7 +119,19 @@ impl<M: StateMachine> Folder<M> {
         is_save: bool,
     ) -> io::Result<()> {
         let last = last_of(frame).ok_or_else(|| io::Error::other("the bookmark has no entry"))?;
-        observer.emit(Event::StateSaving { node: observer.node, last });
+        let node = observer.node;
+        if std::mem::take(&mut self.is_installing) {
+            // This save takes the place of storing the snapshot, so the checkers apply the rule for snapshots:
+            // it may be ahead of the log only if a leader has sent exactly this state.
+            observer.ledger.count("databases from restorers");
+            observer.emit(Event::SnapshotStored { node, last });
+            observer.emit(Event::Restored { node, last });
+        } else if !self.has_started.load(Ordering::Relaxed) && frame == self.bookmark {
+            // A starting node repeats that save if a crash has prevented the stub.
+            observer.ledger.count("stubs stored at the start");
+        } else {
+            observer.emit(Event::StateSaving { node, last });
+        }
         match machine.database() {
             Some(own) if !is_save => own.commit(frame)?,
             Some(_) | None => save(machine)?,
@@ -142,6 +161,7 @@ impl<M: StateMachine> Folder<M> {
 
     /// Returns the machine's own reader, or one that answers from the image of the latest commit.
     pub(super) fn reader(&self, machine: &mut M) -> Option<Reader<M::Query, M::Answer>> {
+        self.has_started.store(true, Ordering::Relaxed);
         let factory = Arc::clone(&self.factory);
         let committed = Arc::clone(&self.committed);
         let from_image = move |query, _| {

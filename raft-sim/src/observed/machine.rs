@@ -10,7 +10,8 @@ use std::time::Duration;
 use raft_rsm::raft_core::{EntryId, LogIndex, Term};
 use raft_rsm::wire::encode_command;
 use raft_rsm::{
-    Admission, Authorization, Context, ReadScope, Reader, Rules, SnapshotView, StateMachine,
+    Admission, Authorization, Context, ReadScope, Reader, Restorer, Rules, SnapshotView,
+    StateMachine,
 };
 
 use super::database::last_of;
@@ -110,6 +111,26 @@ impl<M: StateMachine> ObservedMachine<M> {
     fn save_without_node(&self) -> io::Result<()> {
         let is_saved = self.database.is_some() || self.folder.is_some();
         if is_saved { Ok(()) } else { save(&mut *self.machine()) }
+    }
+
+    fn restored(&self) -> io::Result<()> {
+        self.save_without_node()?;
+        let last = *self.observer.opened();
+        self.observer.emit(Event::Restored { node: self.observer.node, last });
+        Ok(())
+    }
+
+    /// The second step of this wrapper's restorer. It uses the inner machine's restorer, if that takes the image.
+    fn replace_state(&mut self, image: &[u8]) -> io::Result<()> {
+        self.observer.ledger.count("states from restorers");
+        let restorer = self.machine().restorer();
+        match restorer.and_then(|it| it.read(&mut &*image).ok()) {
+            Some(replace) => replace(&mut self.machine())?,
+            None => self.machine().restore(&mut &*image)?,
+        }
+        let Some(folder) = &mut self.folder else { return self.restored() };
+        folder.is_installing = true;
+        Ok(())
     }
 
     fn report_restart(&self, last: Option<EntryId>) {
@@ -321,10 +342,18 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
         self.machine().restore(image)?;
-        self.save_without_node()?;
-        let last = *self.observer.opened();
-        self.observer.emit(Event::Restored { node: self.observer.node, last });
-        Ok(())
+        self.restored()
+    }
+
+    // Every second node has a restorer, so that each cluster uses both ways to restore. The first step only collects
+    // the image, because it runs on a thread that the simulator does not control.
+    fn restorer(&self) -> Option<Restorer<Self>> {
+        let restorer = Restorer::new(|image| {
+            let mut bytes = Vec::new();
+            image.read_to_end(&mut bytes)?;
+            Ok(move |machine: &mut Self| machine.replace_state(&bytes))
+        });
+        (self.observer.node.0 % 2 == 1).then_some(restorer)
     }
 
     fn database(&mut self) -> Option<&mut dyn raft_rsm::Database<M::Query, M::Answer>> {

@@ -147,6 +147,8 @@ fn swarm(seeds: Range<u64>) {
         "commits that a database asks for",
         "commits on a full disk",
         "unreadable images",
+        "states from restorers",
+        "databases from restorers",
     ] {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(5), "{kind}: {happened:?}");

@@ -9,6 +9,7 @@ mod differential;
 mod full_disk;
 mod hosts;
 mod images;
+mod incoming;
 mod keys;
 mod mistakes;
 mod plain_files;

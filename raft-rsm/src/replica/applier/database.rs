@@ -7,7 +7,7 @@
 //!
 //! The driver queues a save only when the log on disk has all queued entries. But the applier also commits by
 //! itself, and saves after it has restored a snapshot. In these cases the applier checks
-//! [`super::Queue::durable`] first.
+//! [`super::Queue::durable`] first. The one exception is a marked state from the leader: see `install.rs`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -83,7 +83,8 @@ impl Applier {
         self.has_database = true;
         self.cluster = cluster;
         let frames = bookmark.as_ref().and_then(|bookmark| bookmark.frames);
-        if let Some(Bookmark { meta, header, sessions, .. }) = bookmark {
+        if let Some(Bookmark { meta, header, sessions, installed, .. }) = bookmark {
+            self.installed = installed.map(|_| meta.last.index);
             self.set_state(meta, header, sessions);
         }
         if self.machine.commits() {
@@ -194,7 +195,11 @@ impl Applier {
             self.machine.commit(&addition)?;
             frames
         } else {
-            let (frames, first) = Frames::begin(&base()?)?;
+            let mut base = base()?;
+            if self.installed == Some(self.applied.index) {
+                base.push(bookmark::INSTALLED);
+            }
+            let (frames, first) = Frames::begin(&base)?;
             self.machine.save_with_bookmark(&first)?;
             frames
         };

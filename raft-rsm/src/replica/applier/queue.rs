@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::channel::oneshot;
 use raft_core::{Applies, Entries, EntryId, LogIndex, SnapshotMeta};
 
-use super::{Applier, Frozen};
+use super::{Applier, Frozen, Installed, Staged};
 use crate::codec::state::UnfitState;
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
@@ -33,6 +33,8 @@ const READERS_MAX: usize = 8;
 pub(crate) enum Work {
     /// Replace the state with the newest stored snapshot. That is either the given snapshot or a later one.
     Restore(SnapshotMeta),
+    /// Replace the database with this state, and save it: see `install.rs`.
+    Install(Box<Staged>, oneshot::Sender<Installed>),
     /// Apply these entries. The list holds, in ascending order, the index of each entry whose caller waits.
     Apply(Applies, VecDeque<(LogIndex, Form)>),
     /// Answer this query. The work before it contains all entries that the answer must reflect.
@@ -146,8 +148,8 @@ pub(crate) struct Summary {
 /// applied yet, and a received snapshot replaces all queued entries. The intake limits the queries, and
 /// queries that time out are removed. Each [`Work::Save`] follows a batch of entries, and each
 /// [`Work::Freeze`] belongs to a transfer. There are at most two of [`Work::Commit`], and one each of
-/// [`Work::EndWaits`], [`Work::KeepQueries`] and [`Work::TryMigrations`]. Reports and answers are
-/// limited by the work.
+/// [`Work::Install`], [`Work::EndWaits`], [`Work::KeepQueries`] and [`Work::TryMigrations`]. Reports and answers
+/// are limited by the work.
 #[derive(Default)]
 pub(crate) struct Queue {
     inner: Mutex<Inner>,
@@ -175,6 +177,8 @@ struct Inner {
     /// Whether the applier is paused, because the first piece of work is a `Work::Restore` that must wait
     /// until the log is committed and on disk up to the last entry of the stored snapshot.
     is_paused: bool,
+    /// The state of a stored snapshot, which the next `Work::Restore` need not read again.
+    staged: Option<Box<Staged>>,
     /// The queries for the reader of the database.
     reads: VecDeque<Query>,
     /// The number of threads that answer `reads`.
@@ -219,6 +223,11 @@ impl Queue {
                     .retain(|old| !matches!(old, Work::Restore(_) | Work::Apply(..) | Work::Save));
                 queued.push_front(work);
             }
+            // The snapshot covers the queued entries, so the applier will skip them.
+            Work::Install(..) if !matches!(queued.front(), Some(Work::Restore(_))) => {
+                queued.push_front(work)
+            }
+            Work::Install(..) => queued.insert(1, work),
             Work::EndWaits if queued.iter().any(|old| matches!(old, Work::EndWaits)) => {}
             // The queued queries are removed here, because the machine may hang. A newer list takes the place
             // of a queued one, so that an applier with a backlog reaches it.
@@ -250,6 +259,11 @@ impl Queue {
             | Work::TryMigrations { .. }
             | Work::Save => queued.push_back(work),
         }
+    }
+
+    /// Returns the state that `staged` replaces.
+    pub(crate) fn set_staged(&self, staged: Box<Staged>) -> Option<Box<Staged>> {
+        lock(&self.inner).staged.replace(staged)
     }
 
     pub(crate) fn push_queries(&self, queries: Vec<Query>) {
@@ -291,6 +305,7 @@ impl Queue {
             | Work::Save
             | Work::Commit
             | Work::TryMigrations { .. }
+            | Work::Install(..)
             | Work::Freeze(_) => None,
         };
         Some((applier, work.iter().map(items).sum()))
@@ -492,6 +507,11 @@ impl Queue {
         unlock(inner, true);
     }
 
+    /// Returns the staged state, unless it ends after `index`.
+    pub(super) fn take_staged(&self, index: LogIndex) -> Option<Box<Staged>> {
+        lock(&self.inner).staged.take_if(|staged| staged.meta.last.index <= index)
+    }
+
     /// Returns unfinished work to the front of the queue. On a host, the applier may run on another thread than
     /// the driver, so the driver may have queued a `Work::Restore` meanwhile. The unfinished work then
     /// precedes that `Work::Restore`. This cannot happen while the applier runs in the driver's task.
@@ -531,93 +551,4 @@ fn unlock(mut inner: MutexGuard<'_, Inner>, wakes: bool) {
 }
 
 #[cfg(test)]
-mod tests {
-    use raft_core::{Configuration, Entry, NodeId, Term};
-
-    use super::*;
-
-    fn id(index: u64) -> EntryId {
-        EntryId::new(Term(1), LogIndex(index))
-    }
-
-    fn voters() -> Configuration {
-        Configuration::new([NodeId(1)], [])
-    }
-
-    fn apply(index: u64) -> Work {
-        let entries = [Entry::command(id(index), "x")].into_iter().collect();
-        Work::Apply(Applies { entries, configuration: voters() }, VecDeque::new())
-    }
-
-    /// The number is also the deadline, in seconds.
-    fn query(number: u64) -> Work {
-        Work::Query(Query {
-            id: QueryId(number),
-            value: Value::new(()),
-            form: Form::Value,
-            seen: None,
-            arrived_at: Duration::ZERO,
-            wait_until: None,
-            deadline: Duration::from_secs(number),
-        })
-    }
-
-    fn queued(queue: &Queue) -> Vec<String> {
-        let name = |work: &Work| match work {
-            Work::Restore(meta) => format!("restore {}", meta.last.index),
-            Work::Apply(applies, _) => format!("apply {}", applies.entries.len()),
-            Work::Query(query) => format!("answer {}", query.id.0),
-            Work::EndWaits => "end waits".to_owned(),
-            Work::KeepQueries(ids) => format!("keep {}", ids.len()),
-            Work::Commit => "commit".to_owned(),
-            Work::TryMigrations { .. } => "try migrations".to_owned(),
-            Work::Snapshot { .. } | Work::Stub | Work::Save | Work::Freeze(_) => {
-                "snapshot".to_owned()
-            }
-        };
-        lock(&queue.inner).work.iter().map(name).collect()
-    }
-
-    #[test]
-    fn queue_of_a_hanging_machine_does_not_grow() {
-        let queue = Queue::default();
-        queue.push(apply(1));
-        for second in 0..100 {
-            queue.push(query(second + 2));
-            queue.push(Work::EndWaits);
-            queue.push(Work::Commit);
-            queue.expire_queries(Duration::from_secs(second));
-        }
-        assert_eq!(
-            queued(&queue),
-            ["apply 1", "end waits", "commit", "answer 100", "answer 101", "commit"]
-        );
-    }
-
-    #[test]
-    fn dropped_queries_leave_the_queue_of_a_hanging_machine() {
-        let queue = Queue::default();
-        for number in 1..100 {
-            queue.push(query(number));
-            queue.push(Work::KeepQueries(vec![QueryId(number)]));
-        }
-        assert_eq!(queued(&queue), ["keep 1", "answer 99"]);
-    }
-
-    /// Snapshots may arrive faster than a slow machine restores them, with entries between them.
-    /// Queries that wait for these entries are answered from the snapshot, because it covers the entries.
-    #[test]
-    fn received_snapshot_replaces_queued_entries() {
-        let queue = Queue::default();
-        for last in [10, 20, 30] {
-            queue.push(apply(last - 2));
-            queue.push(Work::Restore(SnapshotMeta::new(id(last), voters())));
-            queue.push(query(last));
-        }
-        queue.push(apply(31));
-        assert_eq!(
-            queued(&queue),
-            ["restore 30", "answer 10", "answer 20", "answer 30", "apply 1"]
-        );
-    }
-}
+mod tests;

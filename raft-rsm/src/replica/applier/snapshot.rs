@@ -5,7 +5,7 @@ use std::io::{self, BufReader, BufWriter, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use raft_core::{LogIndex, SnapshotMeta};
+use raft_core::{EntryId, LogIndex, SnapshotMeta};
 
 use super::{Applier, Report, report_panic};
 use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
@@ -14,7 +14,7 @@ use crate::error::{StopReason, with_causes};
 use crate::replica::bookmark::read_state;
 use crate::replica::sessions::FrozenSessions;
 use crate::runtime::Job;
-use crate::storage::has_stub;
+use crate::storage::{SnapshotReader, has_stub};
 use crate::{SnapshotView, Storage, versions};
 
 /// The size of the buffer for reading and writing the image of a snapshot.
@@ -35,6 +35,17 @@ pub(crate) struct Frozen {
 }
 
 impl Frozen {
+    /// Writes the part of the image that precedes the machine's.
+    pub(crate) fn write_head(&self, image: &mut dyn Write) -> io::Result<()> {
+        self.header.write_to(image)?;
+        self.sessions.as_ref().ok_or(io::ErrorKind::NotFound)?.write_to(image)
+    }
+
+    /// Returns the length of the machine's part of the image, if the view knows it.
+    pub(crate) fn machine_bytes(&self) -> Option<u64> {
+        self.view.known_image_bytes()
+    }
+
     /// Writes the image. If `is_last` is true, all later calls fail. The inner error means that the state
     /// uses a field that does not exist in the machine version in force.
     pub(crate) fn write_to(
@@ -42,8 +53,7 @@ impl Frozen {
         image: &mut dyn Write,
         is_last: bool,
     ) -> io::Result<Result<(), StopReason>> {
-        self.header.write_to(image)?;
-        self.sessions.as_ref().ok_or(io::ErrorKind::NotFound)?.write_to(image)?;
+        self.write_head(image)?;
         // The frozen sessions are dropped as early as possible, because they share memory with the live
         // session table. While the frozen sessions exist, the live table must copy each shared part before
         // changing it.
@@ -81,26 +91,28 @@ impl Applier {
                 return Ok(());
             }
             image_bytes = reader.len_bytes();
-            let mut image = BufReader::with_capacity(IMAGE_BUFFER_BYTES, reader);
-            let unreadable = |error: io::Error| StopReason::Unreadable {
-                problem: format!(
-                    "the snapshot up to {} cannot be restored: {}",
-                    meta.last,
-                    with_causes(&error)
-                ),
-            };
-            let (header, sessions) =
-                read_state(&mut image, self.own_version).map_err(unreadable)?;
-            let restore = || self.machine.restore(&mut image);
-            versions::read_in(header.version, restore).map_err(unreadable)?;
-            self.set_state(meta, header, sessions);
+            match self.shared.queue.take_staged(meta.last.index).filter(|it| it.meta == meta) {
+                Some(staged) => self.replace_state(*staged)?,
+                None => self.read_image(reader).map_err(|error| unreadable(meta.last, &error))?,
+            }
             self.save()?;
         } else if self.has_database && has_stub(&*self.shared.storage)? {
             image_bytes = STUB_BYTES;
         }
+        drop(self.shared.queue.take_staged(self.applied.index));
+        self.end_installation()?;
         let summary = self.summary();
         self.shared.queue.report(Report::Restored { last: wanted.last, image_bytes, summary });
         self.answer_ready_queries();
+        Ok(())
+    }
+
+    fn read_image(&mut self, reader: Box<dyn SnapshotReader>) -> io::Result<()> {
+        let meta = reader.meta().clone();
+        let mut image = BufReader::with_capacity(IMAGE_BUFFER_BYTES, reader);
+        let (header, sessions) = read_state(&mut image, self.own_version)?;
+        versions::read_in(header.version, || self.machine.restore(&mut image))?;
+        self.set_state(meta, header, sessions);
         Ok(())
     }
 
@@ -175,6 +187,11 @@ impl Applier {
         };
         self.shared.tasks.spawn("snapshot", task);
     }
+}
+
+pub(super) fn unreadable(last: EntryId, error: &io::Error) -> StopReason {
+    let problem = format!("the snapshot up to {last} cannot be restored: {}", with_causes(error));
+    StopReason::Unreadable { problem }
 }
 
 /// Writes a snapshot to storage, and returns once it is durable. The image may use most of

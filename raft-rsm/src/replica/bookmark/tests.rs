@@ -95,3 +95,21 @@ fn foreign_or_impossible_bookmark_is_refused() {
         assert!(check(impossible, 10, lost, &[OWN]).contains("the log does not have"));
     }
 }
+
+#[test]
+fn installed_state_awaits_the_log_until_commit_or_recovery() {
+    for cluster in [None, Some(OWN)] {
+        let clusters = cluster.as_slice();
+        let decode = |saved: &[u8]| Bookmark::decode(saved, 1).unwrap().unwrap();
+        let mut sessions = Sessions::default();
+        let mut base = encode_base(&position(id(1, 3), 10), &sessions, cluster).unwrap();
+        assert!(!decode(&Frames::begin(&base).unwrap().1).awaits_log(clusters));
+        base.push(INSTALLED);
+        let (frames, save) = Frames::begin(&base).unwrap();
+        assert!(decode(&save).awaits_log(clusters));
+        assert!(!decode(&save).awaits_log(&[ClusterId(8), OWN]));
+        let change = encode_change(&position(id(1, 4), 10), &mut sessions, &voter(10)).unwrap();
+        let (_, commit) = frames.append(&change).unwrap();
+        assert!(!decode(&[save, commit].concat()).awaits_log(clusters));
+    }
+}

@@ -6,7 +6,7 @@ use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 use super::peer_message::{PeerMessage, Program};
 use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
-use crate::replica::applier::{Report, Summary, Work};
+use crate::replica::applier::{Installed, Report, Summary, Work};
 use crate::replica::intake::Completion;
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
@@ -172,9 +172,26 @@ impl Driver {
         let duties = &mut self.duties;
         duties.request_review();
         match completion {
-            Completion::SnapshotReceived { meta, image_bytes } => {
-                duties.snapshots.stored(meta.last, image_bytes);
+            Completion::SnapshotStaged(staged, done) => {
+                // A leader has all committed entries.
+                if state.leads() || staged.meta.last.index <= state.node.commit() {
+                    let _ = done.send(Installed::Needless);
+                    self.io.discard(Some(staged));
+                } else {
+                    self.applying.push(Work::Install(staged, done));
+                }
+            }
+            Completion::SnapshotReceived { meta, image_bytes, staged } => {
+                let last = meta.last;
+                let last_before = state.node.last();
+                duties.snapshots.stored(last, image_bytes);
                 state.node.step(Input::SnapshotReceived(meta));
+                // The core asks for a restore only if the snapshot has replaced its log.
+                let will_restore = last_before != last && state.node.last() == last;
+                self.io.discard(match staged {
+                    Some(staged) if will_restore => self.applying.queue.set_staged(staged),
+                    unused => unused,
+                });
             }
             Completion::SnapshotSent { to, transfer, result } => {
                 let result = result?;

@@ -18,10 +18,10 @@ use super::Home;
 use super::hosting::SnapshotLimits;
 use crate::error::StopReason;
 use crate::options::Options;
-use crate::replica::applier::{Applier, Frozen};
+use crate::replica::applier::{Applier, Frozen, Staged};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::Completion;
-use crate::replica::snapshot_transfer::receiving::{Chunks, Receiving};
+use crate::replica::snapshot_transfer::receiving::{Chunks, Receiving, Staging};
 use crate::replica::snapshot_transfer::sending::{Answers, Sending, TransferResult};
 use crate::replica::tasks::Tasks;
 use crate::runtime::Job;
@@ -61,6 +61,8 @@ pub(crate) struct Io {
     calls: Option<FuturesUnordered<BoxFuture<'static, Completion>>>,
     /// The queue to the task that receives snapshots. The first chunk starts this task.
     chunks: Option<Arc<Chunks>>,
+    /// Set if the machine has a [`crate::Restorer`].
+    pub(super) staging: Option<Arc<Staging>>,
     pace: Arc<Pace>,
     /// On a host: the semaphore that limits how many snapshots its replicas send at once.
     shared_senders: Option<Arc<Permits>>,
@@ -87,6 +89,7 @@ impl Io {
             check: None,
             calls: None,
             chunks: None,
+            staging: None,
             pace,
             shared_senders,
             stop,
@@ -264,13 +267,14 @@ impl Io {
     }
 
     pub(super) fn receive_chunk(&mut self, chunk: SnapshotChunk, home: Home, options: &Options) {
-        let Io { parts, tasks, chunks, stop, .. } = self;
+        let Io { parts, tasks, chunks, staging, stop, .. } = self;
         let chunks = chunks.get_or_insert_with(|| {
             let chunks = Arc::<Chunks>::default();
             let receiving = Receiving {
                 id: options.core.id,
                 image_bytes_max: options.snapshot_bytes_max,
                 has_folder: home == Home::Folder,
+                staging: staging.clone(),
                 chunks: Arc::clone(&chunks),
                 intake: Arc::clone(&stop.handle.intake),
                 storage: Arc::clone(&parts.storage),
@@ -281,6 +285,13 @@ impl Io {
             chunks
         });
         chunks.push(chunk);
+    }
+
+    /// Drops a state on another thread, because that can take long.
+    pub(super) fn discard(&self, staged: Option<Box<Staged>>) {
+        if let Some(staged) = staged {
+            self.tasks.spawn_job(Job::DropMachine, || drop(staged));
+        }
     }
 
     /// Runs the applier in this task up to the time `until`, and moves any remaining work to another thread.

@@ -7,11 +7,11 @@ use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
 
 use crate::error::{StartError, with_causes};
 use crate::replica::applier::Opened;
-use crate::replica::bookmark::{Bookmark, Unreadable};
+use crate::replica::bookmark::{Bookmark, Frames, Unreadable};
 use crate::replica::driver::{Home, was_member};
 use crate::replica::machine::Machine;
 use crate::runtime::Job;
-use crate::storage::{StateFolder, StorageError, has_stub};
+use crate::storage::{StateFolder, StorageError, has_stub, store_stub};
 use crate::{ClusterId, Runtime, Storage, versions};
 
 /// The machine of a starting node.
@@ -60,6 +60,7 @@ impl Loaded {
         // log does not have yet. So for a new replica, the bookmark may be ahead of the log.
         let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.0.owner(), log));
         let may_be_ahead = home == Home::OwnDatabase && is_new_replica;
+        let for_stub = Arc::clone(storage);
         let storage = Arc::clone(storage);
         // `cut_off_at` checks whether a recovery has removed the bookmark's entry from the log. A log under
         // repair is left out of this check. A repair also removes entries, but the leader sends those again, so
@@ -83,7 +84,7 @@ impl Loaded {
             (machine, bookmark, clusters)
         };
         let done = Job::OpenDatabase.run(runtime, work).await;
-        let (machine, bookmark, clusters) = done.map_err(|_| StorageError::Stopped)?;
+        let (mut machine, bookmark, clusters) = done.map_err(|_| StorageError::Stopped)?;
         let refused = |problem| StartError::Database { problem };
         let bookmark = bookmark.map_err(|unusable| match unusable {
             Unusable::Damaged(problem) if home == Home::Folder => {
@@ -95,14 +96,49 @@ impl Loaded {
             Unusable::Other(error) => error,
         })?;
         if let Some(bookmark) = &bookmark {
+            let may_be_ahead = may_be_ahead || bookmark.awaits_log(&clusters);
             let awaited = if may_be_ahead { Some(bookmark.meta.last) } else { lost };
             let checked = bookmark.check(log, awaited, &clusters);
             checked.map_err(|problem| refused(format!("{problem}; {advice}")))?;
             bookmark.raise_commit(log);
+            if bookmark.awaits_log(&clusters) {
+                machine = complete_installation(machine, bookmark, log, for_stub, runtime).await?;
+            }
         }
         let database = Some(Opened { bookmark, cluster: clusters.first().copied() });
         Ok(Loaded { machine, database, home })
     }
+}
+
+/// Stores the stub for a state from the leader, if a crash has prevented that: see `applier/install.rs`. Otherwise
+/// the leader would send the state again, and the disk may have no room for a second one.
+async fn complete_installation(
+    mut machine: Box<dyn Machine>,
+    bookmark: &Bookmark,
+    log: &mut Restored,
+    storage: Arc<dyn Storage>,
+    runtime: &dyn Runtime,
+) -> Result<Box<dyn Machine>, StartError> {
+    let lacks_stub = log.snapshot.as_ref().is_none_or(|it| it.last.index < bookmark.index());
+    let Some(base) = bookmark.installed.clone().filter(|_| lacks_stub) else { return Ok(machine) };
+    let meta = bookmark.meta.clone();
+    let work = move || {
+        // The crash may have come before the sync of the first save.
+        let stored = Frames::begin(&base)
+            .and_then(|(_, frame)| machine.save_with_bookmark(&frame))
+            .map_err(StorageError::io("save the database in", "state".as_ref()))
+            .and_then(|()| store_stub(&*storage, meta));
+        (machine, stored)
+    };
+    let (machine, stored) =
+        Job::OpenDatabase.run(runtime, work).await.map_err(|_| StorageError::Stopped)?;
+    match stored {
+        Ok(()) => log.snapshot = Some(bookmark.meta.clone()),
+        // A node must be able to start on a full disk.
+        Err(error) if error.is_full() => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(machine)
 }
 
 const KEEP_TOGETHER: &str = "keep or delete the database and the data directory together";

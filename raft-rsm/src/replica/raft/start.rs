@@ -159,13 +159,13 @@ impl Starting {
         let options = self.options.clone();
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (mut restored, lost) = storage.load_partial().await?;
-        let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
         let own_version = machine.version().min(options.version_max);
         let log = (&mut restored, lost);
         let folder = own_storage.as_ref().map(|own| own.state_folder());
         let folder = folder.or_else(|| StateFolder::of(&*storage));
         let Loaded { machine, database, home } =
             Loaded::open(machine, own_version, &storage, folder, &*runtime, log).await?;
+        let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.

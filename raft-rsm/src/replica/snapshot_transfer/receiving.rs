@@ -2,23 +2,29 @@
 //! chunks are written as they arrive. If a chunk is missing, the later chunks are held in memory
 //! until the missing one arrives.
 
+mod destination;
 mod held;
+mod staging;
 
 use std::future::poll_fn;
-use std::io::Write;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::channel::oneshot;
 use raft_core::{LogIndex, NodeId, SnapshotMeta};
 
+use self::destination::{Arrival, Destination, Finished, WriteError};
 use self::held::Held;
-use crate::error::{StopReason, is_full, with_causes};
+pub(crate) use self::staging::Staging;
+use crate::codec::image::STUB_BYTES;
+use crate::error::{StopReason, with_causes};
+use crate::replica::applier::{Installed, Staged};
 use crate::replica::intake::{Completion, Intake};
-use crate::runtime::{WorkLost, blocking, within};
-use crate::storage::{SnapshotWriter, StorageError};
+use crate::runtime::{Job, blocking, within};
+use crate::storage::store_stub;
 use crate::sync::lock;
 use crate::transport::net::queue::{BatchQueue, Closed};
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
@@ -45,6 +51,10 @@ const STALE_AFTER: Duration = Duration::from_secs(10);
 
 /// After a snapshot did not fit on the disk, the receiver refuses all snapshots for this long.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
+
+/// An image that goes straight into a database must leave this much space free, because the node stops if it cannot
+/// save that database with the sessions. If the image is smaller than this, twice its size is enough.
+const STAGED_EXTRA_BYTES: u64 = 512 * 1024 * 1024;
 
 /// The queue of chunks from the driver to the receiver.
 pub(crate) struct Chunks {
@@ -116,9 +126,9 @@ impl Chunks {
 pub(crate) struct Receiving {
     pub(crate) id: NodeId,
     pub(crate) image_bytes_max: u64,
-    /// Whether the machine's database is in the data directory. The disk then needs room for the image twice:
-    /// as a snapshot, and restored into the database.
+    /// Whether the machine's database is in the data directory.
     pub(crate) has_folder: bool,
+    pub(crate) staging: Option<Arc<Staging>>,
     pub(crate) chunks: Arc<Chunks>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) storage: Arc<dyn Storage>,
@@ -136,7 +146,7 @@ struct Incoming {
     /// the id has changed, and so notices the loss.
     reception: u64,
     written: u64,
-    writer: Box<dyn SnapshotWriter>,
+    destination: Destination,
     held: Held,
     began_at: Duration,
     heard_at: Duration,
@@ -163,10 +173,10 @@ struct Name {
 
 /// Why a transfer has ended early.
 enum Ended {
-    /// The disk has failed, so the receiver ends too.
+    /// The disk has failed or the node stops, so the receiver ends too.
     Failed,
-    /// The snapshot does not fit on the disk.
-    Full,
+    /// The snapshot does not fit on the disk. Holds the free space that it needs, in bytes, if that is known.
+    Full(Option<u64>),
 }
 
 impl Receiving {
@@ -190,8 +200,7 @@ impl Receiving {
                     match Box::pin(self.take(chunk, incoming.take(), &mut over)).await {
                         Ok(still) => incoming = still,
                         Err(Ended::Failed) => return,
-                        Err(Ended::Full) => {
-                            let needed_bytes = self.needed_bytes(image_bytes);
+                        Err(Ended::Full(needed_bytes)) => {
                             tracing::warn!(node = %self.id, image_bytes, needed_bytes, "the disk has no room for the leader's snapshot; free some space");
                             over.full_until = self.runtime.now().saturating_add(FULL_PAUSE);
                             self.respond(name, SnapshotStatus::Refused);
@@ -284,9 +293,9 @@ impl Receiving {
         }
     }
 
-    /// Returns the disk space that receiving an image needs. If the data directory has a database, this is
+    /// Returns the disk space that a stored image needs. If the data directory has a database, this is
     /// twice the size of the image, because the image is also restored into that database.
-    fn needed_bytes(&self, image_bytes: u64) -> u64 {
+    fn stored_bytes(&self, image_bytes: u64) -> u64 {
         let copies = if self.has_folder { 2 } else { 1 };
         image_bytes.saturating_mul(copies)
     }
@@ -297,22 +306,32 @@ impl Receiving {
         chunk: &SnapshotChunk,
         now: Duration,
     ) -> Result<Incoming, Ended> {
-        let needed_bytes = self.needed_bytes(chunk.image_bytes);
-        if self.storage.room_bytes().await.is_some_and(|room| room < needed_bytes) {
-            return Err(Ended::Full);
+        let staging = self.staging.clone().filter(|it| it.takes(&chunk.meta));
+        let stored_bytes = self.stored_bytes(chunk.image_bytes);
+        let needed_bytes = match staging {
+            Some(_) => stored_bytes.min(chunk.image_bytes.saturating_add(STAGED_EXTRA_BYTES)),
+            None => stored_bytes,
+        };
+        let room_bytes = self.storage.room_bytes().await.unwrap_or(u64::MAX);
+        if room_bytes < needed_bytes {
+            return Err(Ended::Full(Some(needed_bytes)));
         }
-        let storage = Arc::clone(&self.storage);
-        let meta = chunk.meta.clone();
-        let work = move || storage.create_snapshot(meta);
-        let created = blocking(&*self.runtime, "receive snapshot", work).await;
-        let writer = self.check(created, StorageError::is_full)?;
+        let arrival = Arrival {
+            storage: Arc::clone(&self.storage),
+            meta: chunk.meta.clone(),
+            image_bytes: chunk.image_bytes,
+            has_room_for_copy: room_bytes >= stored_bytes,
+        };
+        let has_folder = self.has_folder;
+        let work = move || Destination::create(arrival, staging, has_folder);
+        let destination = self.blocking(work).await?;
         Ok(Incoming {
             name,
             meta: chunk.meta.clone(),
             image_bytes: chunk.image_bytes,
             reception: self.runtime.random(),
             written: 0,
-            writer,
+            destination,
             held: Held::default(),
             began_at: now,
             heard_at: now,
@@ -326,21 +345,26 @@ impl Receiving {
         let name = current.name;
         let status = current.status(Some(current.written));
         let work = move || {
-            let result = current.writer.write_all(&data);
             current.written += data.len() as u64;
-            result.map(|()| current)
+            current.destination = current.destination.write(data)?;
+            Ok(current)
         };
-        let written = blocking(&*self.runtime, "receive snapshot", work);
-        let written = self.alive_during(written, name, &status).await;
-        self.check(written, is_full)
+        self.alive_during(self.blocking(work), name, &status).await
     }
 
     async fn finish(&self, current: Incoming) -> Result<(), Ended> {
         let status = current.status(None);
-        let Incoming { name, meta, image_bytes, writer, began_at, .. } = current;
-        let finished = blocking(&*self.runtime, "receive snapshot", move || writer.finish());
-        let finished = self.alive_during(finished, name, &status).await;
-        self.check(finished, StorageError::is_full)?;
+        let Incoming { name, meta, image_bytes, destination, began_at, .. } = current;
+        let finished = self.blocking(move || destination.finish());
+        let (stored_bytes, staged) = match self.alive_during(finished, name, &status).await? {
+            Finished::Stored(staged) => (image_bytes, staged),
+            Finished::Staged(staged) => {
+                match self.alive_during(self.install(staged), name, &status).await? {
+                    Installed::Saved => (STUB_BYTES, None),
+                    Installed::Needless => return Ok(()),
+                }
+            }
+        };
         let took = self.runtime.now().saturating_sub(began_at);
         tracing::info!(
             node = %self.id, from = %name.from, last = %meta.last, image_bytes, ?took,
@@ -349,8 +373,25 @@ impl Receiving {
         // Inform this node's driver before the leader. Once the leader knows that the snapshot has
         // arrived, it sends the entries that follow the snapshot. The core can append these entries
         // only if it already knows about the snapshot.
-        self.intake.complete(Completion::SnapshotReceived { meta, image_bytes });
+        self.intake.complete(Completion::SnapshotReceived {
+            meta,
+            image_bytes: stored_bytes,
+            staged,
+        });
         Ok(())
+    }
+
+    /// Replaces the database, and then stores a stub. `applier/install.rs` explains this order.
+    async fn install(&self, staged: Box<Staged>) -> Result<Installed, Ended> {
+        let meta = staged.meta.clone();
+        let (done, installed) = oneshot::channel();
+        self.intake.complete(Completion::SnapshotStaged(staged, done));
+        let installed = installed.await.map_err(|_| Ended::Failed)?;
+        if installed == Installed::Saved {
+            let storage = Arc::clone(&self.storage);
+            self.blocking(move || Ok(store_stub(&*storage, meta)?)).await?;
+        }
+        Ok(installed)
     }
 
     /// Waits for `work`, and regularly tells the sender that this node is alive.
@@ -369,15 +410,19 @@ impl Receiving {
         }
     }
 
-    /// Returns the value, or stops the node if the disk has failed.
-    fn check<T, E: std::error::Error>(
+    /// Runs `work` on another thread. Stops the node if the disk has failed.
+    async fn blocking<T: Send + 'static>(
         &self,
-        result: Result<Result<T, E>, WorkLost>,
-        is_full: fn(&E) -> bool,
+        work: impl FnOnce() -> Result<T, WriteError> + Send + 'static,
     ) -> Result<T, Ended> {
+        let result = match self.staging {
+            // A restorer can hang, so a host must not wait for it on a thread that its log needs.
+            Some(_) => Job::BuildSnapshot.run(&*self.runtime, work).await,
+            None => blocking(&*self.runtime, "receive snapshot", work).await,
+        };
         let problem = match result {
             Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) if is_full(&error) => return Err(Ended::Full),
+            Ok(Err(error)) if error.is_full() => return Err(Ended::Full(None)),
             Ok(Err(error)) => with_causes(&error),
             Err(lost) => lost.to_string(),
         };

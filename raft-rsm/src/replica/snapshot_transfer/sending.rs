@@ -196,8 +196,10 @@ impl Sending {
                 with_causes(&error)
             ),
         };
+        let pause_min = frozen.machine_bytes().map_or(Duration::ZERO, |_| self.election_timeout);
         let began_at = self.runtime.now();
-        let open = Job::OpenSnapshot.run(&*self.runtime, move || Stream::open(frozen, &answers));
+        let open = Job::OpenSnapshot
+            .run(&*self.runtime, move || Stream::open(frozen, self.chunk_bytes_max, &answers));
         let opened = open.await.map_err(io::Error::other).and_then(|opened| opened);
         if let Some(unfit) = opened.as_ref().err().and_then(UnfitState::cause_of) {
             self.answers.refusal.get_or_init(|| unfit);
@@ -212,8 +214,9 @@ impl Sending {
         if matches!(sent, Ok(TransferResult::Failed)) {
             // This pause keeps failed transfers from occupying the database all the time. A follower may
             // refuse again and again, and each attempt reads the whole state to count the bytes of the image.
-            // So the task pauses for as long as that counting took.
-            within(&*self.runtime, counting_took, self.answers.cancelled()).await;
+            // So the task pauses for as long as that counting took. A view that knows its length needs no counting,
+            // but still costs a database commit.
+            within(&*self.runtime, counting_took.max(pause_min), self.answers.cancelled()).await;
         }
         sent.map_err(failed)
     }
@@ -244,7 +247,7 @@ impl Sending {
                 allowed_at = None;
                 let chunk = self.chunk(meta, image_bytes, offset);
                 let chunk = self.read(image, chunk, len, window.confirmed()).await?;
-                window.sent(offset, len, self.runtime.now());
+                window.sent(offset, chunk.data.len(), self.runtime.now());
                 self.transport.send(Packet::SnapshotChunk(chunk));
             }
             if window.ask_at() <= now {
@@ -307,7 +310,7 @@ impl Sending {
         }
     }
 
-    /// Reads `len` bytes into `chunk`, and adds the checksum as soon as the data is in memory.
+    /// Reads at most `len` bytes into `chunk`, and adds the checksum as soon as the data is in memory.
     async fn read(
         &self,
         image: &Arc<Mutex<Image>>,

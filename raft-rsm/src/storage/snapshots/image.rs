@@ -37,10 +37,10 @@ const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// A snapshot from the leader is synced each time this many bytes are written. The interval is long because
 /// each sync pauses the transfer. Long syncs do no harm here: the node writes no entries until it has the
 /// snapshot, so there are no log syncs to delay.
-const RECEIVED_SYNC_BYTES: u64 = 64 * 1024 * 1024;
+const RECEIVED_SYNC_BYTES: u64 = 256 * 1024 * 1024;
 /// Between these syncs, the writer calls `File::start_write_back` at this interval, which does not wait for the
 /// disk.
-const WRITE_BACK_BYTES: u64 = 8 * 1024 * 1024;
+const WRITE_BACK_BYTES: u64 = 4 * 1024 * 1024;
 
 /// When an [`ImageWriter`] syncs its file before the end. All positions are offsets in the file.
 #[derive(Debug)]

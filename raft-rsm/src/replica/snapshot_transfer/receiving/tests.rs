@@ -1,7 +1,7 @@
 //! Complete transfers from a sender to a receiver, with a simulated network and clock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::sync::Mutex;
 use std::task::{Context, Poll};
 
@@ -156,6 +156,7 @@ impl Receiver {
         let storage = Arc::new(storage());
         let receiving = Receiving {
             has_folder: false,
+            staging: None,
             id: RECEIVER,
             image_bytes_max: 1 << 30,
             chunks: Arc::clone(&chunks),

@@ -85,8 +85,8 @@ impl Database {
         }
     }
 
-    /// Records that the node has found a stub at startup. The stub shows that the previous program had a
-    /// database too, so a rollback to that program needs no whole snapshot.
+    /// Records that the node has found a stub instead of an image to restore. So either the previous program
+    /// had a database too, or the upgrade is complete. In both cases, no rollback needs a whole snapshot.
     pub(super) fn found_stub(&mut self) {
         self.rollback_versions = 0..0;
     }

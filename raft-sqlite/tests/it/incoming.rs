@@ -1,0 +1,130 @@
+//! A follower writes the pages of the leader's snapshot straight into its new database.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use raft_rsm::{Begin, Database, StateMachine, StopReason, block_on};
+use test_support::eventually;
+
+use crate::cluster::{Nodes, stop, wait_for_stub};
+use crate::{Machine, apply, query};
+
+const COUNT: &str = "SELECT count(*) FROM notes";
+
+fn open(folder: &Path) -> Machine {
+    let mut machine = Machine::default();
+    machine.open(Some(folder)).unwrap();
+    machine
+}
+
+/// Returns the image of a database with one note.
+fn image() -> Vec<u8> {
+    let folder = tempfile::tempdir().unwrap();
+    let mut machine = open(folder.path());
+    apply(&mut machine, "INSERT INTO notes (text) VALUES ('needle')").unwrap();
+    machine.save(b"leader").unwrap();
+    let view = machine.snapshot();
+    let mut image = Vec::new();
+    view.write_to(&mut image).unwrap();
+    assert_eq!(view.known_image_bytes(), Some(image.len() as u64));
+    image
+}
+
+/// Writes the pages into a new file. Returns the function that makes it the database.
+fn stage(
+    machine: &Machine,
+    mut image: &[u8],
+) -> io::Result<impl FnOnce(&mut Machine) -> io::Result<()> + use<>> {
+    machine.restorer().unwrap().read(&mut image)
+}
+
+fn hidden_files(folder: &Path) -> Vec<PathBuf> {
+    let files = fs::read_dir(folder).unwrap().map(Result::unwrap);
+    files
+        .filter(|it| it.file_name().to_string_lossy().starts_with('.'))
+        .map(|it| it.path())
+        .collect()
+}
+
+#[test]
+fn staged_image_becomes_the_database_with_right_checksums() {
+    let image = image();
+    for bookmark in [vec![1], vec![2; 50_000]] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut machine = open(folder.path());
+        let replace = stage(&machine, &image).unwrap();
+        assert_eq!(query(&machine, COUNT), "0");
+        replace(&mut machine).unwrap();
+        machine.save(&bookmark).unwrap();
+        assert!(hidden_files(folder.path()).is_empty());
+        assert_eq!(machine.open(Some(folder.path())).unwrap(), bookmark);
+        machine.verify().unwrap();
+        assert_eq!(query(&machine, "SELECT text FROM notes"), "needle");
+    }
+}
+
+#[test]
+fn page_that_changes_during_the_transfer_is_noticed() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut machine = open(folder.path());
+    let replace = stage(&machine, &image()).unwrap();
+    let file = hidden_files(folder.path()).remove(0);
+    let mut bytes = fs::read(&file).unwrap();
+    let at = bytes.windows(6).position(|it| it == b"needle").unwrap();
+    bytes[at] ^= 1;
+    fs::write(file, bytes).unwrap();
+    replace(&mut machine).unwrap();
+    machine.save(b"follower").unwrap_err();
+    assert_eq!(machine.open(Some(folder.path())).unwrap_err().kind(), io::ErrorKind::InvalidData);
+}
+
+#[test]
+fn incomplete_image_leaves_the_database_and_no_file() {
+    let image = image();
+    let folder = tempfile::tempdir().unwrap();
+    let mut machine = open(folder.path());
+    for length in [0, 12, image.len() - 4096, image.len() - 1] {
+        assert!(stage(&machine, &image[..length]).is_err());
+        assert!(hidden_files(folder.path()).is_empty());
+    }
+    // A killed process drops nothing.
+    std::mem::forget(stage(&machine, &image).unwrap());
+    machine.open(Some(folder.path())).unwrap();
+    assert!(hidden_files(folder.path()).is_empty());
+    assert_eq!(query(&machine, COUNT), "0");
+}
+
+#[test]
+fn follower_that_stops_before_its_stub_starts_again() {
+    let nodes = Nodes::new(3);
+    let [one, two, three] = [1, 2, 3].map(|id| nodes.start(id, Begin::Anew));
+    nodes.add(1..=1);
+    eventually("the versions", || {
+        let status = three.status();
+        (status.version == 1 && status.library_version >= 3).then_some(())
+    });
+    stop([three]);
+    nodes.add(2..=150);
+    [&one, &two].into_iter().for_each(wait_for_stub);
+    stop([one, two]);
+
+    // This file keeps the node from storing any snapshot. The next start removes it.
+    let three = nodes.start(3, Begin::Again);
+    fs::write(nodes.path("3/snapshots/0.tmp"), "").unwrap();
+    let [one, two] = [1, 2].map(|id| nodes.start(id, Begin::Again));
+    eventually("the leader's state", || {
+        nodes.read(3, COUNT)?.parse::<u32>().ok().filter(|it| *it > 1)
+    });
+    let reason = block_on(three.stopped());
+    assert!(matches!(reason, StopReason::Storage { .. }), "{reason}");
+
+    // The node needs no second transfer.
+    stop([one, two]);
+    let three = nodes.start(3, Begin::Again);
+    wait_for_stub(&three);
+    let [one, two] = [1, 2].map(|id| nodes.start(id, Begin::Again));
+    nodes.add(150..=151);
+    nodes.wait_for_file(3, COUNT, "151");
+    stop([one, two, three]);
+}
