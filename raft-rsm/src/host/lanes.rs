@@ -216,6 +216,7 @@ impl Runtime for LaneRuntime {
             | Job::Backup
             | Job::OpenStorage
             | Job::OpenDatabase
+            | Job::FreeFile
             | Job::DropMachine => &self.pools.bulk,
             Job::LoneWrite => &self.pools.disk,
         };

@@ -21,6 +21,7 @@ pub enum Job {
     OpenStorage,
     OpenDatabase,
     DropMachine,
+    FreeFile,
     /// See [`crate::Storage::write_alone`].
     LoneWrite,
 }
@@ -38,6 +39,7 @@ impl Job {
             Job::OpenStorage => "open storage",
             Job::OpenDatabase => "open database",
             Job::DropMachine => "drop machine",
+            Job::FreeFile => "free file",
             Job::LoneWrite => "write",
         }
     }

@@ -1,15 +1,22 @@
-//! Paces the writes that run beside the log: snapshots, and the file of the next segment.
+//! Paces the disk work that runs beside the log: snapshots, the file of the next segment, and removals.
 //!
 //! A sync of the log waits for earlier writes to the same disk, and all commands wait for that sync.
 //! So while the log is being written, a background file is synced in small steps, and the disk is left to the
 //! log after each step. Beside an idle log, the file is written at full speed.
+//!
+//! Freeing the space of a large file stalls the syncs too, above all if the file system tells the disk to discard
+//! the blocks. So a removed file is shortened in steps.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use super::Env;
 use super::fs::File;
+use super::fs::unlinked::{self, Unlinked};
+use crate::runtime::Job;
 
 /// The shortest step beside a busy log.
 const STEP_BYTES_MIN: u64 = 256 * 1024;
@@ -23,6 +30,12 @@ const PAUSE_FACTOR: u32 = 2;
 
 /// Limits how much the pauses slow a snapshot down on a slow disk.
 const PAUSE_MAX: Duration = Duration::from_millis(4);
+
+/// The pause between two steps that free a removed file.
+const FREE_PAUSE: Duration = Duration::from_millis(8);
+
+/// The log counts as idle after this many such pauses without a write.
+const QUIET_PAUSES_MAX: u32 = 4;
 
 /// Counts the bytes that a log has appended. Clones share the count.
 #[derive(Clone, Debug, Default)]
@@ -81,6 +94,48 @@ fn step_bytes(appended: u64) -> u64 {
     }
 }
 
+/// Frees the space of removed files, one after the other.
+pub(super) struct Freeing {
+    traffic: LogTraffic,
+    /// The count of `traffic` before the latest step.
+    log_bytes: u64,
+    quiet_pauses: u32,
+}
+
+impl Freeing {
+    pub(super) fn beside(traffic: &LogTraffic) -> Freeing {
+        Freeing { traffic: traffic.clone(), log_bytes: traffic.bytes(), quiet_pauses: 0 }
+    }
+
+    pub(super) fn free(&mut self, mut file: Unlinked) {
+        while file.shorten(self.next_step_bytes()) {
+            thread::sleep(FREE_PAUSE);
+        }
+    }
+
+    /// A step frees more than the log has appended since the previous one, so that removed files cannot pile up.
+    /// An idle log may be waiting for space, or for a shutdown, so it gets everything at once.
+    fn next_step_bytes(&mut self) -> u64 {
+        let appended = self.traffic.bytes() - self.log_bytes;
+        self.log_bytes += appended;
+        self.quiet_pauses = if appended == 0 { self.quiet_pauses + 1 } else { 0 };
+        match self.quiet_pauses > QUIET_PAUSES_MAX {
+            true => u64::MAX,
+            false => unlinked::STEP_BYTES_MIN.max(2 * appended),
+        }
+    }
+}
+
+/// Removes a snapshot that a newer one has replaced, and frees its space on another thread. A crash may bring a
+/// part of the file back, which does no harm beside the newer snapshot.
+pub(crate) fn remove_old_snapshot(env: &Env, path: &Path) -> io::Result<()> {
+    if let Some(file) = env.fs.unlink_to_free(path)? {
+        let mut freeing = Freeing::beside(&env.log_traffic);
+        env.runtime.spawn_job(Job::FreeFile, Box::new(move || freeing.free(file)));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,6 +162,18 @@ mod tests {
     fn steps_are_short_only_beside_a_busy_log() {
         assert_eq!(first_step(0), STEP_BYTES_MAX);
         assert_eq!(first_step(100), STEP_BYTES_MIN);
+    }
+
+    #[test]
+    fn freeing_outruns_a_busy_log_and_ends_beside_an_idle_one() {
+        let traffic = LogTraffic::default();
+        let mut freeing = Freeing::beside(&traffic);
+        let steps = [1, 0, 5 << 20, 0, 0, 0, 0, 0, 1].map(|appended| {
+            traffic.add(appended);
+            freeing.next_step_bytes()
+        });
+        let short = unlinked::STEP_BYTES_MIN;
+        assert_eq!(steps, [short, short, 10 << 20, short, short, short, short, u64::MAX, short]);
     }
 
     #[test]

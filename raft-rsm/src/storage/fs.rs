@@ -5,12 +5,15 @@
 //! The interface is small, so that a simulator can implement it. The simulator can then lose, tear
 //! or corrupt written data on purpose.
 
+pub(crate) mod unlinked;
+
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
+use self::unlinked::Unlinked;
 use super::advice::lacks_descriptors;
 
 /// The time limit for getting a free file descriptor. A longer shortage is probably a descriptor leak, which
@@ -51,6 +54,12 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`io::ErrorKind::NotFound`], and any other error of the operating system.
     fn remove(&self, path: &Path) -> io::Result<()>;
+
+    /// Like [`FileSystem::remove`], but may leave it to the caller to free the file's space.
+    #[doc(hidden)]
+    fn unlink_to_free(&self, path: &Path) -> io::Result<Option<Unlinked>> {
+        self.remove(path).map(|()| None)
+    }
 
     /// Returns the names of all files and directories in a directory, sorted.
     ///
@@ -235,7 +244,7 @@ impl FileSystem for StdFileSystem {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let file = open_for_writing(path, &mut fs::OpenOptions::new())?;
-        Ok(Arc::new(StdFile(file)))
+        Ok(Arc::new(StdFile(unlinked::protect(file, path)?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -244,6 +253,10 @@ impl FileSystem for StdFileSystem {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         fs::remove_file(path)
+    }
+
+    fn unlink_to_free(&self, path: &Path) -> io::Result<Option<Unlinked>> {
+        unlinked::unlink(path, self.available_bytes(path).unwrap_or(0))
     }
 
     fn remove_all(&self, dir: &Path) -> io::Result<()> {
@@ -323,7 +336,7 @@ impl FileSystem for ReadOnly {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(StdFile(fs::File::open(path)?)))
+        Ok(Arc::new(StdFile(unlinked::protect(fs::File::open(path)?, path)?)))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

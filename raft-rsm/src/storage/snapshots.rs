@@ -15,7 +15,7 @@ use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
 use self::image::ImageReader;
 pub(crate) use self::image::ImageWriter;
-use super::background::LogTraffic;
+use super::background::remove_old_snapshot;
 use super::data_dir::{DataDir, SNAPSHOTS, STATE, create_dirs};
 use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
@@ -26,9 +26,8 @@ use crate::sync::lock;
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 
-#[derive(Debug)]
 pub(super) struct Snapshots {
-    fs: Arc<dyn FileSystem>,
+    env: Env,
     dir: PathBuf,
     /// Keeps the data directory locked until the last snapshot writer is dropped. So if a writer
     /// outlives its node, the node cannot start again while the writer may still change files.
@@ -38,14 +37,12 @@ pub(super) struct Snapshots {
     newest: Mutex<Option<SnapshotMeta>>,
     /// The number in the name of the next temporary file.
     temporaries: AtomicU64,
-    log_traffic: LogTraffic,
 }
 
 impl Snapshots {
     /// Finds the newest complete snapshot, and removes older ones and unfinished files.
     pub(super) fn open(env: &Env, data_dir: Arc<DataDir>) -> Result<Snapshots, StorageError> {
-        let fs = Arc::clone(&env.fs);
-        let log_traffic = env.log_traffic.clone();
+        let fs = &env.fs;
         let dir = data_dir.path.join(SNAPSHOTS);
         if fs.list(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             // The data directory may be a copy, and many copy tools omit empty folders. So a missing folder
@@ -55,17 +52,17 @@ impl Snapshots {
         let newest = Mutex::new(None);
         let temporaries = AtomicU64::new(0);
         let snapshots =
-            Snapshots { fs, dir, _data_dir: data_dir, newest, temporaries, log_traffic };
+            Snapshots { env: env.clone(), dir, _data_dir: data_dir, newest, temporaries };
         let names = snapshots.list()?;
         for name in names.iter().filter(|name| is_temporary(name)) {
             let path = snapshots.dir.join(name);
-            snapshots.fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+            snapshots.env.fs.remove(&path).map_err(StorageError::io("remove", &path))?;
         }
         // This sync makes the name of the newest snapshot durable, in case a crash interrupted its creation.
         // The sync also makes the removal of the temporary files durable. That matters because new temporary
         // files reuse the same names, and an old file must not reappear under such a name after a power loss.
         let dir = &snapshots.dir;
-        snapshots.fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
+        snapshots.env.fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
         let newest = names.iter().filter_map(|name| id(name)).max_by_key(|id| id.index);
         if let Some(newest) = newest {
             let meta = snapshots.read(newest)?.meta().clone();
@@ -87,8 +84,9 @@ impl Snapshots {
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
         let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("{number}{TEMPORARY_SUFFIX}"));
-        let file = self.fs.create(&temporary).map_err(StorageError::io("create", &temporary))?;
-        let image = ImageWriter::new(file, is_received, &self.log_traffic);
+        let file =
+            self.env.fs.create(&temporary).map_err(StorageError::io("create", &temporary))?;
+        let image = ImageWriter::new(file, is_received, &self.env.log_traffic);
         let unfinished = Unfinished { snapshots: self.clone(), temporary, renamed: false };
         Ok(Box::new(Writer { image, meta, unfinished }))
     }
@@ -102,14 +100,14 @@ impl Snapshots {
 
     /// See [`super::Storage::check`].
     pub(super) fn check(&self) -> Result<(), StorageError> {
-        unchanged(&self.dir, self.fs.list(&self.dir).map(|_| true))?;
+        unchanged(&self.dir, self.env.fs.list(&self.dir).map(|_| true))?;
         let newest = lock(&self.newest);
         let Some(meta) = newest.as_ref() else { return Ok(()) };
         readable(&self.path(meta.last), self.read(meta.last).map(|_| true))
     }
 
     fn read(&self, last: EntryId) -> Result<ImageReader, StorageError> {
-        read(self.fs.as_ref(), self.path(last), last)
+        read(self.env.fs.as_ref(), self.path(last), last)
     }
 
     /// Removes all snapshots whose last index is at most `newest.index`, except `newest` itself.
@@ -117,14 +115,14 @@ impl Snapshots {
         for name in self.list()? {
             if id(&name).is_some_and(|id| id != newest && id.index <= newest.index) {
                 let path = self.dir.join(name);
-                self.fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+                remove_old_snapshot(&self.env, &path).map_err(StorageError::io("remove", &path))?;
             }
         }
         Ok(())
     }
 
     fn list(&self) -> Result<Vec<String>, StorageError> {
-        self.fs.list(&self.dir).map_err(StorageError::io("list", &self.dir))
+        self.env.fs.list(&self.dir).map_err(StorageError::io("list", &self.dir))
     }
 
     fn path(&self, last: EntryId) -> PathBuf {
@@ -263,10 +261,10 @@ impl Writer {
         }
         let from = &unfinished.temporary;
         let to = snapshots.path(meta.last);
-        snapshots.fs.rename(from, &to).map_err(StorageError::io("rename", from))?;
+        snapshots.env.fs.rename(from, &to).map_err(StorageError::io("rename", from))?;
         unfinished.renamed = true;
         let dir = &snapshots.dir;
-        snapshots.fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
+        snapshots.env.fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
         let last = meta.last;
         *newest = Some(meta);
         snapshots.remove_before(last)
@@ -283,7 +281,7 @@ struct Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         if !self.renamed
-            && let Err(error) = self.snapshots.fs.remove(&self.temporary)
+            && let Err(error) = self.snapshots.env.fs.remove(&self.temporary)
         {
             // The next start of the node tries again to remove the file.
             let path = self.temporary.display();

@@ -186,7 +186,7 @@ impl Wal {
             // The option may be larger than the memory. The log does not preallocate more than 64 MiB at once.
             zeroes: vec![0; env.options.preallocate_bytes.min(64 << 20).try_into().unwrap_or(0)],
         };
-        let removal = Removal::new(fs, dir, *numbers.first().unwrap_or(&writer.last.segment));
+        let removal = Removal::new(env, dir, *numbers.first().unwrap_or(&writer.last.segment));
         let spare = Arc::default();
         let writer = Mutex::new(writer);
         Ok(Wal { reader, removal, spare, env: env.clone(), writer })

@@ -16,6 +16,7 @@ use super::ReplicaStorage;
 use super::index::Snapshot;
 use super::record::{Change, Sections};
 use super::space::Purpose;
+use crate::storage::background::remove_old_snapshot;
 use crate::storage::data_dir::{SNAPSHOTS, create_dirs};
 use crate::storage::fs::empty_if_missing;
 use crate::storage::snapshots::{self, ImageWriter};
@@ -64,7 +65,7 @@ impl ReplicaStorage {
             false => snapshots::id(name).is_some() && newest.as_ref() != Some(name),
         };
         for path in names.iter().filter(is_old).map(|name| dir.join(name)) {
-            fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+            remove_old_snapshot(&self.log.env, &path).map_err(StorageError::io("remove", &path))?;
         }
         Ok(())
     }

@@ -9,8 +9,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::super::StorageError;
+use super::super::background::{Freeing, LogTraffic};
 use super::super::fs::FileSystem;
+use super::super::{Env, StorageError};
 use super::segment;
 use crate::runtime::Runtime;
 use crate::sync::lock;
@@ -18,6 +19,7 @@ use crate::sync::lock;
 pub(super) struct Removal {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
+    log_traffic: LogTraffic,
     /// The number of the oldest segment, or `None` after an error. The mutex is held during a removal.
     oldest: Mutex<Option<u64>>,
     /// The number of the first segment that must stay.
@@ -28,9 +30,10 @@ pub(super) struct Removal {
 }
 
 impl Removal {
-    pub(super) fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, oldest: u64) -> Arc<Removal> {
+    pub(super) fn new(env: &Env, dir: PathBuf, oldest: u64) -> Arc<Removal> {
         Arc::new(Removal {
-            fs,
+            fs: Arc::clone(&env.fs),
+            log_traffic: env.log_traffic.clone(),
             dir,
             oldest: Mutex::new(Some(oldest)),
             needed: AtomicU64::new(oldest),
@@ -50,7 +53,10 @@ impl Removal {
         }
         let Some(runtime) = runtime else { return self.finish() };
         let removal = Arc::clone(self);
-        runtime.spawn_blocking("remove segments", Box::new(move || removal.remove()));
+        runtime.spawn_blocking(
+            "remove segments",
+            Box::new(move || removal.remove(Some(Freeing::beside(&removal.log_traffic)))),
+        );
         Ok(())
     }
 
@@ -61,7 +67,7 @@ impl Removal {
 
     /// Removes all compacted segments that are left, and blocks until that is done.
     pub(super) fn finish(&self) -> Result<(), StorageError> {
-        self.remove();
+        self.remove(None);
         self.check()
     }
 
@@ -77,13 +83,19 @@ impl Removal {
         drop(lock(&self.oldest));
     }
 
-    fn remove(&self) {
+    /// Without `freeing`, the space of each segment is freed at once.
+    fn remove(&self, mut freeing: Option<Freeing>) {
         let mut oldest = lock(&self.oldest);
         while let Some(number) = *oldest
             && number < self.needed.load(Ordering::SeqCst)
         {
             match segment::remove(&*self.fs, &self.dir, number) {
-                Ok(()) => *oldest = Some(number + 1),
+                Ok(unlinked) => {
+                    *oldest = Some(number + 1);
+                    if let Some((freeing, file)) = freeing.as_mut().zip(unlinked) {
+                        freeing.free(file);
+                    }
+                }
                 // The failed removal may not be durable, so this segment may exist after a crash. No later
                 // segment is removed, because that could leave a gap.
                 Err(error) => {

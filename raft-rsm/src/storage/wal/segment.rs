@@ -28,6 +28,7 @@ use super::super::StorageError;
 use super::super::advice::JOIN_AGAIN;
 use super::super::append::{self, AppendError};
 use super::super::data_dir::Owner;
+use super::super::fs::unlinked::Unlinked;
 use super::super::fs::{File, FileSystem, read_up_to};
 use super::super::log_state::LogState;
 use super::file_check::LastRecord;
@@ -80,10 +81,16 @@ pub(super) fn remove_unfinished(fs: &dyn FileSystem, dir: &Path) -> Result<(), S
 }
 
 /// Removes a segment durably.
-pub(super) fn remove(fs: &dyn FileSystem, dir: &Path, number: u64) -> Result<(), StorageError> {
+pub(super) fn remove(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    number: u64,
+) -> Result<Option<Unlinked>, StorageError> {
     let path = path(dir, number);
-    fs.remove(&path).map_err(StorageError::io("remove", &path))?;
-    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
+    let unlinked = fs.unlink_to_free(&path).map_err(StorageError::io("remove", &path))?;
+    // If the caller shortened the file before this sync, a crash could bring back a part of the segment.
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
+    Ok(unlinked)
 }
 
 pub(super) fn temporary_path(dir: &Path, number: u64) -> PathBuf {

@@ -1,0 +1,128 @@
+//! Keeps a removed segment or snapshot open, so that its space can be freed in steps: see `background.rs`.
+//!
+//! Invariant: a file is shortened only if it has neither a name nor a reader. A transfer or a backup, even in
+//! another process, goes on reading a file after its removal, and would take a shortened file for damage. So each
+//! reader in this library holds a shared lock, and the file is shortened only under an exclusive lock.
+//!
+//! All this happens only on ext4 and XFS. On some network file systems, a shared lock would prevent writes.
+
+use std::path::Path;
+use std::{fs, io};
+
+/// A file of at most this size is freed at once.
+pub(crate) const STEP_BYTES_MIN: u64 = 1024 * 1024;
+
+/// A file is also freed at once unless the disk has room for this many such files.
+const ROOM_FILES_MIN: u64 = 8;
+
+/// A file without a name or a reader. Dropping it frees the rest of its space. The type is `pub` because a hidden
+/// method of [`super::FileSystem`] returns it. It is not exported, so users cannot override that method.
+#[derive(Debug)]
+pub struct Unlinked {
+    file: fs::File,
+    bytes: u64,
+}
+
+impl Unlinked {
+    /// Frees up to `bytes` at the end of the file. Returns whether another step should follow.
+    pub(crate) fn shorten(&mut self, bytes: u64) -> bool {
+        self.bytes = self.bytes.saturating_sub(bytes);
+        self.file.set_len(self.bytes).is_ok() && self.bytes > 0
+    }
+}
+
+/// Removes the file at `path`. `room_bytes` is the free space on its disk.
+pub(super) fn unlink(path: &Path, room_bytes: u64) -> io::Result<Option<Unlinked>> {
+    let file = fs::File::options().write(true).open(path).ok().filter(|it| has_locks(it, path));
+    fs::remove_file(path)?;
+    let Some(file) = file else { return Ok(None) };
+    let bytes = file.metadata().map_or(0, |it| it.len());
+    let is_worthwhile = bytes > STEP_BYTES_MIN && bytes <= room_bytes / ROOM_FILES_MIN;
+    let may_shorten = is_worthwhile && !has_name(&file) && file.try_lock().is_ok();
+    Ok(may_shorten.then_some(Unlinked { file, bytes }))
+}
+
+/// Keeps `file`, which was just opened at `path`, from being shortened while it is open.
+pub(super) fn protect(file: fs::File, path: &Path) -> io::Result<fs::File> {
+    if has_locks(&file, path) {
+        // The exclusive lock is taken after the removal. So if it is in the way, the file has no name.
+        let _ = file.try_lock_shared();
+        if !has_name(&file) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+    }
+    Ok(file)
+}
+
+#[cfg(target_os = "linux")]
+fn has_locks(file: &fs::File, path: &Path) -> bool {
+    const EXT4: i128 = 0xEF53;
+    const XFS: i128 = 0x5846_5342;
+    // The files of a database are left alone, because its engine may use such locks itself.
+    path.extension().is_some_and(|it| it == "log" || it == "snapshot")
+        && rustix::fs::fstatfs(file).is_ok_and(|it| matches!(it.f_type.into(), EXT4 | XFS))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn has_locks(_: &fs::File, _: &Path) -> bool {
+    false
+}
+
+#[cfg(unix)]
+fn has_name(file: &fs::File) -> bool {
+    !file.metadata().is_ok_and(|it| std::os::unix::fs::MetadataExt::nlink(&it) == 0)
+}
+
+#[cfg(not(unix))]
+fn has_name(_: &fs::File) -> bool {
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::super::{FileSystem, ReadOnly, StdFileSystem};
+    use super::*;
+
+    const BYTES: u64 = 3 * STEP_BYTES_MIN;
+
+    fn create(dir: &Path, name: &str) -> PathBuf {
+        let path = dir.join(name);
+        fs::File::create(&path).unwrap().set_len(BYTES).unwrap();
+        path
+    }
+
+    #[test]
+    fn file_with_a_reader_or_a_second_name_is_not_shortened() {
+        let dir = tempfile::tempdir().unwrap();
+        let systems: [&dyn FileSystem; 2] = [&StdFileSystem, &ReadOnly];
+        for (system, name) in systems.into_iter().zip(["1.log", "1.snapshot"]) {
+            let path = create(dir.path(), name);
+            let _reader = system.open(&path).unwrap();
+            assert!(unlink(&path, u64::MAX).unwrap().is_none());
+        }
+        let path = create(dir.path(), "2.log");
+        fs::hard_link(&path, dir.path().join("copy")).unwrap();
+        assert!(unlink(&path, u64::MAX).unwrap().is_none());
+    }
+
+    #[test]
+    fn nearly_full_disk_gets_its_space_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(unlink(&create(dir.path(), "1.log"), BYTES).unwrap().is_none());
+    }
+
+    #[test]
+    fn reader_that_locks_too_late_finds_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = create(dir.path(), "1.log");
+        let reader = fs::File::open(&path).unwrap();
+        if !has_locks(&reader, &path) {
+            return test_support::skip("the temporary folder is not on ext4 or XFS");
+        }
+        assert!(unlink(&path, u64::MAX).unwrap().unwrap().shorten(1));
+        assert_eq!(reader.metadata().unwrap().len(), BYTES - 1);
+        assert_eq!(protect(reader, &path).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+}
