@@ -94,7 +94,10 @@ pub trait StateMachine: Send + 'static {
     /// `None`, a follower calls [`StateMachine::restore`] after the transfer, and so catches up later.
     ///
     /// The node calls this method once at its start, after [`Database::open`].
-    fn restorer(&self) -> Option<Restorer<Self>> {
+    fn restorer(&self) -> Option<Restorer<Self>>
+    where
+        Self: Sized,
+    {
         None
     }
 
@@ -331,6 +334,9 @@ pub trait StateMachine: Send + 'static {
     }
 }
 
+// Released programs may use the trait as an object.
+const _: Option<&dyn StateMachine<Command = (), Response = (), Query = (), Answer = ()>> = None;
+
 /// The machine without a state. A `Client<()>` sends an operator's requests to any service.
 impl StateMachine for () {
     type Command = ();
@@ -365,12 +371,17 @@ pub type Authorization<C> = Arc<dyn Fn(Option<&Principal>, &C) -> Result<(), Str
 /// its own, outside any async runtime. It must not change the machine, because the transfer may fail. The second
 /// step replaces the machine's state. The node drops it if it no longer needs the snapshot.
 ///
-/// If the first step fails or panics, the node calls `restore` after the transfer. So the step may decline, for
-/// example if two states would not fit into memory. An error in the second step stops the node.
+/// The transfer waits for a slow first step. If the transfer fails or the node stops, the step gets a read error,
+/// and the node does not wait for its end. So two such steps can overlap, and must not use the same file.
 ///
-/// For a machine with a [`Database`], the node stores no copy of the snapshot, and saves the database after the
-/// second step. If the first step fails with [`io::ErrorKind::StorageFull`], the leader sends the snapshot again
-/// later. Any other error of its own stops the node.
+/// Without a [`Database`], the first step may decline by returning an error, for example if two states would not
+/// fit into memory. The node then calls `restore` after the transfer, as it does after a panic.
+///
+/// With a [`Database`] in the data directory, the first step cannot decline, because the node stores no copy of the
+/// snapshot. After [`io::ErrorKind::StorageFull`], the leader sends the snapshot again later, and any other error
+/// stops the node. A save follows the second step. During an upgrade, such a node uses only `restore`.
+///
+/// An error in the second step always stops the node.
 ///
 /// ```
 /// use std::collections::BTreeMap;

@@ -31,8 +31,10 @@ pub(crate) struct Folder<M> {
     pub(super) features: Features,
     /// The number of commands since the latest commit or save.
     pub(super) uncommitted: u32,
-    /// Whether a restorer has replaced the state since the latest save.
+    /// Whether a restorer has replaced the state since the latest attempt to save.
     pub(super) is_installing: bool,
+    /// The last entry of that state, from the first attempt to save it until a save succeeds.
+    unsaved: Option<EntryId>,
     /// Whether the node has asked for the reader, which it does at the end of its start.
     has_started: AtomicBool,
     /// `None` unless the node has opened the database.
@@ -83,6 +85,7 @@ impl<M: StateMachine> Folder<M> {
             features,
             uncommitted: 0,
             is_installing: false,
+            unsaved: None,
             has_started: AtomicBool::new(false),
             file: None,
             bookmark: Vec::new(),
@@ -126,6 +129,9 @@ impl<M: StateMachine> Folder<M> {
             observer.ledger.count("databases from restorers");
             observer.emit(Event::SnapshotStored { node, last });
             observer.emit(Event::Restored { node, last });
+            self.unsaved = Some(last);
+        } else if self.unsaved == Some(last) {
+            observer.ledger.count("repeated saves of databases from restorers");
         } else if !self.has_started.load(Ordering::Relaxed) && frame == self.bookmark {
             // A starting node repeats that save if a crash has prevented the stub.
             observer.ledger.count("stubs stored at the start");
@@ -155,6 +161,7 @@ impl<M: StateMachine> Folder<M> {
         written?;
         self.bookmark = bookmark;
         self.uncommitted = 0;
+        self.unsaved = None;
         *lock(&self.committed) = Committed { image: Some(image), copy: None };
         Ok(())
     }

@@ -121,12 +121,13 @@ impl<M: StateMachine> ObservedMachine<M> {
     }
 
     /// The second step of this wrapper's restorer. It uses the inner machine's restorer, if that takes the image.
-    fn replace_state(&mut self, image: &[u8]) -> io::Result<()> {
+    fn replace_state(&mut self, image: &[u8], inner: Option<&Restorer<M>>) -> io::Result<()> {
         self.observer.ledger.count("states from restorers");
-        let restorer = self.machine().restorer();
-        match restorer.and_then(|it| it.read(&mut &*image).ok()) {
-            Some(replace) => replace(&mut self.machine())?,
-            None => self.machine().restore(&mut &*image)?,
+        let may_decline = self.machine().database().is_none();
+        match inner.map(|restorer| restorer.read(&mut &*image)) {
+            Some(Ok(replace)) => replace(&mut self.machine())?,
+            Some(Err(error)) if !may_decline => return Err(error),
+            Some(Err(_)) | None => self.machine().restore(&mut &*image)?,
         }
         let Some(folder) = &mut self.folder else { return self.restored() };
         folder.is_installing = true;
@@ -348,10 +349,12 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     // Every second node has a restorer, so that each cluster uses both ways to restore. The first step only collects
     // the image, because it runs on a thread that the simulator does not control.
     fn restorer(&self) -> Option<Restorer<Self>> {
-        let restorer = Restorer::new(|image| {
+        let inner = self.machine().restorer().map(Arc::new);
+        let restorer = Restorer::new(move |image| {
+            let inner = inner.clone();
             let mut bytes = Vec::new();
             image.read_to_end(&mut bytes)?;
-            Ok(move |machine: &mut Self| machine.replace_state(&bytes))
+            Ok(move |machine: &mut Self| machine.replace_state(&bytes, inner.as_deref()))
         });
         (self.observer.node.0 % 2 == 1).then_some(restorer)
     }

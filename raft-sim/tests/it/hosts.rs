@@ -28,6 +28,12 @@ fn returning_replica_survives_damage_before_it_is_a_member() {
     run_groups(Setup::draw(12_001_292), |_| ()).unwrap();
 }
 
+/// In this run, a disk fills up after a restorer has built a database, but before that database is saved.
+#[test]
+fn received_database_is_saved_when_the_disk_has_room_again() {
+    run_groups(Setup::draw(191), |_| ()).unwrap();
+}
+
 /// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]

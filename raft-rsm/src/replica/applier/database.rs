@@ -17,7 +17,7 @@ use futures::channel::oneshot;
 use raft_core::{Configuration, LogIndex, SnapshotMeta};
 
 use super::query::PanicRule;
-use super::{Applier, Frozen, Query, Report};
+use super::{Applier, Frozen, Installed, Query, Report};
 use crate::ClusterId;
 use crate::codec::image::ImageHeader;
 use crate::error::{StopReason, is_full, with_causes};
@@ -63,6 +63,8 @@ pub(super) struct Commits {
     /// After the database has asked for a commit, early apply stays off until the applier reaches this index.
     /// If the database asks again meanwhile, that commit need not wait for the log on disk.
     eager_until: LogIndex,
+    /// The receiver of a snapshot, while it waits for the next save.
+    awaits_save: Option<oneshot::Sender<Installed>>,
     reader: Option<Reader>,
     /// The work that waits for the next database commit, each with the time at which its wait ends.
     waiting: VecDeque<(Read, Duration)>,
@@ -100,6 +102,7 @@ impl Applier {
                 uses_read_scopes: self.machine.uses_read_scopes(),
                 is_full: false,
                 eager_until: LogIndex::ZERO,
+                awaits_save: None,
                 reader: self.machine.reader(),
                 waiting: VecDeque::new(),
             }));
@@ -148,6 +151,18 @@ impl Applier {
         self.write_bookmark_if_room(None)
     }
 
+    /// Saves a state from the leader, and then tells `done`. On a full disk, each later commit tries the save again.
+    pub(super) fn save_installed(
+        &mut self,
+        done: oneshot::Sender<Installed>,
+    ) -> Result<(), StopReason> {
+        if let Some(commits) = &mut self.commits {
+            commits.awaits_save = Some(done);
+            commits.frames = None;
+        }
+        self.save_if_room().map(drop)
+    }
+
     /// Commits the database if the log on disk has all applied entries. Returns whether the database has now
     /// committed all of them.
     fn commit_if_durable(&mut self) -> Result<bool, StopReason> {
@@ -157,7 +172,8 @@ impl Applier {
         }
         let is_short = |it: &Frames| it.change_bytes <= it.base_bytes.max(commits.change_bytes_max);
         let frames = commits.frames.filter(is_short);
-        if self.applied.index > self.shared.queue.durable() {
+        let gets_mark = commits.awaits_save.is_some() && self.installed == Some(self.applied.index);
+        if self.applied.index > self.shared.queue.durable() && !gets_mark {
             return Ok(false);
         }
         self.write_bookmark_if_room(frames)
@@ -207,6 +223,9 @@ impl Applier {
         drop(latest);
         commits.committed = self.applied.index;
         commits.frames = Some(frames);
+        if let Some(done) = commits.awaits_save.take() {
+            let _ = done.send(Installed::Saved);
+        }
         let (meta, _) = position;
         commits.configuration = meta.configuration;
         self.sessions.begin_changes();

@@ -58,20 +58,19 @@ impl Applier {
     }
 
     /// The snapshot must end after all entries that the applier has got, and after those that the database had
-    /// when the node started. So if the state has reached it all the same, it comes from another snapshot, and is
-    /// saved already.
+    /// when the node started. Only another snapshot can then have taken the state this far, and that state is saved.
     pub(super) fn install(
         &mut self,
         staged: Staged,
         done: oneshot::Sender<Installed>,
     ) -> Result<(), StopReason> {
-        if self.applied.index < staged.meta.last.index {
-            self.replace_state(staged)?;
-            self.installed = Some(self.applied.index);
-            self.save()?;
+        if self.applied.index >= staged.meta.last.index {
+            let _ = done.send(Installed::Saved);
+            return Ok(());
         }
-        let _ = done.send(Installed::Saved);
-        Ok(())
+        self.replace_state(staged)?;
+        self.installed = Some(self.applied.index);
+        self.save_installed(done)
     }
 
     /// Removes the mark if the log on disk, which has just been replaced, has reached the state. While the mark

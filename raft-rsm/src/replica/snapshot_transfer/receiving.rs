@@ -24,6 +24,7 @@ use crate::error::{StopReason, with_causes};
 use crate::replica::applier::{Installed, Staged};
 use crate::replica::intake::{Completion, Intake};
 use crate::runtime::{Job, blocking, within};
+use crate::storage::append::WRITE_AGAIN;
 use crate::storage::store_stub;
 use crate::sync::lock;
 use crate::transport::net::queue::{BatchQueue, Closed};
@@ -320,7 +321,7 @@ impl Receiving {
             storage: Arc::clone(&self.storage),
             meta: chunk.meta.clone(),
             image_bytes: chunk.image_bytes,
-            has_room_for_copy: room_bytes >= stored_bytes,
+            lacks_room_for: (room_bytes < stored_bytes).then_some(stored_bytes),
         };
         let has_folder = self.has_folder;
         let work = move || Destination::create(arrival, staging, has_folder);
@@ -387,11 +388,19 @@ impl Receiving {
         let (done, installed) = oneshot::channel();
         self.intake.complete(Completion::SnapshotStaged(staged, done));
         let installed = installed.await.map_err(|_| Ended::Failed)?;
-        if installed == Installed::Saved {
-            let storage = Arc::clone(&self.storage);
-            self.blocking(move || Ok(store_stub(&*storage, meta)?)).await?;
+        if installed == Installed::Needless {
+            return Ok(installed);
         }
-        Ok(installed)
+        // Another transfer would need room for a second state, so the node waits until the stub fits.
+        while !self.chunks.queue.is_closed() {
+            let storage = Arc::clone(&self.storage);
+            let meta = meta.clone();
+            match self.blocking(move || Ok(store_stub(&*storage, meta)?)).await {
+                Err(Ended::Full(_)) => self.runtime.sleep(WRITE_AGAIN).await,
+                stored => return stored.map(|()| installed),
+            }
+        }
+        Err(Ended::Failed)
     }
 
     /// Waits for `work`, and regularly tells the sender that this node is alive.
@@ -422,6 +431,7 @@ impl Receiving {
         };
         let problem = match result {
             Ok(Ok(value)) => return Ok(value),
+            Ok(Err(WriteError::NoRoomForCopy(bytes))) => return Err(Ended::Full(Some(bytes))),
             Ok(Err(error)) if error.is_full() => return Err(Ended::Full(None)),
             Ok(Err(error)) => with_causes(&error),
             Err(lost) => lost.to_string(),

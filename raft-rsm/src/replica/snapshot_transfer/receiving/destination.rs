@@ -19,8 +19,8 @@ pub(super) enum WriteError {
     Storage(#[from] StorageError),
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("the disk has no room for both the snapshot and the database")]
-    NoRoomForCopy,
+    #[error("the disk has no room for the {0} bytes of the snapshot and the database")]
+    NoRoomForCopy(u64),
 }
 
 impl WriteError {
@@ -28,7 +28,7 @@ impl WriteError {
         match self {
             WriteError::Storage(error) => error.is_full(),
             WriteError::Io(error) => is_full(error),
-            WriteError::NoRoomForCopy => true,
+            WriteError::NoRoomForCopy(_) => true,
         }
     }
 }
@@ -38,14 +38,14 @@ pub(super) struct Arrival {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) meta: SnapshotMeta,
     pub(super) image_bytes: u64,
-    /// Whether the disk can hold the stored snapshot, and a database that is restored from it.
-    pub(super) has_room_for_copy: bool,
+    /// The bytes of the stored snapshot and of a database that is restored from it, if they do not fit on the disk.
+    pub(super) lacks_room_for: Option<u64>,
 }
 
 impl Arrival {
     fn store(self, staging: Option<Arc<Staging>>) -> Result<Destination, WriteError> {
-        if !self.has_room_for_copy {
-            return Err(WriteError::NoRoomForCopy);
+        if let Some(bytes) = self.lacks_room_for {
+            return Err(WriteError::NoRoomForCopy(bytes));
         }
         let writer = self.storage.create_snapshot(self.meta.clone())?;
         Ok(Destination::Storage(

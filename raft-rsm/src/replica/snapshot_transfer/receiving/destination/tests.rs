@@ -53,7 +53,7 @@ impl Follower {
             storage: Arc::clone(&storage),
             meta: SnapshotMeta::new(EntryId::new(Term(1), LogIndex(7)), Configuration::default()),
             image_bytes: image_bytes as u64,
-            has_room_for_copy: self.has_room_for_copy,
+            lacks_room_for: (!self.has_room_for_copy).then_some(2 * image_bytes as u64),
         };
         let staging = Some(Arc::clone(&self.staging));
         (Destination::create(arrival, staging, self.has_folder).unwrap(), storage)
