@@ -157,3 +157,30 @@ fn creation_fails_for_a_moved_group_that_is_gone() {
         })
     });
 }
+
+#[test]
+fn first_host_session_repeats_an_earlier_survey() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            let id = GroupId(7);
+            client.create::<Count>(id, &[TWO]).await.unwrap();
+            // Without packets, host 1 surveys host 2, but has no session with it.
+            world.filter_packets(|_, _| false);
+            world.crash(ONE, Crash::Killed);
+            world.sleep(SECOND).await;
+            world.start(ONE);
+            world.sleep(5 * SECOND).await;
+            world.crash(TWO, Crash::Killed);
+            world.forget(id);
+            client.create::<Count>(id, &[ONE]).await.unwrap();
+            world.sleep(5 * SECOND).await;
+            world.forget(id);
+            world.filter_packets(|_, _| true);
+            world.start(TWO);
+            world.sleep(5 * SECOND).await;
+            let concerns = world.host(ONE).unwrap().status().details.concerns;
+            assert!(concerns.contains_key(&Concern::SameId), "{concerns:?}");
+        })
+    });
+}
