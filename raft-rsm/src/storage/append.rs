@@ -41,8 +41,8 @@
 //!
 //! The logs differ in the details, so each has its own function for this step:
 //!
-//! - A single node (`Tail::settle`) truncates the file only if it ends with a torn record, and otherwise
-//!   keeps the zeroes. It truncates first, and then writes the last whole record again. It accepts only the
+//! - A single node (`Tail::settle`) truncates the file unless only zeroes follow the last whole record.
+//!   It truncates first, and then writes the last whole record again. It accepts only the
 //!   sync marker as proof that this record was synced.
 //! - A host (`Writer::open`) first writes the last whole record again, and then always truncates the file at
 //!   the end of that record. Besides the sync marker, a host also accepts its separate copy of the record's

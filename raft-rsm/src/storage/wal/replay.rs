@@ -60,6 +60,11 @@ impl Tail {
         let Tail { file, path, last: LastRecord { offset, end, .. }, .. } = self;
         if self.torn {
             tracing::warn!(path = %path.display(), offset = end, "removed a torn record from the end of the log");
+        }
+        // An earlier start may have cut a torn record off, and then failed to sync. A power failure could bring
+        // that record back when this segment is no longer the last one, where it counts as damage.
+        let may_be_cut = file.len_bytes().map_err(StorageError::io("read", path))? == *end;
+        if self.torn || may_be_cut {
             file.set_len(*end).map_err(StorageError::io("cut", path))?;
         }
         if !was_synced {

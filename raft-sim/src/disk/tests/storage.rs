@@ -232,3 +232,30 @@ fn disk_behaves_identically_for_the_same_seed() {
         assert_eq!(live(seed, None), live(seed, None));
     }
 }
+
+/// A failed sync loses each change only by chance, so the test tries several disks.
+#[test]
+fn torn_record_stays_removed_after_a_failed_start() {
+    let options = FileStorageOptions { segment_bytes: 500, preallocate_bytes: 0, ..options() };
+    for seed in 0..20 {
+        let mut random = Random::new(seed);
+        let disk = Disk::new(random.fork("disk"));
+        drop(create(&disk, &options, configuration()).unwrap());
+        let segment = disk.mount().open("/data/log/00000000000000000001.log".as_ref()).unwrap();
+        segment.write_at(&[7; 20_000], segment.len_bytes().unwrap()).unwrap();
+        segment.sync().unwrap();
+        disk.fail_next(Operation::Sync, 1, std::io::ErrorKind::Other);
+        open(&disk, &options).unwrap_err();
+
+        let storage = open(&disk, &options).unwrap();
+        let mut model = Model::of(&storage);
+        for _ in 0..10 {
+            let next = model.draw(&mut random);
+            write(&storage, &next).unwrap();
+            model.write(&next);
+        }
+        disk.end_life(Crash::PowerLost);
+        drop(storage);
+        assert_eq!(Model::of(&open(&disk, &options).unwrap()), model, "seed {seed}");
+    }
+}
