@@ -91,8 +91,6 @@ pub(crate) struct Applier {
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
-    /// A bookmark at this index gets the mark that `install.rs` describes.
-    installed: Option<LogIndex>,
     /// The cluster id that the applier writes into each bookmark.
     cluster: Option<ClusterId>,
     /// The state of the database commits. `None` unless the machine has a [`crate::Database`].
@@ -144,7 +142,6 @@ impl Applier {
             waited_for: LogIndex::ZERO,
             handed_out: LogIndex::ZERO,
             has_database: false,
-            installed: None,
             cluster: None,
             commits: None,
             pace,

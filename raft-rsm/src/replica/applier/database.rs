@@ -63,6 +63,8 @@ pub(super) struct Commits {
     /// After the database has asked for a commit, early apply stays off until the applier reaches this index.
     /// If the database asks again meanwhile, that commit need not wait for the log on disk.
     eager_until: LogIndex,
+    /// A bookmark at this index gets the mark that `install.rs` describes.
+    pub(super) installed: Option<LogIndex>,
     /// The receiver of a snapshot, while it waits for the next save.
     awaits_save: Option<oneshot::Sender<Installed>>,
     reader: Option<Reader>,
@@ -85,8 +87,8 @@ impl Applier {
         self.has_database = true;
         self.cluster = cluster;
         let frames = bookmark.as_ref().and_then(|bookmark| bookmark.frames);
-        if let Some(Bookmark { meta, header, sessions, installed, .. }) = bookmark {
-            self.installed = installed.map(|_| meta.last.index);
+        let installed = bookmark.as_ref().filter(|it| it.installed.is_some()).map(Bookmark::index);
+        if let Some(Bookmark { meta, header, sessions, .. }) = bookmark {
             self.set_state(meta, header, sessions);
         }
         if self.machine.commits() {
@@ -102,6 +104,7 @@ impl Applier {
                 uses_read_scopes: self.machine.uses_read_scopes(),
                 is_full: false,
                 eager_until: LogIndex::ZERO,
+                installed,
                 awaits_save: None,
                 reader: self.machine.reader(),
                 waiting: VecDeque::new(),
@@ -157,6 +160,7 @@ impl Applier {
         done: oneshot::Sender<Installed>,
     ) -> Result<(), StopReason> {
         if let Some(commits) = &mut self.commits {
+            commits.installed = Some(self.applied.index);
             commits.awaits_save = Some(done);
             commits.frames = None;
         }
@@ -172,7 +176,8 @@ impl Applier {
         }
         let is_short = |it: &Frames| it.change_bytes <= it.base_bytes.max(commits.change_bytes_max);
         let frames = commits.frames.filter(is_short);
-        let gets_mark = commits.awaits_save.is_some() && self.installed == Some(self.applied.index);
+        let gets_mark =
+            commits.awaits_save.is_some() && commits.installed == Some(self.applied.index);
         if self.applied.index > self.shared.queue.durable() && !gets_mark {
             return Ok(false);
         }
@@ -212,7 +217,7 @@ impl Applier {
             frames
         } else {
             let mut base = base()?;
-            if self.installed == Some(self.applied.index) {
+            if commits.installed == Some(self.applied.index) {
                 base.push(bookmark::INSTALLED);
             }
             let (frames, first) = Frames::begin(&base)?;

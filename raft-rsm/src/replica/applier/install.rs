@@ -69,14 +69,14 @@ impl Applier {
             return Ok(());
         }
         self.replace_state(staged)?;
-        self.installed = Some(self.applied.index);
         self.save_installed(done)
     }
 
     /// Removes the mark if the log on disk, which has just been replaced, has reached the state. While the mark
     /// stays, a start cannot notice that the log comes from an old copy.
     pub(super) fn end_installation(&mut self) -> Result<(), StopReason> {
-        if self.installed.take_if(|index| *index == self.handed_out).is_some()
+        if let Some(commits) = &mut self.commits
+            && commits.installed.take_if(|index| *index == self.handed_out).is_some()
             && self.applied.index == self.handed_out
         {
             self.save_if_room()?;
