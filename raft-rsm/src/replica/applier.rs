@@ -91,8 +91,8 @@ pub(crate) struct Applier {
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
-    /// The cluster id that the applier writes into each bookmark.
-    cluster: Option<ClusterId>,
+    /// The cluster id that the applier writes into each bookmark. The box keeps a replica without a database small.
+    cluster: Option<Box<ClusterId>>,
     /// The state of the database commits. `None` unless the machine has a [`crate::Database`].
     commits: Option<Box<Commits>>,
     /// The average time that one entry or query took in the latest batch of work.

@@ -85,7 +85,7 @@ impl Applier {
     /// [`crate::Options::snapshot_log_bytes`].
     pub(crate) fn continue_from(&mut self, Opened { bookmark, cluster }: Opened, log_bytes: u64) {
         self.has_database = true;
-        self.cluster = cluster;
+        self.cluster = cluster.map(Box::new);
         let frames = bookmark.as_ref().and_then(|bookmark| bookmark.frames);
         let installed = bookmark.as_ref().filter(|it| it.installed.is_some()).map(Bookmark::index);
         if let Some(Bookmark { meta, header, sessions, .. }) = bookmark {
@@ -202,7 +202,8 @@ impl Applier {
         }
         let position = self.position();
         let index = self.machine_index(self.applied.index);
-        let base = || bookmark::encode_base(&position, &self.sessions, self.cluster);
+        let cluster = self.cluster.as_deref().copied();
+        let base = || bookmark::encode_base(&position, &self.sessions, cluster);
         let Some(commits) = &mut self.commits else {
             return self.machine.save_with_bookmark(&bookmark::plain(&base()?));
         };

@@ -26,7 +26,7 @@ use crate::sync::{OnDrop, lock};
 use crate::versions::Rules;
 
 /// The most threads that answer queries through the [`crate::Reader`] of a database.
-const READERS_MAX: usize = 8;
+const READERS_MAX: u8 = 8;
 
 /// A piece of work for the applier, which does all work in the order of the queue.
 #[derive(Debug)]
@@ -182,7 +182,7 @@ struct Inner {
     /// The queries for the reader of the database.
     reads: VecDeque<Query>,
     /// The number of threads that answer `reads`.
-    readers: usize,
+    readers: u8,
     /// The queries that the database is answering now, each with the scope through which the driver can end
     /// that query early.
     scopes: Vec<(QueryId, ReadScope)>,
