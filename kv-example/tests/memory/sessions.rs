@@ -10,8 +10,10 @@ use crate::harness::{Harness, allocated, scaled};
 /// The number of sessions, which is the default limit.
 const SESSIONS: u64 = 100_000;
 
-/// How many sessions are used at the same time.
-const AT_A_TIME: u64 = 1_000;
+/// How many sessions are used at the same time. The node's buffers take about 800 bytes for each of them, and the
+/// node frees these buffers at moments that the test cannot choose. So only a thousandth of the sessions are in use
+/// at once, and the buffers add less than a byte for each session.
+const AT_A_TIME: u64 = SESSIONS / 1_000;
 
 /// The number of commands, each with its own idempotency key. The state machine refuses each
 /// command, because the key that it writes already exists. The node still stores the response to a
