@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use raft_core::NodeId;
 
 use super::{HostClient, Replicas};
@@ -33,9 +33,28 @@ impl HostClient {
                 !matches!(it, Err(GroupError::Unavailable(_) | GroupError::Refused(_)))
             });
             hosts.extend(answers.into_keys());
+            let hosts = Vec::from_iter(hosts);
             let terms = Terms { tombstone: Tombstone { origin }, ..Terms::default() };
-            self.destroy_on(terms, &Vec::from_iter(hosts), id).await
+            self.destroy_on(terms, &hosts, id).await?;
+            if origin.is_none() {
+                self.share_origin(&hosts, id).await?;
+            }
+            Ok(())
         })
+    }
+
+    /// Copies the origin to the tombstones that lack it. If the hosts with replicas answer late, only their
+    /// tombstones get the origin. Suppose that such a host later starts from an old copy of its directory. No
+    /// other tombstone could then delete its replica.
+    async fn share_origin(&self, hosts: &[NodeId], id: GroupId) -> Result<(), GroupError> {
+        let read = |host| self.repeat(move || self.tombstone(host, id));
+        let tombstones = try_join_all(hosts.iter().copied().map(read)).await?;
+        let Some(tombstone) = tombstones.iter().copied().find(|it| it.origin.is_some()) else {
+            return Ok(());
+        };
+        let lacking = hosts.iter().zip(tombstones).filter(|(_, it)| it.origin.is_none());
+        let lacking = Vec::from_iter(lacking.map(|(host, _)| *host));
+        self.destroy_on(Terms { tombstone, ..Terms::AUTOMATIC }, &lacking, id).await
     }
 
     /// Gives these hosts a tombstone from a backup. Deletes nothing, and fails if a group has the id.

@@ -1,6 +1,6 @@
 //! An id means one group, even after the loss of disks.
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use raft_rsm::host::{Concern, GroupError, GroupId};
 use raft_rsm::transport::Packet;
 use raft_rsm::{Incarnation, LogIndex, Term};
@@ -29,6 +29,28 @@ fn tombstones_survive_hosts_that_are_wiped_in_turn() {
                 client.create::<Count>(groups[0], &[TWO]).await,
                 Err(GroupError::Destroyed(groups[0]))
             );
+        })
+    });
+}
+
+#[test]
+fn old_copy_loses_a_replica_that_was_destroyed_late() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            let id = GroupId(7);
+            client.create::<Count>(id, &[ONE]).await.unwrap();
+            world.copy_disk(ONE);
+            world.crash(ONE, Crash::Killed);
+            let return_late = async {
+                world.sleep(20 * SECOND).await;
+                assert_eq!(client.destroyed(TWO).await, Ok(Some(vec![id])));
+                world.start(ONE);
+            };
+            join(client.destroy(id), return_late).await.0.unwrap();
+            world.roll_back(ONE, true);
+            world.sleep(20 * SECOND).await;
+            world.assert_only_on(id, &[]);
         })
     });
 }
