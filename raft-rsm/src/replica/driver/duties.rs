@@ -222,6 +222,7 @@ impl Duties {
         let deadlines = [
             disk_at,
             followers_at,
+            self.health.next_deadline(),
             self.membership.run(state, callers, &self.versions, &judge),
             self.tick_entries.run(state),
             self.leadership.next_deadline(),

@@ -41,7 +41,7 @@ impl Driver {
             self.duties.transfers.disconnected(peer);
             self.duties.tick_entries.disconnected(peer);
             self.duties.priorities.forget(peer);
-            self.duties.health.take_report(peer, None);
+            self.duties.health.take_report(peer, None, &self.state);
             self.duties.followers.disconnected(peer);
             self.state.node.step(Input::Disconnected(peer));
         }
@@ -356,7 +356,7 @@ impl Driver {
             PeerMessage::Resend if state.leads() => state.node.step(Input::Disconnected(from)),
             PeerMessage::Resend => {}
             PeerMessage::Impaired(impairment) if is_member => {
-                duties.health.take_report(from, impairment);
+                duties.health.take_report(from, impairment, state);
                 if impairment.is_some() {
                     duties.priorities.forget(from);
                 }

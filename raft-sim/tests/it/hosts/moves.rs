@@ -168,3 +168,32 @@ fn move_checks_the_old_replica_of_a_host_that_answers_late() {
         })
     });
 }
+
+#[test]
+fn sleeping_leader_tracks_an_impairment_despite_lost_reports() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let group = groups[0];
+            let follower = NodeId(world.leader(group).unwrap().id.0 % 3 + 1);
+            let impaired = || world.leader(group).unwrap().impaired.len();
+            let lose_packets = || async move {
+                world.filter_packets(move |id, _| id != group);
+                world.sleep(10 * SECOND).await;
+                world.filter_packets(|_, _| true);
+            };
+            world.hang_machines(follower, world.now() + 25 * SECOND);
+            write(world, groups, 1).await;
+            world.sleep(SECOND / 2).await;
+
+            lose_packets().await;
+            assert_eq!(impaired(), 0, "the first report was not lost");
+            world.sleep(10 * SECOND).await;
+            assert_eq!(impaired(), 1);
+
+            lose_packets().await;
+            assert_eq!(impaired(), 0, "the machine has continued");
+            world.await_no_packets(groups).await;
+            world.patient_client().place(group, &[follower]).await.unwrap();
+        })
+    });
+}

@@ -38,8 +38,8 @@ pub(crate) struct Health {
     replays_until: LogIndex,
     lag: ApplyLag,
     is_certificate_invalid: bool,
-    /// The next second of the runtime's clock in which the node looks at its certificate.
-    certificate_second: u32,
+    /// The next second of the runtime's clock in which [`Health::run_each_second`] does its work.
+    next_second: u32,
     /// The term of the latest leader that was told the present value of `own`, or term 0, which has no leader.
     told_in: Term,
     reports: Reports,
@@ -111,7 +111,7 @@ impl Health {
             replays_until: state.node.commit(),
             lag: ApplyLag::default(),
             is_certificate_invalid: false,
-            certificate_second: 0,
+            next_second: 0,
             told_in: Term(0),
             reports: Reports::default(),
             has_news: false,
@@ -143,28 +143,46 @@ impl Health {
         self.has_news |= was_long != self.lag.is_long;
     }
 
-    pub(crate) fn take_report(&mut self, follower: NodeId, impairment: Option<Impairment>) {
-        self.reports.set(follower, impairment);
+    pub(crate) fn take_report(
+        &mut self,
+        follower: NodeId,
+        impairment: Option<Impairment>,
+        state: &State,
+    ) {
+        self.reports.set(follower, impairment, state);
     }
 
-    /// A node whose own certificate is not valid by its clock also refuses the certificates of the same age.
-    /// Its open connections last, so it would remain the leader although no new client can reach it.
-    pub(crate) fn check_certificate(
+    pub(super) fn next_deadline(&self) -> Duration {
+        self.reports.next_deadline()
+    }
+
+    /// Does nothing if it has already run in this second. An impaired node has a review each second, even asleep.
+    pub(crate) fn run_each_second(
         &mut self,
         tls: impl FnOnce() -> Option<TlsStatus>,
         state: &State,
     ) {
         let second = u32::try_from(state.now.as_secs()).unwrap_or(u32::MAX);
-        if second < self.certificate_second {
+        if second < self.next_second {
             return;
         }
-        self.certificate_second = second.saturating_add(1);
+        self.next_second = second.saturating_add(1);
+        self.check_certificate(tls(), state);
+        // This makes `run` repeat the report. `disk_space.rs` already repeats that a disk is full.
+        if state.settings.is_on_host && self.own != Some(Impairment::DiskFull) {
+            self.told_in = Term(0);
+        }
+    }
+
+    /// A node whose own certificate is not valid by its clock also refuses the certificates of the same age.
+    /// Its open connections last, so it would remain the leader although no new client can reach it.
+    fn check_certificate(&mut self, tls: Option<TlsStatus>, state: &State) {
         let is_invalid = |(tls, date): (TlsStatus, Duration)| {
             // A transport of the user may leave both times at 0.
             let has_expired = (1..date.as_secs()).contains(&tls.expires_at_seconds);
             has_expired || date.as_secs() < tls.valid_from_seconds
         };
-        self.is_certificate_invalid = tls().zip(state.date.latest()).is_some_and(is_invalid);
+        self.is_certificate_invalid = tls.zip(state.date.latest()).is_some_and(is_invalid);
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -192,14 +210,14 @@ impl Health {
         let has_changed = std::mem::replace(&mut self.own, own) != own;
         let term = state.node.term();
         if let Some(leader) = state.node.leader().filter(|_| !state.leads()) {
-            let is_new_leader = std::mem::replace(&mut self.told_in, term) != term;
-            if has_changed || (is_new_leader && own.is_some()) {
+            let is_untold = std::mem::replace(&mut self.told_in, term) != term;
+            if has_changed || (is_untold && own.is_some()) {
                 state.send(leader, PeerMessage::Impaired(own));
             }
         } else {
             self.told_in = Term(0);
         }
-        self.reports.retain(|id| state.leads() && state.is_member(id));
+        self.reports.remove_outdated(state);
         let full = disk.full_peers().filter(|_| state.leads()).map(|id| (id, Impairment::DiskFull));
         let own = own.map(|own| (state.node.id(), own));
         let mut all = Vec::from_iter(full.chain(self.reports.iter()).chain(own));

@@ -50,7 +50,7 @@ impl Stand {
     }
 
     fn report(&mut self, id: u64, impairment: Impairment) {
-        self.health.take_report(NodeId(id), Some(impairment));
+        self.health.take_report(NodeId(id), Some(impairment), &self.state);
     }
 
     /// Returns the target of a transfer.
@@ -147,7 +147,7 @@ fn leader_hands_over_while_its_certificate_is_not_valid() {
         let mut stand = Stand::leader();
         stand.state.date.follow(stand.state.now, || std::time::UNIX_EPOCH + 1000 * SECOND);
         let tls = TlsStatus { valid_from_seconds, expires_at_seconds, ..TlsStatus::default() };
-        stand.health.check_certificate(|| Some(tls), &stand.state);
+        stand.health.run_each_second(|| Some(tls), &stand.state);
         assert_eq!(stand.run(), target, "{valid_from_seconds} to {expires_at_seconds}");
     }
 }
