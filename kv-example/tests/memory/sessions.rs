@@ -7,13 +7,13 @@ use kv_example::store::{Command, Version};
 
 use crate::harness::{Harness, allocated, scaled};
 
-/// The number of sessions, which is the default limit.
+/// The number of sessions, which is the default limit. The short form has all of them too. With a tenth, the
+/// hash tables would be emptier, and the node's buffers would change the result by 8 bytes in either direction,
+/// depending on when the node frees them.
 const SESSIONS: u64 = 100_000;
 
-/// How many sessions are used at the same time. The node's buffers take about 800 bytes for each of them, and the
-/// node frees these buffers at moments that the test cannot choose. So only a thousandth of the sessions are in use
-/// at once, and the buffers add less than a byte for each session.
-const AT_A_TIME: u64 = SESSIONS / 1_000;
+/// How many sessions are used at the same time.
+const AT_A_TIME: u64 = 1_000;
 
 /// The number of commands, each with its own idempotency key. The state machine refuses each
 /// command, because the key that it writes already exists. The node still stores the response to a
@@ -37,11 +37,11 @@ pub(crate) fn sessions_take_little_memory(harness: &Harness) {
     wave(0);
     harness.compact();
     let before = allocated();
-    for number in 1..SESSIONS / AT_A_TIME {
+    for number in 1..SESSIONS / scaled(AT_A_TIME) {
         wave(number);
     }
     harness.compact();
-    let sessions = i64::try_from(scaled(SESSIONS - AT_A_TIME)).unwrap();
+    let sessions = i64::try_from(SESSIONS - scaled(AT_A_TIME)).unwrap();
     let each = (allocated() - before) / sessions;
     println!("{each} bytes a session with one put");
     assert!(each <= BYTES_A_SESSION_MAX, "{each} bytes a session with one put");
