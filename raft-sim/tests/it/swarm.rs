@@ -74,7 +74,7 @@ pub(crate) fn subject() -> Subject<ReadsAndWrites> {
 fn passes(seeds: Range<u64>) -> Summary {
     let count = seeds.end - seeds.start;
     let bounds = Bounds { duration: Duration::from_secs(15), ..Bounds::default() };
-    let summary = subject().run_all(seeds, &bounds, 1, 3, &|_, _| ()).unwrap();
+    let summary = subject().run_all(seeds, &bounds, 4, 3, &|_, _| ()).unwrap();
     for bad in &summary.violations {
         let replay = cli::replay("cargo run --release -p raft-sim --", bad.seed, &bounds);
         println!("{}: {}\nreplay: {replay} --trace", bad.violation.checker, bad.violation.problem);
@@ -84,9 +84,12 @@ fn passes(seeds: Range<u64>) -> Summary {
     summary
 }
 
-/// Also asserts that each kind of fault and each important event occurs, which takes 80 seeds.
-fn swarm(seeds: Range<u64>) {
-    let summary = passes(seeds);
+/// Also asserts that each kind of fault and each important event occurs. The limits count over all seeds,
+/// because a rare event can be missing from a few dozen seeds by chance.
+#[test]
+#[ignore = "it takes long, so .ci/long runs it"]
+fn swarm_of_seeds_0_to_399_has_no_violation() {
+    let summary = passes(0..400);
     let count = summary.seeds;
     let sizes: Vec<usize> = summary.cluster_sizes.keys().copied().collect();
     assert_eq!(sizes, [1, 2, 3, 4, 5, 6, 7]);
@@ -95,9 +98,9 @@ fn swarm(seeds: Range<u64>) {
         let happened = counts.faults.get(kind).copied().unwrap_or(0);
         // These faults happen at most once in a run, and only in about one run of fifteen.
         let least = match kind {
-            "catch-up on a slow link" => 3,
-            _ if kind.starts_with("departure") => 2,
-            _ => 5,
+            "catch-up on a slow link" => 12,
+            _ if kind.starts_with("departure") => 8,
+            _ => 20,
         };
         assert!(happened >= least, "{kind}: {happened}");
     }
@@ -123,12 +126,12 @@ fn swarm(seeds: Range<u64>) {
     ] {
         assert!(happened >= count / 4, "{name}: {happened}");
     }
-    assert!(counts.membership.refused > 0, "{:?}", counts.membership);
+    assert!(counts.membership.refused >= 4, "{:?}", counts.membership);
     for outcome in
         ["answered", "answered by name", "answered in a session", "refused", "with unknown outcome"]
     {
         let happened = counts.workload.get(&format!("forwarded commands {outcome}")).copied();
-        assert!(happened >= Some(5), "forwarded commands {outcome}: {happened:?}");
+        assert!(happened >= Some(20), "forwarded commands {outcome}: {happened:?}");
     }
     for kind in ["subscriptions on nodes", "subscriptions on clients", "answers to subscriptions"] {
         let happened = counts.workload.get(kind).copied();
@@ -151,7 +154,7 @@ fn swarm(seeds: Range<u64>) {
         "databases from restorers",
     ] {
         let happened = counts.workload.get(kind).copied();
-        assert!(happened >= Some(5), "{kind}: {happened:?}");
+        assert!(happened >= Some(20), "{kind}: {happened:?}");
     }
     let inline = counts.workload["commands applied inline"];
     assert!((counts.applied / 10..counts.applied * 9 / 10).contains(&inline), "inline: {inline}");
@@ -192,37 +195,13 @@ fn swarm(seeds: Range<u64>) {
         ("transfers", counts.transfers.done),
         ("hand-overs by sick disks", counts.transfers.by_sick_disks),
     ] {
-        assert!(happened >= 5, "{name}: {happened}");
+        assert!(happened >= 20, "{name}: {happened}");
     }
 }
 
 #[test]
 fn swarm_of_seeds_320_to_329_has_no_violation() {
     passes(320..330);
-}
-
-#[test]
-#[ignore = "it takes long, so .ci/long runs it"]
-fn swarm_of_seeds_0_to_79_has_no_violation() {
-    swarm(0..80);
-}
-
-#[test]
-#[ignore = "it takes long, so .ci/long runs it"]
-fn swarm_of_seeds_80_to_159_has_no_violation() {
-    swarm(80..160);
-}
-
-#[test]
-#[ignore = "it takes long, so .ci/long runs it"]
-fn swarm_of_seeds_160_to_239_has_no_violation() {
-    swarm(160..240);
-}
-
-#[test]
-#[ignore = "it takes long, so .ci/long runs it"]
-fn swarm_of_seeds_240_to_399_has_no_violation() {
-    swarm(240..400);
 }
 
 /// Another program fills the disk for a moment, while a leader with a database writes a snapshot for its
