@@ -1,7 +1,7 @@
 //! Compares the results of a job that is divided into tasks with those of a sequential run, which
 //! processes the whole inputs in memory.
 
-use mapreduce_example::data::Stores;
+use mapreduce_example::data::{Stores, splits};
 use mapreduce_example::execute::Limits;
 use quickcheck::QuickCheck;
 use tempfile::tempdir;
@@ -101,6 +101,19 @@ fn odd_text(draws: &[u8]) -> Vec<u8> {
     text
 }
 
+/// Random text can look like another encoding, which a job rightly refuses. Such a text gets a first line
+/// with enough letters of several bytes to show that it is UTF-8.
+fn write_odd_text(stores: &Stores, path: &str, draws: &[u8]) {
+    let text = odd_text(draws);
+    std::fs::write(path, &text).unwrap();
+    if let Err(refusal) = splits(stores, &[path.to_owned()], 256) {
+        assert!(str::from_utf8(&text).is_err(), "{refusal:?}");
+        assert!(format!("{refusal:?}").contains("--encoding"), "{refusal:?}");
+        let first_line = "ß".repeat(draws.len()) + "\n";
+        std::fs::write(path, [first_line.as_bytes(), &text].concat()).unwrap();
+    }
+}
+
 #[test]
 fn results_equal_sequential_run_on_random_text() {
     fn holds(
@@ -114,8 +127,8 @@ fn results_equal_sequential_run_on_random_text() {
         for (name, draws) in [("one", &one), ("other", &other)] {
             let dir = tempdir().unwrap();
             let path = dir.path().join(name);
-            std::fs::write(&path, odd_text(draws)).unwrap();
             let input = path.display().to_string();
+            write_odd_text(&stores, &input, draws);
             for (job, arguments, reducers) in JOBS {
                 let asked = JobRequest {
                     job,
@@ -141,6 +154,8 @@ fn results_equal_sequential_run_on_random_text() {
         }
         true
     }
+    let like_cyrillic = vec![0, 8, 7, 8, 6, 8];
+    assert!(holds(like_cyrillic, Vec::new(), 9, 9, 0));
     QuickCheck::new()
         .tests(short_or_long(3, 100))
         .quickcheck(holds as fn(Vec<u8>, Vec<u8>, u8, u8, u16) -> bool);
