@@ -22,6 +22,7 @@ use raft_rsm::{Configuration, NodeId, Options, Raft, Role, Runtime, Transport, b
 #[global_allocator]
 static ALLOCATOR: PeakAlloc = PeakAlloc;
 
+const GROUPS: usize = 500;
 const BYTES_MAX: usize = 13 * 1024;
 
 #[derive(Default)]
@@ -133,10 +134,8 @@ async fn used_group(runtime: &Arc<OneTask>) -> Vec<Raft<Counter>> {
 fn idle_replica_takes_at_most_13_kib() {
     let runtime = Arc::<OneTask>::default();
     let mut tasks = FuturesUnordered::new();
-    // With fewer groups, each replica bears more of the fixed costs, so the limit is harder to meet.
-    let count = test_support::short_or_long(50, 500);
     let before = ALLOCATOR.current_usage();
-    let groups = runtime.run(&mut tasks, join_all((0..count).map(|_| used_group(&runtime))));
+    let groups = runtime.run(&mut tasks, join_all((0..GROUPS).map(|_| used_group(&runtime))));
     let replicas = groups.iter().flatten().count();
     let bytes = (ALLOCATOR.current_usage() - before) / replicas;
     println!("an idle replica takes {bytes} bytes");

@@ -56,7 +56,8 @@ pub(crate) struct Snapshots {
     /// snapshot, unless a caller asks for one.
     paused_until: Duration,
     /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
-    database: Option<Database>,
+    /// It is boxed, so that replicas without a database do not pay for it.
+    database: Option<Box<Database>>,
     /// If the last snapshot did not fit on the disk: the free space, in bytes, that the node waits for before
     /// it tries again. 0 if that snapshot was stored completely.
     unfit_bytes: u64,
@@ -78,7 +79,7 @@ impl Snapshots {
     pub(super) fn new(stored: &Stored, program_version: u32, state: &State) -> Snapshots {
         let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
         let database = (stored.home != Home::Snapshots)
-            .then(|| Database::new(&state.options, program_version, is_new));
+            .then(|| Box::new(Database::new(&state.options, program_version, is_new)));
         // A machine with a database usually stores a stub instead of a whole snapshot. A stub costs little,
         // so there is no reason to let the log grow longer between two stubs. The ratio is therefore 1.
         let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };
@@ -115,7 +116,7 @@ impl Snapshots {
             refusal.report.room_bytes = disk.known_free_bytes();
         }
         let mut work = self.begin(state, callers, disk, transfers);
-        let wants_save = self.database.as_ref().is_some_and(Database::wants_save);
+        let wants_save = self.database.as_deref().is_some_and(Database::wants_save);
         if work.is_none() && wants_save && self.may_store(state) {
             work = Some(Work::Save);
         }
@@ -141,7 +142,7 @@ impl Snapshots {
             || self.is_restoring()
             || self.is_applied != self.is_applied_in(&log)
             || self.compaction.is_due(&log)
-            || self.database.as_ref().is_some_and(Database::wants_save)
+            || self.database.as_deref().is_some_and(Database::wants_save)
     }
 
     fn is_applied_in(&self, log: &LogExtent) -> bool {
