@@ -161,8 +161,9 @@ fn legacy(head: &[u8], is_whole: bool) -> Result<Guess<Option<&'static Encoding>
         return Ok(Guess::sure(None));
     }
     let invalid: usize = head.utf8_chunks().map(|chunk| chunk.invalid().len()).sum();
-    // The last line may be cut off, so it does not count as evidence of UTF-8.
-    let lines = memchr::memrchr(b'\n', head).map_or(head, |end| &head[..end]);
+    // A line that is cut off does not count as evidence of UTF-8.
+    let cut_line_at = memchr::memrchr(b'\n', head).filter(|_| !is_whole);
+    let lines = cut_line_at.map_or(head, |end| &head[..end]);
     let valid = lines.utf8_chunks().flat_map(|chunk| chunk.valid().chars());
     let valid_chars = valid.filter(|c| !c.is_ascii()).count();
     let value = (valid_chars == 0).then_some(WINDOWS_1252);
@@ -259,6 +260,16 @@ mod tests {
             let guess = encoding(text, true).unwrap_or_else(|error| panic!("{text:?}: {error}"));
             assert!(guess.value.is_none_or(|it| it == WINDOWS_1252), "{text:?}");
             assert!(guess.doubt.is_some_and(|doubt| doubt.contains("--encoding")), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn last_line_shows_utf8_without_a_line_end_too() {
+        for last in ["Zürich", "東ß東 東東ß"] {
+            for end in ["", "\n"] {
+                let text = [b"caf\xE9\n", last.as_bytes(), end.as_bytes()].concat();
+                assert_eq!(encoding(&text, true).unwrap().value, None, "{last}{end:?}");
+            }
         }
     }
 

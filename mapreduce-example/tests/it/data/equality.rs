@@ -101,13 +101,15 @@ fn odd_text(draws: &[u8]) -> Vec<u8> {
     text
 }
 
-/// Random text can look like another encoding, which a job rightly refuses. Such a text gets a first line
-/// with enough letters of several bytes to show that it is UTF-8.
+/// Random text with many invalid bytes can look like another encoding, which a job refuses. Such a text gets
+/// a first line with enough letters of several bytes to show that it is UTF-8.
 fn write_odd_text(stores: &Stores, path: &str, draws: &[u8]) {
     let text = odd_text(draws);
     std::fs::write(path, &text).unwrap();
     if let Err(refusal) = splits(stores, &[path.to_owned()], 256) {
-        assert!(str::from_utf8(&text).is_err(), "{refusal:?}");
+        let invalid: usize = text.utf8_chunks().map(|chunk| chunk.invalid().len()).sum();
+        let valid = text.utf8_chunks().flat_map(|chunk| chunk.valid().chars());
+        assert!(invalid > valid.filter(|c| !c.is_ascii()).count(), "{refusal:?}");
         assert!(format!("{refusal:?}").contains("--encoding"), "{refusal:?}");
         let first_line = "ß".repeat(draws.len()) + "\n";
         std::fs::write(path, [first_line.as_bytes(), &text].concat()).unwrap();
