@@ -117,7 +117,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// If no command arrives by then, the leader writes a tick entry, which holds only the time. While it
     /// waits for the deadline, the leader also writes a tick entry every 1 to 5 seconds. After a change of
-    /// leader or the return of a follower, it writes up to ten per second.
+    /// leader or the return of a follower, it writes up to ten per second. It writes fewer while its own
+    /// machine lags behind the log.
     ///
     /// A deadline never passes early. Log time stands still while the cluster has no leader, so each such
     /// period delays the deadline. If all nodes restart, or the new leader was down or cut off, the time

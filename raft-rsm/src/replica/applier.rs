@@ -157,8 +157,8 @@ impl Applier {
     pub(crate) fn expects(&self, items: usize) -> Duration {
         // `StateMachine::advance` may take long when a deadline of the machine passes, so that call must not
         // run in the driver's task. If a deadline is less than `SOON` away, the estimate is therefore
-        // `Duration::MAX`. The check misses no deadline: before a deadline passes, the leader's tick entries
-        // advance the log time to within `SOON` of it.
+        // `Duration::MAX`. Before a deadline passes, the leader's tick entries advance the log time to
+        // within `SOON` of it. So the check misses a deadline only if the cluster has stalled.
         const SOON: Duration = Duration::from_secs(2);
         if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {
             return Duration::MAX;

@@ -40,7 +40,7 @@ pub(crate) struct LogClock {
 }
 
 /// If a tick entry has had no effect after this time, another one is proposed. The core may have refused the
-/// first tick entry, or that entry may have been lost when the leader changed.
+/// first tick entry, or the machine's deadline may still be overdue.
 const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
 /// The interval between early tick entries is the time left until the machine's deadline, divided by this

@@ -120,6 +120,26 @@ fn leader_writes_log_time_only_for_due_timeouts() {
 }
 
 #[test]
+fn slow_machine_with_a_deadline_recovers_from_a_burst() {
+    fn slow(_: u64, setup: &mut NodeSetup) {
+        setup.apply_time = 200 * MS..201 * MS;
+        setup.options.core.limits.applying_entries_max = 1;
+    }
+    run(3, 0..1, Alarms::default, slow, |harness| async move {
+        let leader = harness.one_leader().await;
+        // The machine falls behind by 16 s, which is more than the interval between tick entries.
+        for number in 0..80 {
+            harness.propose(leader, (number, 3600 * SECOND));
+            harness.sleep(MS).await;
+        }
+        harness.sleep(25 * SECOND).await;
+        let proposal = harness.propose(leader, (80, SECOND));
+        harness.sleep(SECOND).await;
+        assert!(proposal.is_done(), "the machine has not caught up");
+    });
+}
+
+#[test]
 fn log_time_expires_timeouts_at_same_entry_on_all_nodes() {
     run(5, 0..10, Alarms::default, set_up, |harness| async move {
         for round in 0..15 {

@@ -5,7 +5,7 @@
 use std::mem;
 use std::time::Duration;
 
-use raft_core::{NodeId, Term};
+use raft_core::{LogIndex, NodeId, Term};
 
 use super::NEVER;
 use crate::codec::payload::Draft;
@@ -23,6 +23,8 @@ pub(crate) struct TickEntries {
     term: Term,
     /// When the next tick entry is due, as computed at the end of the last run.
     tick_at: Option<Duration>,
+    /// The latest tick entry that this duty has proposed in `term`.
+    proposed: Option<LogIndex>,
 }
 
 impl TickEntries {
@@ -49,12 +51,11 @@ impl TickEntries {
 
     /// Returns whether a tick entry may be due earlier than the last run has planned.
     pub(super) fn has_work(&self, state: &State) -> bool {
-        let term = state.node.term();
         let is_earlier = |at| self.tick_at.is_none_or(|planned| at < planned);
         keeps_time(state)
-            && (self.term != term
+            && (self.term != state.node.term()
                 || self.has_returned
-                || state.clock.tick_at(term).is_some_and(is_earlier))
+                || self.next_at(state).is_some_and(is_earlier))
     }
 
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
@@ -64,7 +65,10 @@ impl TickEntries {
             return NEVER;
         }
         let is_new_leader = self.term != term;
-        self.term = term;
+        if is_new_leader {
+            self.term = term;
+            self.proposed = None;
+        }
         let has_returned = mem::take(&mut self.has_returned);
         let is_disturbed = has_returned || is_new_leader;
         if is_disturbed {
@@ -77,13 +81,23 @@ impl TickEntries {
         let passes_time_on = is_disturbed
             && state.usage.sessions + state.usage.names > 0
             && state.clock.is_ahead_of_log(term, now);
-        if passes_time_on || state.clock.tick_at(term).is_some_and(|at| at <= now) {
+        if passes_time_on || self.next_at(state).is_some_and(|at| at <= now) {
             state.clock.ticked(now);
             // If the core refuses the entry, another one is proposed after a short delay.
-            let _ = state.propose(Draft::tick());
+            if let Ok(entry) = state.propose(Draft::tick()) {
+                self.proposed = Some(entry.index);
+            }
         }
-        self.tick_at = state.clock.tick_at(term);
+        self.tick_at = self.next_at(state);
         self.tick_at.unwrap_or(NEVER)
+    }
+
+    /// Returns when the next regular tick entry is due, or `None` until the previous one is applied. A lagging
+    /// machine reports an old log time. Without this wait, the leader would propose a tick entry after each
+    /// applied batch, and the machine might never catch up.
+    fn next_at(&self, state: &State) -> Option<Duration> {
+        let is_applied = self.proposed.is_none_or(|index| index <= state.applied);
+        state.clock.tick_at(self.term).filter(|_| is_applied)
     }
 }
 
@@ -116,6 +130,31 @@ mod tests {
         state.is_founded = true;
         assert!(ticks.run(&mut state) > due_at);
         assert_eq!(state.node.last().index, last.next());
+    }
+
+    #[test]
+    fn next_tick_entry_waits_until_the_previous_one_is_applied() {
+        let mut state = leader();
+        let mut ticks = TickEntries::default();
+        let first = state.node.last().index.next();
+        for told in 0..5 {
+            state.now += 10 * SECOND;
+            state.clock.told(told * MS, Some(SECOND));
+            ticks.run(&mut state);
+            assert_eq!((state.node.last().index, ticks.has_work(&state)), (first, false));
+        }
+        state.applied = first;
+        assert!(ticks.has_work(&state));
+        ticks.run(&mut state);
+        assert_eq!(state.node.last().index, first.next());
+    }
+
+    #[test]
+    fn tick_entry_of_an_earlier_term_is_not_awaited() {
+        let mut state = leader();
+        let mut ticks = TickEntries { proposed: Some(LogIndex(100)), ..TickEntries::default() };
+        state.clock.told(Duration::ZERO, Some(SECOND));
+        assert_eq!(ticks.run(&mut state), state.after(SECOND));
     }
 
     #[test]
