@@ -5,6 +5,7 @@
 //! reading, and the guess has a *doubt* that the user is told.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::str::from_utf8;
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
@@ -14,6 +15,9 @@ use super::text_options::LineEnds;
 
 /// The number of non-ASCII bytes in different words that count as strong evidence of an encoding.
 const EVIDENCE_BYTES_MIN: usize = 12;
+
+/// In Windows-1252, "ß" before a sign such as a quotation mark is valid UTF-8 for one of these characters.
+const SHARP_S_AND_SIGN: RangeInclusive<char> = '\u{7C0}'..='\u{7FF}';
 
 /// A result, and what the user should be told if it is uncertain.
 pub(super) struct Guess<T> {
@@ -165,13 +169,15 @@ fn legacy(head: &[u8], is_whole: bool) -> Result<Guess<Option<&'static Encoding>
     let cut_line_at = memchr::memrchr(b'\n', head).filter(|_| !is_whole);
     let lines = cut_line_at.map_or(head, |end| &head[..end]);
     let valid = lines.utf8_chunks().flat_map(|chunk| chunk.valid().chars());
-    let valid_chars = valid.filter(|c| !c.is_ascii()).count();
-    let value = (valid_chars == 0).then_some(WINDOWS_1252);
+    let valid: Vec<char> = valid.filter(|c| !c.is_ascii()).collect();
+    let is_mostly_utf8 = invalid <= valid.len();
+    let has_utf8 = is_mostly_utf8 || valid.iter().any(|c| !SHARP_S_AND_SIGN.contains(c));
+    let value = (!has_utf8).then_some(WINDOWS_1252);
     let doubt =
         "its bytes that are not UTF-8 are read as Windows-1252; if that is wrong, use --encoding";
     // The rest of the text may be UTF-8, which a few bytes in its beginning must not garble.
     let doubtful = Guess { value: value.filter(|_| is_whole), doubt: Some(doubt.to_owned()) };
-    if invalid <= valid_chars {
+    if is_mostly_utf8 {
         return Ok(doubtful);
     }
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);

@@ -187,10 +187,12 @@ fn short_utf16_without_mark_is_recognized() {
 /// character.
 #[test]
 fn encoding_is_that_of_the_whole_text() {
-    let folder = tempdir().unwrap();
-    let content = encoded("Café, Zürich, Größe\ngroß”", WINDOWS_1252);
-    let (found, _) = run(&folder, "word-count", &[], &content, (Limits::default(), 100));
-    assert_eq!(found, "Café 1\nGröße 1\nZürich 1\ngroß 1\n");
+    for end in ["", "\n"] {
+        let folder = tempdir().unwrap();
+        let content = encoded(&format!("Café, Zürich, Größe\ngroß”{end}"), WINDOWS_1252);
+        let (found, _) = run(&folder, "word-count", &[], &content, (Limits::default(), 100));
+        assert_eq!(found, "Café 1\nGröße 1\nZürich 1\ngroß 1\n");
+    }
 }
 
 #[test]
