@@ -154,7 +154,7 @@ mod tests {
         let mut state = leader();
         let mut ticks = TickEntries { proposed: Some(LogIndex(100)), ..TickEntries::default() };
         state.clock.told(Duration::ZERO, Some(SECOND));
-        assert_eq!(ticks.run(&mut state), state.after(SECOND));
+        assert_eq!(ticks.run(&mut state), state.after(100 * MS));
     }
 
     #[test]
