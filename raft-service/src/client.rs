@@ -179,9 +179,12 @@ pub(crate) fn for_command(options: ConnectOptions, timeout: Duration) -> Connect
 /// Tells the user on stderr why the requests of `client` keep failing, after 3 s and then every 30 s. The report
 /// runs on the caller's tokio runtime until that ends, so use it only for the client of a command.
 pub fn report_waits<M: StateMachine>(client: &Client<M>) {
+    spawn_report_of_waits(client.erased());
+}
+
+fn spawn_report_of_waits(client: Client<()>) {
     const FIRST_SECOND: u64 = 3;
     const EACH_SECONDS: u64 = 30;
-    let client = client.erased();
     let report = async move {
         let mut seconds = 0;
         loop {
