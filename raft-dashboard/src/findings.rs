@@ -53,7 +53,7 @@ impl Severity {
 
 macro_rules! kinds {
     ($($kind:ident = $code:literal, $severity:ident;)*) => {
-        /// The kind of a finding. `docs/operations.md` explains each code.
+        /// The kind of a finding. `docs/findings.md` explains each code.
         #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             $(#[doc = $code] $kind,)*

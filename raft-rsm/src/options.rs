@@ -222,8 +222,7 @@ pub struct Options {
     /// - The target of [`crate::Raft::transfer_leadership`] keeps the leadership for a minute. To move
     ///   it for longer, change the priorities.
     ///
-    /// A follower with a priority sends its leader 8 small packets a second. Nodes of releases up to
-    /// 0.1.1 have the priority 0, and keep a leadership that they have won.
+    /// A follower with a priority sends its leader 8 small packets a second.
     #[doc(alias = "preferred leader")]
     pub priority: u32,
 }

@@ -145,8 +145,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// A client sends its service name with each command and query. A node with a different service name
     /// refuses these requests with [`crate::ClientError::Refused`]. The names are not compared if the client
-    /// or the node has no name, or runs release 0.1.1 or older. The node then applies every command whose
-    /// bytes it can decode. The requests of operators work with any service.
+    /// or the node has no name. The node then applies every command whose bytes it can decode. The requests
+    /// of operators work with any service.
     #[must_use]
     fn service_name() -> Option<&'static str>
     where
@@ -328,8 +328,7 @@ pub trait StateMachine: Send + 'static {
     /// machine should remember the [`Context::index`] of this call, and answer with an error if a client asks
     /// to resume from a lower index, for example to continue a watch.
     ///
-    /// Every node calls this method at the same entry. Nodes with release 0.1.1 or older skip the call, so
-    /// responses must not depend on the call while such nodes are members. The default does nothing.
+    /// Every node calls this method at the same entry. The default does nothing.
     fn recovered(&mut self, context: &Context) {
         let _ = context;
     }

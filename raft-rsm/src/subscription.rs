@@ -69,11 +69,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 ///   [`TcpLimits::requests_inflight_max`](crate::transport::TcpLimits::requests_inflight_max). A dropped
 ///   stream still counts for up to two seconds. If you have hundreds of subscriptions, use a separate client
 ///   for them.
-///
-/// Nodes of release 0.1.1 and earlier do not support subscriptions. With such a node, a client instead
-/// repeats the query a few times a second, and [`Update::index`] may be lower than the index of the answer.
-/// In a cluster that was restored from a backup, such an old node reports much lower indexes than a newer
-/// node does. So once a stream has used a newer node of that cluster, the stream no longer uses old nodes.
 #[must_use = "a subscription does nothing unless it is polled"]
 pub struct Subscription<A> {
     /// The subscriber's state as of the latest item. `None` once the stream has ended.

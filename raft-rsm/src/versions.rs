@@ -25,7 +25,7 @@ pub(crate) const FIRST: u32 = 1;
 pub(crate) const UNKNOWN: u32 = 0;
 
 /// The latest version of this library's own entries, images and rules. Like a version of the state machine,
-/// it comes into force once all members have it. `docs/upgrades.md` lists the versions.
+/// it comes into force once all members have it. `docs/compatibility.md` lists the versions.
 pub(crate) const LIBRARY: u32 = 3;
 
 /// From this version of the library on, an entry may have the fingerprint of its command.

@@ -12,6 +12,7 @@ fn code_of_the_guide_is_in_the_example() {
         "src/app.rs",
         "tests/it/recipes.rs",
         "tests/it/streams.rs",
+        "tests/it/survivor.rs",
     ];
     let read = |path: &str| read_to_string(format!("{ROOT}/{path}")).unwrap();
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -48,10 +48,3 @@ fn backup_of_the_survivor_begins_a_new_cluster() {
     assert_eq!(eventually("the count", || block_on(restored.query(())).ok()), 5);
     block_on(restored.shutdown());
 }
-
-#[test]
-fn manual_shows_this_code() {
-    let manual = include_str!("../../../docs/backups.md");
-    let block = manual.split("```").find_map(|it| it.strip_prefix("rust,ignore\nfn rescue"));
-    assert!(include_str!("survivor.rs").contains(block.unwrap()));
-}

@@ -122,7 +122,7 @@ fn voter_with_a_new_disk_counts_as_failed_until_it_votes() {
 
 #[test]
 fn manual_explains_each_kind() {
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/findings.md");
     let manual = std::fs::read_to_string(manual).unwrap();
     for kind in Kind::ALL {
         assert!(manual.contains(&format!("`{}`", kind.code())), "{kind:?}");

@@ -63,7 +63,7 @@ pub(crate) enum GroupCommand {
     Place(changes::PlaceArgs),
     /// Replace the replicas that were lost with a disk, and delete those that a move has left behind
     #[command(after_help = "\
-Hosts do this by themselves. The command is for hosts of release 0.1.2, for the learners of an interrupted move, and for a \
+Hosts do this by themselves. The command is for the learners of an interrupted move, and for a \
 replica whose former voters are all gone. Each group keeps its hosts, and needs a leader. Do not run this command while groups \
 move, because it may take a move back.")]
     Repair(Common),
