@@ -36,6 +36,14 @@ impl ServiceCalls {
         lock(&self.old_nodes).clear();
     }
 
+    fn is_old(&self, node: NodeId) -> bool {
+        lock(&self.old_nodes).contains(&node)
+    }
+
+    fn mark_old(&self, node: NodeId) {
+        lock(&self.old_nodes).insert(node);
+    }
+
     /// Calls `node` once, and no other node.
     pub(super) async fn call(&self, node: NodeId, request: &Bytes, wait: Duration) -> Outcome {
         let result = call_any_release(request, |request| self.send(node, request, wait)).await;
@@ -46,7 +54,7 @@ impl ServiceCalls {
         let Some(service) = self.service.filter(|_| protocol::is_for_machine(&request)) else {
             return self.connector.call(to, request, wait).await;
         };
-        let is_old = lock(&self.old_nodes).contains(&to);
+        let is_old = self.is_old(to);
         if !is_old {
             let named = protocol::for_service(service, &request);
             let answer = self.connector.call(to, named, wait).await?;
@@ -56,7 +64,7 @@ impl ServiceCalls {
         }
         let answer = self.connector.call(to, protocol::without_service(request), wait).await?;
         if !is_old && !protocol::is_unreadable(&answer) {
-            lock(&self.old_nodes).insert(to);
+            self.mark_old(to);
         }
         Ok(answer)
     }

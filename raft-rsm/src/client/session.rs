@@ -74,6 +74,14 @@ impl State {
         IN_FLIGHT_MAX.saturating_sub(self.next - self.answered_below())
     }
 
+    /// Counts one more command as in flight, and returns its sequence number.
+    fn begin_command(&mut self) -> u64 {
+        let sequence = self.next;
+        self.next += 1;
+        self.in_flight.insert(sequence);
+        sequence
+    }
+
     fn wake(&mut self) {
         let mut room = self.room();
         while room > 0
@@ -249,9 +257,7 @@ impl Commands {
                     return Ok(None);
                 }
                 if state.room() > 0 {
-                    let sequence = state.next;
-                    state.next += 1;
-                    state.in_flight.insert(sequence);
+                    let sequence = state.begin_command();
                     let answered_below = state.answered_below();
                     let request = SessionRequest { session: id, sequence, answered_below };
                     let in_flight =

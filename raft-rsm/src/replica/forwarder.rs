@@ -317,7 +317,7 @@ impl<T> Forward<'_, T> {
         let not_leader = || Miss::Failed(ProposeError::NotLeader { leader: Some(leader) });
         let connector = self.connector().ok_or_else(not_leader)?;
         if is_retry {
-            self.update_addresses(&*connector, leader);
+            update_addresses(self.handle, &*connector, leader);
         }
         let incarnation =
             self.handle.published.read(|status| status.configuration.member(leader)?.incarnation);
@@ -377,23 +377,22 @@ impl<T> Forward<'_, T> {
         let given = self.handle.forwarder.connector.get().and_then(Weak::upgrade);
         given.or_else(|| self.handle.transport()?.connector())
     }
+}
 
-    /// Tells the connector the addresses of the members. If this node is a new member, its configuration may
-    /// not name the leader yet. In that case, the connector gets the address that the leader has reported to
-    /// the transport.
-    fn update_addresses(&self, connector: &dyn Connector, leader: NodeId) {
-        let mut addresses: Vec<(NodeId, String)> = self.handle.published.read(|status| {
-            let members = status.configuration.members().into_iter();
-            members.map(|member| (member.id, member.address.clone())).collect()
-        });
-        addresses.retain(|(_, address)| !address.is_empty());
-        if addresses.iter().all(|(id, _)| *id != leader) {
-            let reported =
-                self.handle.transport().and_then(|transport| transport.address_of(leader));
-            addresses.extend(reported.map(|address| (leader, address)));
-        }
-        connector.learn(&addresses);
+/// Tells the connector the addresses of the members. If this node is a new member, its configuration may
+/// not name the leader yet. In that case, the connector gets the address that the leader has reported to
+/// the transport.
+fn update_addresses(handle: &Handle, connector: &dyn Connector, leader: NodeId) {
+    let mut addresses: Vec<(NodeId, String)> = handle.published.read(|status| {
+        let members = status.configuration.members().into_iter();
+        members.map(|member| (member.id, member.address.clone())).collect()
+    });
+    addresses.retain(|(_, address)| !address.is_empty());
+    if addresses.iter().all(|(id, _)| *id != leader) {
+        let reported = handle.transport().and_then(|transport| transport.address_of(leader));
+        addresses.extend(reported.map(|address| (leader, address)));
     }
+    connector.learn(&addresses);
 }
 
 fn maybe(why: Uncertain) -> Miss {

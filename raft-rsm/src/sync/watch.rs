@@ -20,14 +20,28 @@ struct Inner<T> {
     version: u64,
     closed: bool,
     next_watcher: u64,
-    /// The watchers that wait for a change, by their keys.
-    wakers: BTreeMap<u64, Waker>,
+    wakers: Wakers,
+}
+
+/// The watchers that wait for a change, by their keys. This type is not generic, so that the user's crate
+/// does not compile the map's code again.
+#[derive(Debug, Default)]
+struct Wakers(BTreeMap<u64, Waker>);
+
+impl Wakers {
+    fn insert(&mut self, key: u64, waker: &Waker) {
+        self.0.insert(key, waker.clone());
+    }
+
+    fn remove(&mut self, key: u64) {
+        self.0.remove(&key);
+    }
 }
 
 impl<T> Watch<T> {
     pub(crate) fn new(value: T) -> Watch<T> {
         let inner =
-            Inner { value, version: 0, closed: false, next_watcher: 0, wakers: BTreeMap::new() };
+            Inner { value, version: 0, closed: false, next_watcher: 0, wakers: Wakers::default() };
         Watch { inner: Mutex::new(inner) }
     }
 
@@ -62,7 +76,7 @@ impl<T> Watch<T> {
 fn wake_all<T>(mut inner: MutexGuard<'_, Inner<T>>) {
     let wakers = std::mem::take(&mut inner.wakers);
     drop(inner);
-    wakers.into_values().for_each(Waker::wake);
+    wakers.0.into_values().for_each(Waker::wake);
 }
 
 #[derive(Debug)]
@@ -101,7 +115,7 @@ impl<T: Clone> Watcher<T> {
         if inner.closed {
             return Poll::Ready(None);
         }
-        inner.wakers.insert(self.key, cx.waker().clone());
+        inner.wakers.insert(self.key, cx.waker());
         Poll::Pending
     }
 
@@ -118,7 +132,7 @@ impl<T: Clone> Watcher<T> {
 
 impl<T> Drop for Watcher<T> {
     fn drop(&mut self) {
-        lock(&self.watch.inner).wakers.remove(&self.key);
+        lock(&self.watch.inner).wakers.remove(self.key);
     }
 }
 
@@ -155,8 +169,8 @@ mod tests {
             assert!(watcher.poll_next(cx).is_pending());
             Poll::Ready(())
         }));
-        assert_eq!(lock(&watch.inner).wakers.len(), 1);
+        assert_eq!(lock(&watch.inner).wakers.0.len(), 1);
         drop(watcher);
-        assert_eq!(lock(&watch.inner).wakers.len(), 0);
+        assert_eq!(lock(&watch.inner).wakers.0.len(), 0);
     }
 }

@@ -3,7 +3,7 @@
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::Method;
+use axum::http::{Method, Uri};
 use axum::routing::{MethodRouter, get, post};
 use raft_rsm::StateMachine;
 use serde::Deserialize;
@@ -47,7 +47,7 @@ async fn command<M: StateMachine>(
     caller: Caller<M>,
     request: Request,
 ) -> Result<Json<M::Response>, HttpError> {
-    let NoParameters {} = parameters(request.uri())?;
+    refuse_parameters(request.uri())?;
     // The body keeps its share of the memory budget while the command waits.
     let body = json::read(caller.context(), request, usize::MAX).await?;
     let command = caller.context().parse(&body.bytes)?;
@@ -58,7 +58,7 @@ async fn query<M: StateMachine>(
     caller: Caller<M>,
     request: Request,
 ) -> Result<Json<M::Answer>, HttpError> {
-    let QueryParameters { query, consistency } = parameters(request.uri())?;
+    let QueryParameters { query, consistency } = query_parameters(request.uri())?;
     let query = query_of(caller.context(), query, request).await?;
     caller.query_with(query, consistency.into()).await.map(Json)
 }
@@ -69,6 +69,14 @@ struct QueryParameters {
     query: Option<String>,
     #[serde(default)]
     consistency: Consistency,
+}
+
+fn query_parameters(uri: &Uri) -> Result<QueryParameters, HttpError> {
+    parameters(uri)
+}
+
+fn refuse_parameters(uri: &Uri) -> Result<(), HttpError> {
+    parameters(uri).map(|NoParameters {}| ())
 }
 
 /// Returns the query of a request: the body of a `POST`, or else the parameter `query`.

@@ -24,7 +24,7 @@ use super::error::HttpError;
 use super::events::{self, KEEP_ALIVE, LAST_EVENT_ID, RETRY};
 use super::head::only;
 use super::json::to_json;
-use super::json::{Parameters, SMALL_BYTES, not_json};
+use super::json::{SMALL_BYTES, not_json, parameters};
 use super::machine::query_of;
 use super::memory_budget::Reservation;
 
@@ -36,7 +36,7 @@ type Answers =
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct SubscriptionParameters {
+struct SubscriptionParameters {
     query: Option<String>,
     after: Option<u64>,
     /// Declared only so that the parameter is not refused as unknown. `Guard::check` has already checked the
@@ -47,24 +47,24 @@ pub(super) struct SubscriptionParameters {
 
 pub(super) async fn subscribe<M: StateMachine>(
     caller: Caller<M>,
-    Parameters(SubscriptionParameters { query, after, .. }): Parameters<SubscriptionParameters>,
     headers: HeaderMap,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let after = LogIndex(last_event_id(&headers)?.or(after).unwrap_or(0));
+    let (query, after) = query_and_start(&request)?;
     let query = query_of::<M::Query>(caller.context(), query, request).await?;
     let answers = caller
         .raft()
         .subscribe(&query)
         .after(after)
         .map(|update| update.map(|update| (update.index, to_json(&update.answer))));
-    // End the stream as soon as the cluster removes this node. The subscription alone would keep waiting
-    // for a leader until its time limit.
-    let removals = caller.raft().status_changes().filter(|status| ready(status.is_removed()));
-    let reason = || "the cluster has removed this node".to_owned();
-    let removals = removals.map(move |_| Err(SubscriptionError::Interrupted { reason: reason() }));
-    respond(caller.context(), stream::select(answers, removals).boxed())
-        .or_else(|error| events::refuse(&headers, error))
+    respond(caller.context(), answers.boxed()).or_else(|error| events::refuse(&headers, error))
+}
+
+/// Returns the parameter `query`, and the index after which the answers begin.
+fn query_and_start(request: &Request) -> Result<(Option<String>, LogIndex), HttpError> {
+    let SubscriptionParameters { query, after, .. } = parameters(request.uri())?;
+    let after = last_event_id(request.headers())?.or(after).unwrap_or(0);
+    Ok((query, LogIndex(after)))
 }
 
 /// Parses the header `Last-Event-ID`. It takes precedence over the parameter `after`, because an
@@ -83,6 +83,13 @@ fn respond(context: &Arc<Context>, answers: Answers) -> Result<Response, HttpErr
     if status.leader.is_none() {
         return Err(HttpError::no_leader(&status));
     }
+    // End the stream as soon as the cluster removes this node. The subscription alone would keep waiting
+    // for a leader until its time limit.
+    let removals =
+        context.node.replica.status_changes().filter(|status| ready(status.is_removed()));
+    let reason = || "the cluster has removed this node".to_owned();
+    let removals = removals.map(move |_| Err(SubscriptionError::Interrupted { reason: reason() }));
+    let answers = stream::select(answers, removals).boxed();
     let (context, permit) = (Arc::clone(context), context.open_stream()?);
     let open = Open { context, answers, reservation: None, _permit: permit };
     let later = stream::unfold(Some(open), async |open| {

@@ -213,6 +213,13 @@ impl NodeArgs {
     /// # Errors
     /// The id of the node is unknown, the options contradict each other, or the certificate cannot be used.
     pub fn settings(self, change: impl FnOnce(&mut Options)) -> Result<NodeSettings, Failure> {
+        self.settings_with(Box::new(change))
+    }
+
+    fn settings_with(
+        self,
+        change: Box<dyn FnOnce(&mut Options) + '_>,
+    ) -> Result<NodeSettings, Failure> {
         let id = self.id()?;
         let mut settings = NodeSettings::new(id, self.cluster.clone(), with_id(&self.data, id));
         change(&mut settings.options);
