@@ -37,7 +37,7 @@ fn of_availability(judge: &Judge<'_>, members: &Configuration) -> Option<Finding
     let is_full = |id: NodeId| judge.impairments(id).contains(&Impairment::DiskFull);
     let Some(spare) = spare_voters(members, |voter| has_failed(judge, voter)) else {
         let problem = "too few voters can be reached, and with no majority, no command can commit";
-        let remedy = "start the missing voters, or repair the network";
+        let remedy = "start the missing voters, or repair the network; if their data is lost, see docs/backups.md";
         let mut finding = Finding::new(Kind::NoMajority, Vec::new(), problem, remedy);
         // A leader without a majority steps down within an election timeout. So if a node still leads, the
         // voters may be cut off only from the one who asks.

@@ -31,7 +31,7 @@ longer log whose last entry has an older term may lack committed entries. Withou
 of a directory and asks for confirmation. While a node runs, `{program} status` shows its last entry.
 
 Entries that the chosen node does not have are lost. It becomes the only voter of a new cluster. The other nodes do not \
-belong to this cluster, even if they come back. Fencing numbers, session numbers and the indexes of entries skip ahead, so that no \
+belong to this cluster, even if they come back. Fencing numbers, session numbers and the indexes that the state machine sees skip ahead, so that no \
 number is given out twice.
 
 Then start the chosen node, start new nodes with empty directories and --join, and add them:
@@ -226,7 +226,7 @@ pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
          highest term, and among equal terms the highest index.\n\
          The entries up to {commit} are known to be committed. Acknowledged entries after {commit} \
          may be lost, or replaced by what this log holds up to entry {index}.\n\
-         This node will be the only voter of a new cluster. Do not start the other nodes again.",
+         This node will be the only voter of a new cluster. Do not start the other nodes with their old data.",
         data.display(),
         recovery.identity().cluster,
         in_words(recovery.configuration()),
