@@ -71,6 +71,7 @@ struct QueryParameters {
     consistency: Consistency,
 }
 
+// These two functions are not generic, so that the user's crate does not compile the parsers.
 fn query_parameters(uri: &Uri) -> Result<QueryParameters, HttpError> {
     parameters(uri)
 }

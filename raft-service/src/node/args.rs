@@ -216,6 +216,7 @@ impl NodeArgs {
         self.settings_with(Box::new(change))
     }
 
+    /// This method is not generic, so that the user's crate does not compile it.
     fn settings_with(
         self,
         change: Box<dyn FnOnce(&mut Options) + '_>,
