@@ -1,16 +1,20 @@
-//! `kv-example` over HTTP/1.1. Each client keeps its own connection to the leader open.
+//! `kv-example` over HTTP/1.1, with or without TLS. Each client keeps its own connection to the leader open.
 //!
 //! The client shares the CPU cores with the servers, so it does as little work as possible: one write for a
 //! request, and usually one read for a response.
 
 use std::io::Write;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Mutex;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use super::contestant::{Connection, Database};
 use super::kv::Kv;
@@ -20,13 +24,28 @@ use super::process::{Servers, connect};
 pub(super) struct OverHttp {
     kv: Kv,
     leader_address: String,
+    tls: Option<TlsConnector>,
 }
 
 impl OverHttp {
-    pub(super) async fn new(kv: Kv) -> Result<OverHttp> {
+    /// `certs` is the folder of the certificates, if `kv` uses TLS.
+    pub(super) async fn new(kv: Kv, certs: Option<&Path>) -> Result<OverHttp> {
         let leader_address = kv.http_addresses[node_of(kv.leader().await?.id.0)].clone();
-        Ok(OverHttp { kv, leader_address })
+        let tls = certs.map(connector).transpose()?;
+        Ok(OverHttp { kv, leader_address, tls })
     }
+}
+
+fn connector(certs: &Path) -> Result<TlsConnector> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(certs.join("ca.crt"))?)?;
+    let certificate = CertificateDer::from_pem_file(certs.join("write/tls.crt"))?;
+    let key = PrivateKeyDer::from_pem_file(certs.join("write/tls.key"))?;
+    let config = ClientConfig::builder_with_provider(crypto::ring::default_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(vec![certificate], key)?;
+    Ok(Arc::new(config).into())
 }
 
 impl Database for OverHttp {
@@ -38,7 +57,11 @@ impl Database for OverHttp {
     }
 
     async fn connect(&self) -> Result<Self::Connection> {
-        let stream = connect(&self.leader_address).await?;
+        let socket = connect(&self.leader_address).await?;
+        let stream: Box<dyn Stream> = match &self.tls {
+            Some(tls) => Box::new(tls.connect(socket.peer_addr()?.ip().into(), socket).await?),
+            None => Box::new(socket),
+        };
         let host = self.leader_address.clone();
         Ok(Arc::new(Mutex::new(Http { stream, host, sent: Vec::new(), received: BytesMut::new() })))
     }
@@ -58,8 +81,12 @@ impl Connection for Arc<Mutex<Http>> {
     }
 }
 
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
 pub(super) struct Http {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     host: String,
     sent: Vec<u8>,
     received: BytesMut,
@@ -76,6 +103,7 @@ impl Http {
         sent.extend_from_slice(b"\r\n");
         sent.extend_from_slice(body);
         stream.write_all(sent).await?;
+        stream.flush().await?;
         loop {
             received.reserve(4096);
             ensure!(stream.read_buf(received).await? > 0, "the server has closed the connection");

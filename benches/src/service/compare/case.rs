@@ -74,6 +74,8 @@ pub(super) enum Contestant {
     ThisInline,
     /// kv-example over HTTP/1.1, in `durable`
     ThisHttp,
+    /// The same over TLS, with client certificates
+    ThisHttps,
     /// kv-example with its native client over TLS, in `durable`
     ThisTls,
     /// A map on raft-service that reads its snapshots back, in `checked-snapshots`
@@ -121,13 +123,17 @@ impl Contestant {
         use Contestant::{This, ThisHttp, ThisInline, ThisService, ThisSqlite, ThisThreads};
         matches!(self, This | ThisInline | ThisHttp | ThisService | ThisSqlite | ThisThreads)
             || matches!(self, Contestant::ThisHost | Contestant::ThisHostBlocking)
-            || matches!(self, Contestant::ThisTls | Contestant::ThisMap)
+            || matches!(self, Contestant::ThisTls | Contestant::ThisHttps | Contestant::ThisMap)
     }
 
     pub(super) fn runs_kv_example(self) -> bool {
         matches!(
             self,
-            Contestant::This | Contestant::ThisHttp | Contestant::ThisTls | Contestant::NoSnapshots
+            Contestant::This
+                | Contestant::ThisHttp
+                | Contestant::ThisHttps
+                | Contestant::ThisTls
+                | Contestant::NoSnapshots
         )
     }
 }
@@ -190,7 +196,7 @@ impl Scenario {
             Self::Runtime => &[This, Openraft09, ThisInline, RaftRs, Omnipaxos, Openraft010],
             Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
             Self::ElectionClosed => &[This],
-            Self::Durable => &[This, ThisService, Etcd, ThisHttp, ThisTls, ThisThreads],
+            Self::Durable => &[This, ThisService, Etcd, ThisHttp, ThisHttps, ThisTls, ThisThreads],
             Self::LonePut | Self::SystemCalls | Self::LargeValues => &[This, BareLog, Etcd],
             Self::Snapshots => &[This, NoSnapshots],
             Self::CheckedSnapshots => &[ThisMap, MapWithoutSnapshots],

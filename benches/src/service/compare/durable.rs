@@ -39,8 +39,8 @@ fn setup(scenario: Scenario, contestant: Contestant, certs: &Path) -> Setup<'_> 
         Server::New
     };
     Setup {
-        certs: (contestant == Contestant::ThisTls).then_some(certs),
-        serves_http: contestant == Contestant::ThisHttp,
+        certs: matches!(contestant, Contestant::ThisTls | Contestant::ThisHttps).then_some(certs),
+        serves_http: matches!(contestant, Contestant::ThisHttp | Contestant::ThisHttps),
         keeps_log: matches!(contestant, Contestant::NoSnapshots | Contestant::MapWithoutSnapshots),
         server,
         round_trip: matches!(scenario, Scenario::LongLink | Scenario::FarCatchUp)
@@ -93,8 +93,9 @@ pub(super) async fn measure(
             );
             Ok(figures)
         }
-        Contestant::ThisHttp => {
-            run(&OverHttp::new(Kv::start_with(program, setup).await?).await?, case, window).await
+        Contestant::ThisHttp | Contestant::ThisHttps => {
+            let kv = Kv::start_with(program, setup).await?;
+            run(&OverHttp::new(kv, setup.certs).await?, case, window).await
         }
         Contestant::ThisSqlite if case.scenario == Scenario::SqlInserts => {
             let sql = Sql::start(program, case.payload_bytes).await?;
