@@ -31,7 +31,9 @@ pub struct Options {
     /// A leader with a blocked disk soon stops applying, but its heartbeats keep the other nodes from
     /// electing a new leader. The value should be well above the time that a healthy disk needs to
     /// write [`Limits::write_bytes_max`] bytes. When a write takes longer than `election_timeout`,
-    /// the leader transfers leadership to a peer with a faster disk, if there is one. A leader that is the
+    /// the leader transfers leadership to a peer with a faster disk, if there is one. As long as
+    /// [early apply](crate::Node::set_early_apply) keeps the write from delaying any entry, the leader
+    /// postpones this transfer, until the write has taken half of `write_stall_max`. A leader that is the
     /// cluster's only voter never steps down.
     pub write_stall_max: Duration,
     /// Lets a leader answer reads without a round of heartbeats, by a lease (diss. §6.4.1).

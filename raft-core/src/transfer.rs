@@ -103,7 +103,14 @@ impl Node {
 
     /// Transfers leadership if the leader's write takes longer than an election timeout and a peer
     /// has more durable entries than the leader.
+    ///
+    /// A transfer interrupts the callers, so a leader that still answers them gives its disk more time. It
+    /// keeps half of `write_stall_max` for transfers, because stepping down interrupts the callers for longer.
     pub(crate) fn transfer_if_disk_is_stalled(&mut self) {
+        let answers_callers = self.check_early_apply();
+        if answers_callers && self.write_waits() < self.options.write_stall_max / 2 {
+            return;
+        }
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.transfer.is_some() || self.write_waits() < self.options.election_timeout {
             return;

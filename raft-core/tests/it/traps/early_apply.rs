@@ -105,3 +105,35 @@ fn blocked_disk_ends_early_applies_before_the_tail_is_full() {
     commit(&mut leader, &command);
     assert_eq!((leader.node.handed_out(), leader.node.durable()), (LogIndex(22), LogIndex(21)));
 }
+
+/// The leader's disk hangs while the followers store a command in each heartbeat interval. `event` happens
+/// after one second. Returns the milliseconds until the leader begins a transfer.
+fn transfer_after_ms(options: Options, event: fn(&mut Replica)) -> Option<u64> {
+    let mut leader = early_leader(options);
+    (100..5000).step_by(100).find(|&passed| {
+        commit(&mut leader, "a");
+        leader.tick(100);
+        if passed == 1000 {
+            event(&mut leader);
+        }
+        leader.node.transferring().is_some()
+    })
+}
+
+#[test]
+fn leader_that_answers_waits_half_of_write_stall_max() {
+    assert_eq!(transfer_after_ms(Options::new(NodeId(1)), |_| {}), Some(2500));
+    let impatient = Options { write_stall_max: ms(600), ..Options::new(NodeId(1)) };
+    assert_eq!(transfer_after_ms(impatient, |_| {}), Some(500), "but an election timeout at least");
+}
+
+#[test]
+fn stalled_leader_transfers_as_soon_as_its_callers_wait() {
+    let after = |event| transfer_after_ms(Options::new(NodeId(1)), event);
+    assert_eq!(after(|leader| leader.node.set_early_apply(false)), Some(1100));
+    assert_eq!(after(|leader| leader.applies_at_once = false), Some(1200));
+
+    let mut short_tail = Options::new(NodeId(1));
+    short_tail.limits.tail_bytes_max = 4 * 7 * (raft_core::Entry::OVERHEAD_BYTES + 1);
+    assert_eq!(transfer_after_ms(short_tail, |_| {}), Some(800));
+}

@@ -169,6 +169,25 @@ fn hanging_disk_under_sleeping_leaders_causes_a_failover() {
 }
 
 #[test]
+fn disk_that_hangs_for_two_seconds_moves_no_leader() {
+    with_groups(3, 9, |world, groups| {
+        Box::pin(async move {
+            let before = leaders(world, groups);
+            assert!(leads(world, groups, ONE));
+            let recovers_at = world.now() + 2 * SECOND;
+            world.disks[&ONE].set_stuck_until(Some(recovers_at));
+            for _ in 0..6 {
+                world.sleep(SECOND / 5).await;
+                write(world, groups, 1).await;
+            }
+            assert!(world.now() < recovers_at, "the writes have waited for the disk");
+            world.sleep(2 * SECOND).await;
+            assert_eq!(leaders(world, groups), before);
+        })
+    });
+}
+
+#[test]
 fn idle_host_notices_a_disk_that_fails_to_sync() {
     with_groups(3, 9, |world, groups| {
         Box::pin(async move {

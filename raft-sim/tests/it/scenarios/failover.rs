@@ -79,22 +79,53 @@ fn paused_leader_is_replaced_within_election_timeouts() {
 /// so the leader itself must transfer its leadership.
 #[test]
 fn leader_with_stuck_disk_is_replaced_in_time() {
+    // The command fills more than a quarter of this tail, so its caller has to wait for the disk.
+    replace_leader_with_stuck_disk(200, ELECTION_TIMEOUT);
+}
+
+#[test]
+fn leader_that_answers_with_stuck_disk_is_replaced_later() {
+    let write_stall_max = SECOND * 5;
+    // The leader's clock may be slow.
+    replace_leader_with_stuck_disk(1 << 20, write_stall_max / 2 * 105 / 100);
+}
+
+fn replace_leader_with_stuck_disk(tail_bytes_max: usize, wait_max: Duration) {
     let reports = run(
         3,
         0..40,
         Registers::default,
-        |_, _| {},
-        |harness: Harness<Registers>| async move {
+        move |_, setup| setup.options.core.limits.tail_bytes_max = tail_bytes_max,
+        move |harness: Harness<Registers>| async move {
             let leader = harness.one_leader().await;
             harness.sleep(SECOND).await;
             harness.cluster.disk(leader).set_stuck_until(Some(harness.now() + SECOND * 20));
             // The leader notices the stuck disk only when it writes.
             let _proposal = harness.propose(leader, write(0));
             let outage = outage(&harness, &harness.others(&[leader])).await;
-            assert!(outage <= ELECTION_TIMEOUT + HEARTBEAT_INTERVAL + ROUND_TRIPS, "{outage:?}");
+            assert!(outage <= wait_max + HEARTBEAT_INTERVAL + ROUND_TRIPS, "{outage:?}");
             harness.sleep(SECOND * 21).await;
         },
     );
     let begun: u64 = reports.iter().map(|report| report.counts.transfers.by_sick_disks).sum();
     assert_eq!(begun, reports.len() as u64);
+}
+
+#[test]
+fn disk_that_hangs_for_two_seconds_causes_no_election() {
+    let scenario = |harness: Harness<Registers>| async move {
+        let leader = harness.one_leader().await;
+        harness.sleep(SECOND).await;
+        let term = harness.cluster.status(leader).unwrap().term;
+        let recovers_at = harness.now() + SECOND * 2;
+        harness.cluster.disk(leader).set_stuck_until(Some(recovers_at));
+        while harness.now() < recovers_at + SECOND {
+            let began = harness.now();
+            harness.cluster.propose(leader, write(0)).await.unwrap();
+            assert!(harness.now() - began <= ROUND_TRIPS);
+            harness.sleep(MS * 20).await;
+        }
+        assert_eq!(harness.cluster.status(leader).unwrap().term, term);
+    };
+    run(3, 0..10, Registers::default, |_, _| {}, scenario);
 }
