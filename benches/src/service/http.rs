@@ -41,6 +41,7 @@ fn connector(certs: &Path) -> Result<TlsConnector> {
     roots.add(CertificateDer::from_pem_file(certs.join("ca.crt"))?)?;
     let certificate = CertificateDer::from_pem_file(certs.join("write/tls.crt"))?;
     let key = PrivateKeyDer::from_pem_file(certs.join("write/tls.key"))?;
+    #[allow(deprecated, reason = "the nodes use ring too")]
     let config = ClientConfig::builder_with_provider(crypto::ring::default_provider().into())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
