@@ -134,18 +134,18 @@ impl Node {
                 <= self.options.limits.tail_bytes_max / EARLY_TAIL_PART
     }
 
-    /// Runs at each heartbeat. Returns whether this leader answers its callers without its own disk: it may
-    /// apply early, and has applied all entries that it had at the previous heartbeat. The second condition
-    /// fails if, for example, the state machine uses the same disk as the log.
+    /// Runs at each heartbeat. Returns whether this leader answers its callers without its own disk: it
+    /// applies early, and has applied all entries that were committed at the previous heartbeat. The second
+    /// condition fails if, for example, the state machine uses the same disk as the log.
     pub(crate) fn check_early_apply(&mut self) -> bool {
         if !self.may_apply_early() {
             return false;
         }
-        let applied = self.applying.handed_out.0.saturating_sub(self.applying.entries as u64);
-        let last = self.log.last().index;
-        let Some(leader) = self.leader_state() else { return false };
-        let awaited = core::mem::replace(&mut leader.last_at_heartbeat, last);
-        LogIndex(applied) >= awaited
+        let waiting = self.applying.entries as u64;
+        let applied = LogIndex(self.applying.handed_out.0.saturating_sub(waiting));
+        let RoleState::Leader(leader) = &mut self.role else { return false };
+        let awaited = core::mem::replace(&mut leader.commit_at_heartbeat, self.commit);
+        applied > self.disk.durable() && applied >= awaited
     }
 
     #[inline(never)]

@@ -38,8 +38,8 @@ pub(crate) struct Leader {
     pub(crate) heartbeat_due: Duration,
     /// Whether the next call of `Node::drain` starts a heartbeat round.
     pub(crate) heartbeat_now: bool,
-    /// The index of the last entry at the previous heartbeat. Only [`Node::check_early_apply`] updates it.
-    pub(crate) last_at_heartbeat: LogIndex,
+    /// The commit index at the latest heartbeat at which this leader could apply early.
+    pub(crate) commit_at_heartbeat: LogIndex,
     pub(crate) uncommitted: Uncommitted,
     pub(crate) reads: LeaderReads,
     pub(crate) lease: LeaseHeld,
@@ -116,7 +116,7 @@ impl Node {
             heartbeat_due: now.saturating_add(self.options.heartbeat_interval),
             // The leader learns an unknown incarnation from the answer to a heartbeat.
             heartbeat_now: !self.configuration().names_all_incarnations(),
-            last_at_heartbeat: first,
+            commit_at_heartbeat: LogIndex::ZERO,
             uncommitted: Uncommitted::new(first),
             reads: LeaderReads::default(),
             lease: LeaseHeld::default(),

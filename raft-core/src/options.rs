@@ -33,8 +33,8 @@ pub struct Options {
     /// write [`Limits::write_bytes_max`] bytes. When a write takes longer than `election_timeout`,
     /// the leader transfers leadership to a peer with a faster disk, if there is one. As long as
     /// [early apply](crate::Node::set_early_apply) keeps the write from delaying any entry, the leader
-    /// postpones this transfer, until the write has taken half of `write_stall_max`. A leader that is the
-    /// cluster's only voter never steps down.
+    /// postpones this transfer, until the write has taken five election timeouts or half of
+    /// `write_stall_max`, whichever is shorter. A leader that is the cluster's only voter never steps down.
     pub write_stall_max: Duration,
     /// Lets a leader answer reads without a round of heartbeats, by a lease (diss. §6.4.1).
     /// Default: off, since leases are only as reliable as the clocks.

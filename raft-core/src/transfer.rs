@@ -9,6 +9,9 @@ use crate::leader::Leader;
 use crate::node::RoleState;
 use crate::{Effects, Message, Node, NodeId, TransferError};
 
+/// A leader that still answers its callers waits at most this many election timeouts for its disk.
+const STALL_TIMEOUTS_MAX: u32 = 5;
+
 /// A transfer in progress. The leader refuses proposals meanwhile, so that the target can catch up.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
@@ -108,7 +111,9 @@ impl Node {
     /// keeps half of `write_stall_max` for transfers, because stepping down interrupts the callers for longer.
     pub(crate) fn transfer_if_disk_is_stalled(&mut self) {
         let answers_callers = self.check_early_apply();
-        if answers_callers && self.write_waits() < self.options.write_stall_max / 2 {
+        let timeouts = self.options.election_timeout.saturating_mul(STALL_TIMEOUTS_MAX);
+        let wait_max = timeouts.min(self.options.write_stall_max / 2);
+        if answers_callers && self.write_waits() < wait_max {
             return;
         }
         let RoleState::Leader(leader) = &self.role else { return };

@@ -121,10 +121,25 @@ fn transfer_after_ms(options: Options, event: fn(&mut Replica)) -> Option<u64> {
 }
 
 #[test]
-fn leader_that_answers_waits_half_of_write_stall_max() {
-    assert_eq!(transfer_after_ms(Options::new(NodeId(1)), |_| {}), Some(2500));
-    let impatient = Options { write_stall_max: ms(600), ..Options::new(NodeId(1)) };
-    assert_eq!(transfer_after_ms(impatient, |_| {}), Some(500), "but an election timeout at least");
+fn leader_that_answers_postpones_its_transfer() {
+    let afters = [60_000, 5000, 3000, 600].map(|stall_ms| {
+        let options = Options { write_stall_max: ms(stall_ms), ..Options::new(NodeId(1)) };
+        transfer_after_ms(options, |_| {})
+    });
+    assert_eq!(afters, [2500, 2500, 1500, 500].map(Some));
+}
+
+#[test]
+fn slow_followers_do_not_hasten_the_transfer() {
+    let mut leader = early_leader(Options::new(NodeId(1)));
+    for _ in 0..7 {
+        commit(&mut leader, "a");
+        leader.propose("waits for three heartbeats");
+        for _ in 0..3 {
+            leader.tick(100);
+            assert_eq!((leader.node.role(), leader.node.transferring()), (Role::Leader, None));
+        }
+    }
 }
 
 #[test]

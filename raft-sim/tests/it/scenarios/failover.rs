@@ -80,17 +80,15 @@ fn paused_leader_is_replaced_within_election_timeouts() {
 #[test]
 fn leader_with_stuck_disk_is_replaced_in_time() {
     // The command fills more than a quarter of this tail, so its caller has to wait for the disk.
-    replace_leader_with_stuck_disk(200, ELECTION_TIMEOUT);
+    replace_leader_with_stuck_disk(200, Duration::ZERO, ELECTION_TIMEOUT);
 }
 
 #[test]
 fn leader_that_answers_with_stuck_disk_is_replaced_later() {
-    let write_stall_max = SECOND * 5;
-    // The leader's clock may be slow.
-    replace_leader_with_stuck_disk(1 << 20, write_stall_max / 2 * 105 / 100);
+    replace_leader_with_stuck_disk(1 << 20, SECOND * 2, ELECTION_TIMEOUT * 5 * 105 / 100);
 }
 
-fn replace_leader_with_stuck_disk(tail_bytes_max: usize, wait_max: Duration) {
+fn replace_leader_with_stuck_disk(tail_bytes_max: usize, wait_min: Duration, wait_max: Duration) {
     let reports = run(
         3,
         0..40,
@@ -103,6 +101,7 @@ fn replace_leader_with_stuck_disk(tail_bytes_max: usize, wait_max: Duration) {
             // The leader notices the stuck disk only when it writes.
             let _proposal = harness.propose(leader, write(0));
             let outage = outage(&harness, &harness.others(&[leader])).await;
+            assert!(outage >= wait_min, "{outage:?}");
             assert!(outage <= wait_max + HEARTBEAT_INTERVAL + ROUND_TRIPS, "{outage:?}");
             harness.sleep(SECOND * 21).await;
         },
