@@ -39,10 +39,10 @@ pub struct Options {
     /// The greatest size of the chunks in which a leader sends a snapshot, in bytes. Default: 256
     /// KiB. The transport must be able to carry such a chunk in one packet.
     ///
-    /// The leader adapts the size and number of the chunks to the link. Up to 32 chunks to one
-    /// follower are in flight at once. Together they have at most 8 MiB, but a single chunk may be
-    /// larger. These chunks wait in the memory of the leader's transport. A follower needs up to twice
-    /// as much memory for them.
+    /// The leader adapts the size and number of the chunks to the link. Up to 64 chunks to one
+    /// follower are in flight at once. Together they have at most 16 MiB, or 8 MiB on a host, but a
+    /// single chunk may be larger. These chunks wait in the memory of the leader's transport. A follower
+    /// needs up to twice as much memory for them.
     pub snapshot_chunk_bytes: usize,
     /// The most bytes per second of snapshots that this node sends, for all followers together.
     /// Default: `None`, which means no limit. A limit delays a lagging follower, and the cluster

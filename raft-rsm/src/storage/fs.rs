@@ -5,16 +5,19 @@
 //! The interface is small, so that a simulator can implement it. The simulator can then lose, tear
 //! or corrupt written data on purpose.
 
+mod early_sync;
 pub(crate) mod unlinked;
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
+use self::early_sync::EarlySync;
 use self::unlinked::Unlinked;
 use super::advice::lacks_descriptors;
+use crate::sync::lock;
 
 /// The time limit for getting a free file descriptor. A longer shortage is probably a descriptor leak, which
 /// only a process restart can fix.
@@ -138,7 +141,7 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     fn sync(&self) -> io::Result<()>;
 
     /// Asks the operating system to begin writing these bytes to the disk, so that the next sync
-    /// is short. This call does not wait, and makes nothing durable.
+    /// is short. This call does not wait, and guarantees nothing: only that sync reports an error.
     #[doc(hidden)]
     fn start_write_back(&self, bytes: Range<u64>) {
         let _ = bytes;
@@ -239,12 +242,12 @@ impl FileSystem for StdFileSystem {
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let file = open_for_writing(path, fs::OpenOptions::new().create_new(true))?;
-        Ok(Arc::new(StdFile(file)))
+        Ok(StdFile::shared(file))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let file = open_for_writing(path, &mut fs::OpenOptions::new())?;
-        Ok(Arc::new(StdFile(unlinked::protect(file, path)?)))
+        Ok(StdFile::shared(unlinked::protect(file, path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -336,7 +339,7 @@ impl FileSystem for ReadOnly {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(StdFile(unlinked::protect(fs::File::open(path)?, path)?)))
+        Ok(StdFile::shared(unlinked::protect(fs::File::open(path)?, path)?))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -370,15 +373,24 @@ impl FileSystem for ReadOnly {
 }
 
 #[derive(Debug)]
-struct StdFile(fs::File);
+struct StdFile {
+    file: Arc<fs::File>,
+    early_sync: Mutex<EarlySync>,
+}
+
+impl StdFile {
+    fn shared(file: fs::File) -> Arc<StdFile> {
+        Arc::new(StdFile { file: Arc::new(file), early_sync: Mutex::default() })
+    }
+}
 
 impl File for StdFile {
     fn read_at(&self, data: &mut [u8], offset: u64) -> io::Result<usize> {
         loop {
             #[cfg(unix)]
-            let read = std::os::unix::fs::FileExt::read_at(&self.0, data, offset);
+            let read = std::os::unix::fs::FileExt::read_at(&*self.file, data, offset);
             #[cfg(windows)]
-            let read = std::os::windows::fs::FileExt::seek_read(&self.0, data, offset);
+            let read = std::os::windows::fs::FileExt::seek_read(&*self.file, data, offset);
             match read {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 result => return result,
@@ -389,9 +401,9 @@ impl File for StdFile {
     fn write_at(&self, mut data: &[u8], mut offset: u64) -> io::Result<()> {
         while !data.is_empty() {
             #[cfg(unix)]
-            let written = std::os::unix::fs::FileExt::write_at(&self.0, data, offset);
+            let written = std::os::unix::fs::FileExt::write_at(&*self.file, data, offset);
             #[cfg(windows)]
-            let written = std::os::windows::fs::FileExt::seek_write(&self.0, data, offset);
+            let written = std::os::windows::fs::FileExt::seek_write(&*self.file, data, offset);
             match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
@@ -411,7 +423,7 @@ impl File for StdFile {
         let mut slices: Vec<_> = parts.map(|part| io::IoSlice::new(part)).collect();
         let mut rest = &mut slices[..];
         while !rest.is_empty() {
-            match rustix::io::retry_on_intr(|| rustix::io::pwritev(&self.0, rest, offset))? {
+            match rustix::io::retry_on_intr(|| rustix::io::pwritev(&*self.file, rest, offset))? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 written => {
                     io::IoSlice::advance_slices(&mut rest, written);
@@ -423,24 +435,21 @@ impl File for StdFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        lock(&self.early_sync).finish()?;
+        self.file.sync_data()
     }
 
-    #[cfg(target_os = "linux")]
-    fn start_write_back(&self, bytes: Range<u64>) {
-        // `sync_file_range` would be the direct call, but has no safe wrapper in rustix. `fadvise` with
-        // `DontNeed` works as well: Linux starts to write the dirty pages, and drops only clean pages from
-        // its cache. The result is ignored, because the next sync reports any error of the disk.
-        let len = std::num::NonZeroU64::new(bytes.end.saturating_sub(bytes.start));
-        let _ = rustix::fs::fadvise(&self.0, bytes.start, len, rustix::fs::Advice::DontNeed);
+    fn start_write_back(&self, _: Range<u64>) {
+        let file = Arc::clone(&self.file);
+        lock(&self.early_sync).start(move || file.sync_data());
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.0.set_len(bytes)
+        self.file.set_len(bytes)
     }
 
     fn len_bytes(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     #[cfg(unix)]
@@ -448,7 +457,7 @@ impl File for StdFile {
         use std::os::unix::fs::MetadataExt;
         // While a file is open, no other file can get its inode number.
         let named = fs::metadata(path)?;
-        let own = self.0.metadata()?;
+        let own = self.file.metadata()?;
         Ok((named.dev(), named.ino()) == (own.dev(), own.ino()))
     }
 

@@ -33,12 +33,12 @@ use crate::{Runtime, Storage, Transport};
 
 /// The maximum number of chunks in the queue to the receiver. The same limit applies separately to
 /// the chunks that the receiver holds until a missing one arrives.
-pub(super) const CHUNKS_MAX: usize = 32;
+pub(super) const CHUNKS_MAX: usize = 64;
 
 /// The maximum total size of the chunks in the queue, in bytes. The same limit applies separately to the held
 /// chunks. Chunks beyond a limit are dropped. A sender keeps its chunks in flight within the same limits, and
 /// retransmits a dropped chunk.
-pub(super) const CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub(super) const CHUNK_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// While the receiver writes to the disk, it tells the sender at this interval that it is alive.
 const ALIVE_EACH: Duration = Duration::from_secs(1);

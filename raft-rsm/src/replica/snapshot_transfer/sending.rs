@@ -230,6 +230,9 @@ impl Sending {
         let began_at = self.runtime.now();
         let mut window =
             Window::new(image_bytes, self.chunk_bytes_max, self.election_timeout, began_at);
+        if self.storage.on_host().is_some() {
+            window.share_link();
+        }
         // The time from which the rate limit allows the next chunk. `None` until the sender has asked `pace`
         // for that time.
         let mut allowed_at = None;

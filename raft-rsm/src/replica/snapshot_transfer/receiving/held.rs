@@ -62,7 +62,7 @@ mod tests {
             held.insert(offset, data(1));
         }
         assert_eq!(held.offsets(), (1..=CHUNKS_MAX as u64).collect::<Vec<_>>());
-        held.insert(50, data(1));
+        held.insert(CHUNKS_MAX as u64 + 10, data(1));
         assert_eq!((held.chunks.len(), held.bytes), (CHUNKS_MAX, CHUNKS_MAX));
     }
 

@@ -208,6 +208,24 @@ fn fill(window: &mut Window, now: Duration) -> Vec<u64> {
     std::iter::from_fn(due).map(|(offset, _)| offset).collect()
 }
 
+#[test]
+fn window_grows_to_16_mib_and_on_a_shared_link_to_8() {
+    const CHUNK: usize = 256 * 1024;
+    for (is_shared, expected) in [(false, 16 << 20), (true, 8 << 20)] {
+        let mut window = Window::new(1 << 40, CHUNK, Duration::from_millis(500), Duration::ZERO);
+        if is_shared {
+            window.share_link();
+        }
+        let mut now = Duration::ZERO;
+        for _ in 0..10 {
+            fill(&mut window, now);
+            now += Duration::from_millis(30);
+            window.answered(1, u64::MAX, &[], now).unwrap();
+        }
+        assert_eq!(fill(&mut window, now).len() * CHUNK, expected);
+    }
+}
+
 /// The link stands still for three seconds, and then delivers everything in order.
 #[test]
 fn chunks_that_only_wait_are_not_sent_again() {

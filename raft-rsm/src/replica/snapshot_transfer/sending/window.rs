@@ -30,6 +30,7 @@ pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of chunks in flight after a chunk was lost. The loss may mean that the receiver runs
 /// release 0.1.1 or earlier. While its disk is busy, such a receiver drops the chunks beyond this number.
+/// Releases 0.1.2 and 0.1.3 drop those beyond 32.
 const CHUNKS_AFTER_LOSS: usize = 8;
 
 /// After a loss, the limit on chunks in flight grows by one each time this many chunks are confirmed.
@@ -40,6 +41,7 @@ const CHUNKS_FOR_ONE_MORE: usize = 64;
 pub(super) struct Window {
     image_bytes: u64,
     chunk_bytes_max: usize,
+    inflight_bytes_max: usize,
     link: SendWindow,
     /// The time from the sending of a chunk to its answer, as last measured.
     latency: Duration,
@@ -109,6 +111,7 @@ impl Window {
         Window {
             image_bytes,
             chunk_bytes_max,
+            inflight_bytes_max: CHUNK_BYTES_MAX,
             link: SendWindow::new(election_timeout),
             latency: Duration::ZERO,
             timeout: election_timeout.min(BACKOFF_MAX),
@@ -125,6 +128,11 @@ impl Window {
             heard_at: now,
             progress_at: now,
         }
+    }
+
+    /// Leaves room in the transport's queue for the transfers of other groups.
+    pub(super) fn share_link(&mut self) {
+        self.inflight_bytes_max = CHUNK_BYTES_MAX / 2;
     }
 
     /// Returns the offset and length of the chunk to send now: the first lost chunk, or a new one
@@ -147,7 +155,7 @@ impl Window {
         let inflight_bytes = self.inflight_bytes();
         let has_room = self.sent.len() < chunks_max
             && self.link.has_room((inflight_bytes + len).saturating_sub(1))
-            && inflight_bytes.saturating_add(len) <= CHUNK_BYTES_MAX;
+            && inflight_bytes.saturating_add(len) <= self.inflight_bytes_max;
         (!self.is_all_sent() && (has_room || self.sent.is_empty())).then_some((self.next, len))
     }
 
