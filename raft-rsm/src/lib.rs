@@ -171,6 +171,7 @@ mod maps;
 mod membership;
 mod options;
 mod panics;
+mod prefetch;
 mod quoted;
 mod replica;
 pub mod runtime;

@@ -82,12 +82,12 @@ use self::state::State;
 use crate::error::{ProposeError, StopReason};
 use crate::identity::node_span;
 use crate::options::Options;
+use crate::prefetch::{Region, Regions};
 use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
 use crate::replica::intake::{Batch, Intake, Pending};
 use crate::replica::machine::Machine;
 use crate::replica::mailbox::Alert;
 use crate::replica::snapshot_transfer::receiving::Staging;
-use crate::replica::worker::prefetch::{Region, Regions};
 use crate::runtime::Job;
 use crate::transport::Packet;
 
@@ -139,6 +139,9 @@ pub(super) struct Visited {
     pub(super) answered: usize,
     /// When the next round must begin, even without an input.
     pub(super) deadline: Duration,
+    /// Whether a review has found a change, such as a new role. [`Driver::list_regions`] may then give
+    /// another result.
+    pub(super) has_new_facts: bool,
 }
 
 /// The driver of one replica. It blocks only while it runs the machine itself (`StateMachine::never_blocks`).
@@ -236,23 +239,28 @@ impl Driver {
         &self.io.handle().intake
     }
 
-    /// Returns the allocations that most visits read. They stay in place for the life of the driver. Returns
-    /// `None` for a single node, whose worker has no next replica to prefetch.
-    pub(super) fn regions(&self) -> Option<Box<Regions>> {
+    /// Lists the allocations that most visits read. They stay in place until the role or the configuration
+    /// changes. The list of a single node stays empty, because its worker has no next replica to prefetch.
+    pub(super) fn list_regions(&self, regions: &mut Regions) {
+        let Some(hosting) = &self.hosting else { return };
         let handle = self.io.handle();
-        let [hosting, link] = self.hosting.as_ref()?.regions();
-        Some(Box::new([
+        regions.clear();
+        regions.extend([
             Region::of(self),
-            hosting,
             Region::of(&*self.io.parts.storage),
             Region::of(&*self.io.parts.transport),
             Region::of(&*self.applying.queue),
             Region::of(&handle.published),
             Region::of(&*handle.published),
             Region::of(&*handle.intake),
-            self.applying.queue.region_of_applier(),
-            link,
-        ]))
+            Region::of(&*handle.metrics),
+        ]);
+        regions.extend(self.io.parts.storage.on_host().map(|it| it.0.region()));
+        regions.extend(self.applying.queue.regions_of_applier());
+        hosting.add_regions(&self.state, regions);
+        self.duties.add_regions(regions);
+        regions.retain(|region| !region.is_empty());
+        regions.shrink_to_fit();
     }
 
     /// Returns the span for the log lines of this replica.
@@ -308,9 +316,7 @@ impl Driver {
         let has_results = must_poll && self.poll_futures(cx, lists).is_ready();
         let has_work =
             has_results || alert.is_due || !lists.batch.is_empty() || self.duties.are_due_at_once();
-        if has_work {
-            self.round(cx, lists)?;
-        }
+        let has_new_facts = has_work && self.round(cx, lists)?;
         // The worker reuses this batch for its next replica. If no round has run, the batch still holds this
         // replica's counts of refusals. The driver takes these counts here, so that they are not added to the
         // counts of the next replica.
@@ -329,20 +335,20 @@ impl Driver {
         } else if self.state.settings.has_many_replicas {
             self.free_lists();
         }
-        Ok(Visited { answered, deadline: self.next_deadline() })
+        Ok(Visited { answered, deadline: self.next_deadline(), has_new_facts })
     }
 
     /// The order of the phases matters. The core gets the time before any other input. The duties follow the
     /// requests, so that they see a new operation at once. The duties precede the effects, so that the
     /// entries which the duties propose are written in the same round.
-    fn round(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Result<(), StopReason> {
+    ///
+    /// Returns the value for [`Visited::has_new_facts`].
+    fn round(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Result<bool, StopReason> {
         self.take_inputs(lists)?;
         self.count_refused(&mut lists.batch);
         self.take_requests(&mut lists.batch.requests);
         let is_review = self.needs_review();
-        if is_review {
-            self.review();
-        }
+        let has_new_facts = is_review && self.review();
         self.start_effects(cx, lists)?;
         self.duties.watch_machine(&mut self.state, self.applying.queue.applied());
         if let Some(hosting) = &mut self.hosting {
@@ -360,7 +366,7 @@ impl Driver {
         {
             self.shrink();
         }
-        Ok(())
+        Ok(has_new_facts)
     }
 
     /// Frees the lists that are empty between two rounds. The allocator can then give their memory to the next

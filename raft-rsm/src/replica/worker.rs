@@ -9,7 +9,6 @@
 //! busy replica cannot keep the others waiting.
 
 mod deadlines;
-pub(crate) mod prefetch;
 #[cfg(test)]
 mod tests;
 
@@ -28,10 +27,10 @@ use futures::{FutureExt, StreamExt};
 use tracing::Span;
 
 use self::deadlines::Deadlines;
-use self::prefetch::{Region, Regions};
 use super::driver::{Driver, Lists, Visited};
 use super::intake::Intake;
 use super::mailbox::{Mailbox, Next, Slot};
+use crate::prefetch::{Region, Regions};
 use crate::{Options, Runtime};
 
 /// After this many visits, a worker yields, so that the other tasks of its thread can run, such as the
@@ -72,7 +71,7 @@ struct Replica {
     driver: Box<Driver>,
     waker: Waker,
     span: Span,
-    regions: Option<Box<Regions>>,
+    regions: Regions,
 }
 
 /// The result of a visit.
@@ -150,7 +149,7 @@ impl Worker {
         }
         intake.lock().attach();
         let span = driver.span();
-        let regions = driver.regions();
+        let regions = Regions::new();
         self.replicas[slot.0] = Some(Replica { driver, waker: intake.into(), span, regions });
         self.running += 1;
     }
@@ -182,22 +181,30 @@ impl Worker {
         Poll::Ready(())
     }
 
-    /// Prefetches the next replica's memory, and the list of regions of the replica after it.
+    /// Prefetches a replica in three steps, one for each earlier visit: its slot, the list to which the slot
+    /// points, and the regions in that list. So no step has to wait for memory.
     fn prefetch(&self, next: &Next) {
-        let regions = |slot: Option<Slot>| self.replicas.get(slot?.0)?.as_ref()?.regions.as_deref();
-        let [first, second] = next.following.map(regions);
-        if let Some(second) = second {
-            Region::of(second).prefetch();
+        let [first, second, third] = next.following;
+        let regions = |slot: Option<Slot>| Some(&self.replicas.get(slot?.0)?.as_ref()?.regions[..]);
+        if let Some(slot) = third {
+            self.replicas.get(slot.0).map(Region::of).unwrap_or_default().prefetch();
+            self.deadlines.region(slot).prefetch();
         }
-        first.into_iter().flatten().for_each(|region| region.prefetch());
+        if let Some(list) = regions(second) {
+            Region::of(list).prefetch();
+        }
+        regions(first).into_iter().flatten().for_each(|region| region.prefetch());
     }
 
     /// If the visit panics, the driver is dropped.
     fn visit(&mut self, mut replica: Replica, next: &Next) -> Outcome {
-        let Replica { driver, waker, span, regions: _ } = &mut replica;
+        let Replica { driver, waker, span, regions } = &mut replica;
         let cx = &mut Context::from_waker(waker);
         match span.in_scope(|| driver.visit(cx, next.alert, &mut self.lists)) {
-            Ok(Visited { answered, deadline }) => {
+            Ok(Visited { answered, deadline, has_new_facts }) => {
+                if has_new_facts {
+                    driver.list_regions(regions);
+                }
                 self.deadlines.set(next.slot, deadline);
                 self.replicas[next.slot.0] = Some(replica);
                 if answered > 1 { Outcome::AnsweredSeveral } else { Outcome::Runs }

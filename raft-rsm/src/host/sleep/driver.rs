@@ -43,10 +43,10 @@ use self::returns::Returns;
 use self::turn::Turn;
 use crate::Options;
 use crate::host::sleep::link::{Delivered, HostInputs, HostLink, Published};
+use crate::prefetch::{Region, Regions};
 use crate::replica::driver::state::State;
 use crate::replica::driver::{DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits};
 use crate::replica::intake::{Batch, Completion, Intake};
-use crate::replica::worker::prefetch::Region;
 use crate::sync::{Pace, Permit, lock};
 use crate::transport::Packet;
 
@@ -63,10 +63,6 @@ pub(crate) struct OnHost {
     /// the next round.
     granted: Option<Permit>,
     returns: Returns,
-    /// A heartbeat that arrived while the replica was starting and still waiting for its peers to answer: see
-    /// [`OnHost::hold`]. A follower accepts a promise only from its known leader, and learns who the leader
-    /// is from this heartbeat. So `take_signals` leaves the signals queued while the heartbeat is held.
-    held: Option<Box<Packet>>,
     /// Whether this leader has received a new promise from a follower. To fall asleep sooner, the leader then
     /// tries to send its next heartbeat early (`Sleeper::confirm_at_once`). The flag is cleared once that
     /// heartbeat is scheduled.
@@ -125,8 +121,9 @@ impl Hosting for OnHost {
         tracing::error_span!(parent: None, "group", id = self.link.group.0, node = host.0)
     }
 
-    fn regions(&self) -> [Region; 2] {
-        [Region::of(self), Region::of(&*self.link)]
+    fn add_regions(&self, state: &State, regions: &mut Regions) {
+        regions.extend([Region::of(self), Region::of(&*self.link)]);
+        regions.extend(self.sleeper.allocations(&state.node).map(Region::from));
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -159,21 +156,8 @@ impl Hosting for OnHost {
         Settings { is_throttled, log_share_bytes: self.log_share_bytes(), ..round.settings }
     }
 
-    /// Keeps a heartbeat for later. A starting replica first waits for its peers to answer
-    /// (`Options::verify_start`). If a heartbeat arrives meanwhile, the replica handles it after the wait, so
-    /// the leader need not retransmit it.
-    fn hold(&mut self, packet: Packet) {
-        let Packet::Raft(Envelope { message, .. }) = &packet else { return };
-        if matches!(message, Message::Heartbeat { round: Some(_), .. }) {
-            self.held = Some(Box::new(packet));
-        }
-    }
-
-    fn take_held(&mut self) -> Option<Packet> {
-        // Drop the heartbeat if the host session with its sender has ended meanwhile. The leader has then
-        // probably failed, and its old heartbeat would only delay the election.
-        let packet = self.held.take()?;
-        self.link.host.contacts.session(packet.from()).is_open.then_some(*packet)
+    fn is_in_contact(&self, peer: NodeId) -> bool {
+        self.link.host.contacts.session(peer).is_open
     }
 
     fn answered(&mut self, follower: NodeId, now: Duration) {
@@ -183,9 +167,6 @@ impl Hosting for OnHost {
     /// Runs after the node has received this round's packets. A follower accepts a promise only from its
     /// known leader, and may learn who the leader is from one of those packets.
     fn take_signals(&mut self, round: &mut Round<'_>) -> Settings {
-        if self.held.is_some() {
-            return round.settings;
-        }
         let link = &*self.link;
         for Delivered { from, session, signal, priority } in mem::take(&mut self.inputs.signals) {
             let session_of = |host| link.host.contacts.session(host);
@@ -284,7 +265,6 @@ impl OnHost {
             turn: Turn::default(),
             granted: None,
             returns: Returns::default(),
-            held: None,
             has_new_promise: false,
             leader_priority: u32::MAX,
             offering: Offering::No,

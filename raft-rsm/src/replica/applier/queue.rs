@@ -15,12 +15,12 @@ use super::{Applier, Frozen, Installed, Staged};
 use crate::codec::state::UnfitState;
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
+use crate::prefetch::Region;
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::Value;
 use crate::replica::read_scope::{LatestCommit, ReadScope};
 use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
-use crate::replica::worker::prefetch::Region;
 use crate::subscription::Position;
 use crate::sync::{OnDrop, lock};
 use crate::versions::Rules;
@@ -207,9 +207,10 @@ pub(crate) struct Progress {
 
 /// The driver's side.
 impl Queue {
-    /// Returns an empty region while the applier runs.
-    pub(crate) fn region_of_applier(&self) -> Region {
-        lock(&self.inner).idle.as_deref().map(Region::of).unwrap_or_default()
+    /// Returns the regions of the applier and of its machine, which are empty while the applier runs.
+    pub(crate) fn regions_of_applier(&self) -> [Region; 2] {
+        let regions = |applier: &Applier| [Region::of(applier), Region::of(&*applier.machine)];
+        lock(&self.inner).idle.as_deref().map(regions).unwrap_or_default()
     }
 
     pub(crate) fn push(&self, work: Work) {

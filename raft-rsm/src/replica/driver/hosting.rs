@@ -20,10 +20,9 @@ use raft_core::NodeId;
 pub(crate) use self::round::{DutyTimers, Round};
 use super::state::State;
 use crate::Options;
+use crate::prefetch::Regions;
 use crate::replica::intake::{Batch, Intake};
-use crate::replica::worker::prefetch::Region;
 use crate::sync::{Pace, Permits};
-use crate::transport::Packet;
 
 /// The host-wide limits on sending snapshots, which all replicas share.
 pub(crate) struct SnapshotLimits {
@@ -93,8 +92,8 @@ pub(crate) trait Hosting: Send + Sync {
     /// Returns the span that adds the group and the node to the log lines of the driver.
     fn span(&self, node: NodeId) -> tracing::Span;
 
-    /// Returns the host's allocations that most rounds of this replica read.
-    fn regions(&self) -> [Region; 2];
+    /// Adds the allocations of the host and of the core that most rounds of this replica read.
+    fn add_regions(&self, state: &State, regions: &mut Regions);
 
     /// Takes the inputs from the host. Returns `Ready` if they need a round.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;
@@ -103,13 +102,8 @@ pub(crate) trait Hosting: Send + Sync {
     /// session has ended to `batch.disconnected`.
     fn begin_round(&mut self, round: &mut Round<'_>, batch: &mut Batch) -> Settings;
 
-    /// Gives the host a packet that has arrived while the starting replica still waits for its peers'
-    /// statuses (`StartCheck` in `duties/peers.rs`). The driver would drop the packet, but the host may keep
-    /// it for later.
-    fn hold(&mut self, packet: Packet);
-
-    /// Returns the packet that [`Hosting::hold`] has kept, once the `StartCheck` has stopped waiting.
-    fn take_held(&mut self) -> Option<Packet>;
+    /// Returns whether the host session with the host of `peer` is open.
+    fn is_in_contact(&self, peer: NodeId) -> bool;
 
     /// Reports a response of `follower` to this leader.
     fn answered(&mut self, follower: NodeId, now: Duration);

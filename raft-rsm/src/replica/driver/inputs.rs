@@ -1,6 +1,8 @@
 //! Phase 1 of a round: passes the inputs to the core and to the duties. The inputs are the time, the I/O
 //! results, the applier's reports and the packets.
 
+use std::time::Duration;
+
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
 use super::peer_message::{PeerMessage, Program};
@@ -28,10 +30,9 @@ impl Driver {
         batch.completions.drain(..).try_for_each(|completion| self.take_completion(completion))?;
         if let Some(peers) = &mut self.duties.peers {
             peers.limit_votes(&mut self.state);
-            if !peers.is_waiting()
-                && let Some(held) = self.hosting.as_mut().and_then(|it| it.take_held())
-            {
-                self.take_packet(held)?;
+            if let Some(held) = peers.take_heartbeat() {
+                let (heartbeat, arrived_at) = *held;
+                self.take_held_heartbeat(heartbeat, arrived_at)?;
             }
         }
 
@@ -43,14 +44,38 @@ impl Driver {
             self.duties.priorities.forget(peer);
             self.duties.health.take_report(peer, None, &self.state);
             self.duties.followers.disconnected(peer);
+            if let Some(peers) = &mut self.duties.peers {
+                peers.disconnected(peer);
+            }
             self.state.node.step(Input::Disconnected(peer));
         }
-        if let Some(hosting) = &mut self.hosting {
+        // A follower accepts a promise only from its known leader. So the signals stay queued while the
+        // heartbeat that names this leader is held.
+        if let Some(hosting) = &mut self.hosting
+            && !self.duties.peers.as_ref().is_some_and(|it| it.holds_heartbeat())
+        {
             let round = &mut Round::new(&mut self.state, &mut self.duties);
             self.state.settings = hosting.take_signals(round);
         }
         self.state.update_clock();
         Ok(())
+    }
+
+    /// Drops the heartbeat if its sender has probably failed, because it would then only delay the election.
+    fn take_held_heartbeat(
+        &mut self,
+        heartbeat: Packet,
+        arrived_at: Duration,
+    ) -> Result<(), StopReason> {
+        let is_alive = match &self.hosting {
+            // A sleeping leader sends no further heartbeats.
+            Some(hosting) => hosting.is_in_contact(heartbeat.from()),
+            None => {
+                self.state.now.saturating_sub(arrived_at)
+                    <= self.state.options.core.heartbeat_interval
+            }
+        };
+        if is_alive { self.take_packet(heartbeat) } else { Ok(()) }
     }
 
     /// Passes `State::now` and the result of a finished write to the core. If the write has failed, the node
@@ -265,10 +290,6 @@ impl Driver {
                     self.take_peer_message(from, PeerMessage::decode(packet))?
                 }
             }
-        } else if let Some(hosting) = &mut self.hosting
-            && self.duties.peers.as_ref().is_some_and(|it| it.is_waiting())
-        {
-            hosting.hold(packet);
         }
         Ok(())
     }

@@ -38,6 +38,7 @@ pub(super) struct Facts {
 }
 
 /// The state of the node at the last review.
+#[derive(PartialEq)]
 pub(super) struct Reviewed {
     facts: Facts,
     configuration: Configuration,
@@ -93,14 +94,16 @@ impl Driver {
         is_needed
     }
 
-    pub(super) fn review(&mut self) {
+    /// Returns whether the facts or the configuration have changed since the previous review.
+    pub(super) fn review(&mut self) -> bool {
         // A duty may change the facts or the configuration after another duty has run. Both are taken before
         // the duties, so that such a change causes another review.
         let facts = self.facts();
         let configuration = self.state.node.configuration().clone();
         self.duties.health.run_each_second(|| self.io.parts.transport.tls_status(), &self.state);
         self.duties.run(&mut self.state, &mut self.callers, self.io.chunks(), facts.commit_waits);
-        self.reviewed = Some(Reviewed { facts, configuration });
+        let previous = self.reviewed.replace(Reviewed { facts, configuration });
+        previous != self.reviewed
     }
 
     fn facts(&self) -> Facts {

@@ -1,11 +1,11 @@
-//! A whole driver of a sole voter, in its worker. The test moves the clock, and decides when the applier runs.
+//! A whole driver in its worker. The test moves the clock, and decides when the applier runs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::task::Wake;
 
-use raft_core::{Configuration, NodeId, Restored};
+use raft_core::{Configuration, Envelope, LogIndex, Message, NodeId, Restored};
 
 use super::fixtures::{MS, Receipt, SECOND, caller, command};
 use super::*;
@@ -20,6 +20,7 @@ use crate::replica::responder::Proposer;
 use crate::replica::worker::Worker;
 use crate::storage::MemoryStorage;
 use crate::testing::fakes::{Manual, NoPeers};
+use crate::transport::Inbox;
 use crate::{SnapshotView, StateMachine};
 
 /// The waker of the worker.
@@ -47,9 +48,18 @@ impl Harness {
     }
 
     fn with_machine(machine: Box<dyn Machine>) -> Harness {
+        let mut harness = Harness::start(machine, Configuration::new([NodeId(1)], []));
+        for _ in 0..3 {
+            harness.pass(SECOND);
+            harness.run_applier();
+        }
+        assert!(harness.driver().state.leads_up_to_date());
+        harness
+    }
+
+    fn start(machine: Box<dyn Machine>, voters: Configuration) -> Harness {
         let options = Options { requests_pending_max: 2, ..Options::new(NodeId(1)) };
         let runtime = Arc::<Manual>::default();
-        let voters = Configuration::new([NodeId(1)], []);
         let node = Node::new(options.core.clone(), Restored::first_start(voters.clone())).unwrap();
         let parts = Parts {
             storage: Arc::new(MemoryStorage::new(voters)),
@@ -62,13 +72,7 @@ impl Harness {
         let handle = Handle::new(&options, status, adding.new_intake(&options), false);
         let io = Io::new(parts, StopGuard { handle, reason: StopReason::Dropped }, &options, None);
         adding.add(Driver::new(node, options, machine, 1, Stored::default(), io, None));
-        let mut harness = Harness { runtime, alarm: Arc::default(), worker };
-        for _ in 0..3 {
-            harness.pass(SECOND);
-            harness.run_applier();
-        }
-        assert!(harness.driver().state.leads_up_to_date());
-        harness
+        Harness { runtime, alarm: Arc::default(), worker }
     }
 
     fn driver(&mut self) -> &mut Driver {
@@ -261,4 +265,38 @@ fn panic_is_the_stop_reason_even_if_its_wake_up_is_late() {
     let reason = stopped.read(Clone::clone);
     let Some(StopReason::Machine { problem }) = &reason else { panic!("{reason:?}") };
     assert!(problem.contains("a planted fault"), "{problem}");
+}
+
+/// A starting node gets a heartbeat from node 2, and then `event` happens. Returns the leader that the node
+/// knows as soon as its status calls have ended.
+fn leader_after_start_check(event: fn(&mut Harness)) -> Option<NodeId> {
+    let mut harness = Harness::start(Box::new(()), Configuration::new([1, 2, 3].map(NodeId), []));
+    harness.pass(Duration::ZERO);
+    let driver = harness.driver();
+    let listed = Some(Vec::new());
+    driver.duties = Duties::new(&mut driver.state, &Stored::default(), None, 1, listed, 0);
+    driver.intake().deliver(Packet::Raft(Envelope {
+        from: NodeId(2),
+        incarnation: Incarnation(2),
+        is_meant: true,
+        to: NodeId(1),
+        term: Term(1),
+        message: Message::Heartbeat { commit: LogIndex::ZERO, round: Some(1) },
+    }));
+    harness.pass(MS);
+    assert_eq!(harness.driver().state.node.leader(), None);
+    event(&mut harness);
+    harness.pass(MS);
+    for peer in [NodeId(2), NodeId(3)] {
+        harness.driver().intake().complete(Completion::PeerStatus(peer, None));
+    }
+    harness.pass(MS);
+    harness.driver().state.node.leader()
+}
+
+#[test]
+fn starting_node_keeps_the_heartbeat_of_a_live_leader() {
+    assert_eq!(leader_after_start_check(|_| {}), Some(NodeId(2)));
+    assert_eq!(leader_after_start_check(|it| it.pass(200 * MS)), None);
+    assert_eq!(leader_after_start_check(|it| it.driver().intake().disconnected(NodeId(2))), None);
 }

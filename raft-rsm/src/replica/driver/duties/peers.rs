@@ -25,6 +25,7 @@ pub(super) use self::sole_voter::votes_alone;
 use self::sole_voter::{DIALED_WITHIN, SoleVoter};
 use self::start_check::StartCheck;
 use crate::maps::map_of;
+use crate::prefetch::Region;
 use crate::replica::driver::Stored;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::wait::{Wait, WaitKind};
@@ -42,6 +43,9 @@ pub(crate) struct Peers {
     /// Whether the node has led while running on an old copy. If so, it never takes part in Raft again.
     has_forked: bool,
     check: StartCheck,
+    /// The latest heartbeat that has arrived while `check` was waiting, with the time of its arrival. The node
+    /// handles it after the wait, and so finds its leader without waiting for the next one.
+    held: Option<Box<(Packet, Duration)>>,
     calls: CallSchedule,
     /// The text of the latest `Wait` that the driver has reported. It keeps the driver from logging a wait
     /// twice.
@@ -77,8 +81,15 @@ impl Peers {
         state.node.set_vote_limit(last, index);
         let sole_voter = SoleVoter::new(own);
         let calls = CallSchedule::new(timeout / 2);
-        let mut peers =
-            Peers { history, sole_voter, has_forked: false, check, calls, waits_for: None };
+        let mut peers = Peers {
+            history,
+            sole_voter,
+            has_forked: false,
+            check,
+            held: None,
+            calls,
+            waits_for: None,
+        };
         peers.observe(state);
         peers
     }
@@ -120,6 +131,11 @@ impl Peers {
     pub(crate) fn admits(&mut self, packet: &Packet, state: &mut State) -> bool {
         if self.check.is_waiting() {
             self.check.heard(packet.from(), state.now);
+            if let Packet::Raft(envelope) = packet
+                && matches!(envelope.message, Message::Heartbeat { round: Some(_), .. })
+            {
+                self.held = Some(Box::new((packet.clone(), state.now)));
+            }
             return false;
         }
         // If the leader does not know a new member's incarnation yet, it takes the incarnation from that
@@ -146,16 +162,24 @@ impl Peers {
         admission == Admission::Admitted
     }
 
+    pub(crate) fn holds_heartbeat(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Returns the held heartbeat and the time of its arrival, once the node has stopped waiting.
+    pub(crate) fn take_heartbeat(&mut self) -> Option<Box<(Packet, Duration)>> {
+        self.held.take_if(|_| !self.check.is_waiting())
+    }
+
+    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+        self.held.take_if(|held| held.0.from() == peer);
+    }
+
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         self.limit_votes(state);
         self.observe(state);
         self.ask(state);
         self.check.next_deadline().min(self.calls.next_deadline())
-    }
-
-    /// Whether the node takes no part in Raft until other nodes have answered.
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.check.is_waiting()
     }
 
     /// Whether the [`StartCheck`] may still ask other nodes.
@@ -261,6 +285,10 @@ impl Peers {
         }
         self.waits_for = text.cloned();
         state.actions.push(Action::SetWaitsFor(wait));
+    }
+
+    pub(super) fn regions(&self) -> [Region; 2] {
+        [Region::of(self), self.history.region()]
     }
 }
 
