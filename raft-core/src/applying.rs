@@ -122,6 +122,7 @@ impl Node {
         }
     }
 
+    /// The log must have a committed entry that is not durable.
     fn may_apply_early(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let durable = self.disk.durable();
@@ -138,7 +139,7 @@ impl Node {
     /// applies early, and has applied all entries that were committed at the previous heartbeat. The second
     /// condition fails if, for example, the state machine uses the same disk as the log.
     pub(crate) fn check_early_apply(&mut self) -> bool {
-        if !self.may_apply_early() {
+        if self.commit <= self.disk.durable() || !self.may_apply_early() {
             return false;
         }
         let waiting = self.applying.entries as u64;

@@ -38,7 +38,7 @@ pub(crate) struct Leader {
     pub(crate) heartbeat_due: Duration,
     /// Whether the next call of `Node::drain` starts a heartbeat round.
     pub(crate) heartbeat_now: bool,
-    /// The commit index at the latest heartbeat at which this leader could apply early.
+    /// The commit index at the latest heartbeat at which this leader was applying early.
     pub(crate) commit_at_heartbeat: LogIndex,
     pub(crate) uncommitted: Uncommitted,
     pub(crate) reads: LeaderReads,

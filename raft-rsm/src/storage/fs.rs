@@ -140,8 +140,8 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     /// that the data written before the error is durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Asks the operating system to begin writing these bytes to the disk, so that the next sync
-    /// is short. This call does not wait, and guarantees nothing: only that sync reports an error.
+    /// Hints that these bytes can go to the disk now, so that the next sync is short. This call does not
+    /// wait, and guarantees nothing: only that sync reports an error.
     #[doc(hidden)]
     fn start_write_back(&self, bytes: Range<u64>) {
         let _ = bytes;
@@ -440,8 +440,11 @@ impl File for StdFile {
     }
 
     fn start_write_back(&self, _: Range<u64>) {
-        let file = Arc::clone(&self.file);
-        lock(&self.early_sync).start(move || file.sync_data());
+        // On other systems, a sync may block the writes to its file.
+        if cfg!(target_os = "linux") {
+            let file = Arc::clone(&self.file);
+            lock(&self.early_sync).start(move || file.sync_data());
+        }
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {

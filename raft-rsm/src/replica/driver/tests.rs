@@ -277,7 +277,7 @@ fn leader_after_start_check(event: fn(&mut Harness)) -> Option<NodeId> {
     driver.duties = Duties::new(&mut driver.state, &Stored::default(), None, 1, listed, 0);
     driver.intake().deliver(Packet::Raft(Envelope {
         from: NodeId(2),
-        incarnation: Incarnation(2),
+        incarnation: Incarnation(0),
         is_meant: true,
         to: NodeId(1),
         term: Term(1),

@@ -9,6 +9,7 @@
 use std::io;
 use std::thread::{self, JoinHandle};
 
+/// A drop does not wait. The file then stays open until the running sync has ended.
 #[derive(Debug, Default)]
 pub(super) struct EarlySync {
     thread: Option<JoinHandle<io::Result<()>>>,

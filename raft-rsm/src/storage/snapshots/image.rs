@@ -35,8 +35,7 @@ const TRAILER_BYTES: usize = 32;
 /// less, so a greater length in a file means that the file is damaged.
 const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// A snapshot from the leader is synced each time this many bytes are written. The interval is long because
-/// each sync pauses the transfer. Long syncs do no harm here: the node writes no entries until it has the
-/// snapshot, so there are no log syncs to delay.
+/// each sync pauses the transfer.
 const RECEIVED_SYNC_BYTES: u64 = 256 * 1024 * 1024;
 /// Between these syncs, the writer calls `File::start_write_back` at this interval, which does not wait for the
 /// disk.
