@@ -227,7 +227,10 @@ impl Caller {
         self.check_pause(&state, to)?;
         self.check_network()?;
         let addresses: Vec<_> = state.book.addresses(to).into_iter().map(str::to_owned).collect();
-        if addresses.is_empty() && state.book.detours(to).is_empty() {
+        // Both lists must be from the same moment. When the node answers at a plain address, that address
+        // moves from the second list to the first.
+        let detours = state.book.detours(to);
+        if addresses.is_empty() && detours.is_empty() {
             return Err(NO_ADDRESS.to_owned());
         }
         let calls = Arc::new(Calls::new(&self.context.limits));
@@ -239,7 +242,7 @@ impl Caller {
         let caller = Arc::clone(self);
         let closing = calls.close_on_drop();
         self.context.spawn("net-calls", async move {
-            match caller.dial_any(to, addresses).await {
+            match caller.dial_any(to, addresses, detours).await {
                 Ok(dialled) => calls.serve(dialled.reader, &caller.context).await,
                 Err(reason) => calls.close(&reason),
             }
@@ -250,7 +253,12 @@ impl Caller {
 
     /// Dials the addresses of a node in order, until one succeeds. The error contains the reason
     /// for each address.
-    async fn dial_any(&self, to: NodeId, addresses: Vec<String>) -> Result<Dialled, String> {
+    async fn dial_any(
+        &self,
+        to: NodeId,
+        addresses: Vec<String>,
+        detours: Vec<String>,
+    ) -> Result<Dialled, String> {
         let mut reasons = Vec::new();
         let mut denied = None;
         for address in addresses {
@@ -265,7 +273,6 @@ impl Caller {
             denied = denied.or(error.refusal().filter(|refusal| *refusal == Refusal::Denied));
             reasons.push(error.to_string());
         }
-        let detours = lock(&self.state).book.detours(to);
         for address in detours {
             if let Some(dialled) = self.dial_until_found(to, &address).await {
                 return Ok(dialled);
@@ -350,16 +357,17 @@ impl Caller {
 #[cfg(test)]
 mod tests {
     use std::io;
+    use std::sync::OnceLock;
 
     use futures::FutureExt;
     use futures::executor::block_on;
     use futures::io::Cursor;
 
     use super::*;
-    use crate::Runtime;
     use crate::testing::fakes::{Hooked, Inline};
     use crate::transport::net::socket::Network;
     use crate::transport::{Streams, TcpLimits};
+    use crate::{Incarnation, Runtime};
 
     /// Returns a runtime that runs each task at once, before the call waits for its outcome. No sleep ends.
     fn at_once() -> Arc<dyn Runtime> {
@@ -380,5 +388,27 @@ mod tests {
         let error = block_on(call).unwrap_err().to_string();
         assert!(error.contains("10.0.0.1:1: connection refused"), "{error}");
         assert!(error.contains("10.0.0.2:2: connection refused"), "{error}");
+    }
+
+    #[test]
+    fn tunnel_that_is_identified_during_a_dial_is_tried() {
+        const MEMBER: &str = "hidden:1";
+        const TUNNEL: &str = "tunnel:1";
+        static CALLER: OnceLock<Arc<Caller>> = OnceLock::new();
+        static DIALLED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+        let identify_and_refuse = |address| async move {
+            lock(&DIALLED).push(address);
+            let node =
+                Identity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
+            lock(&CALLER.get().unwrap().state).book.reached(TUNNEL, node, None);
+            Err::<Cursor<Vec<u8>>, _>(io::ErrorKind::ConnectionRefused.into())
+        };
+        let network = Network::Streams(Streams::new(identify_and_refuse), at_once());
+        let span = tracing::Span::none();
+        let context = Context::new(network, at_once(), TcpLimits::default(), None, span);
+        let caller = CALLER.get_or_init(|| Caller::new(TUNNEL.parse().unwrap(), None, context));
+        caller.learn(&[(NodeId(1), MEMBER.to_owned())]);
+        block_on(caller.call(NodeId(1), Bytes::new(), Duration::from_secs(30))).unwrap_err();
+        assert_eq!(*lock(&DIALLED), [MEMBER, TUNNEL]);
     }
 }
