@@ -26,7 +26,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Buf;
-use raft_core::{LogIndex, Restored};
+use raft_core::{LogIndex, Restored, SnapshotMeta};
 
 use self::file_list::Listed;
 use self::modes::PrivateFileSystem;
@@ -219,8 +219,9 @@ pub(crate) struct Target {
 pub(crate) type Fill<'f> = dyn FnMut(usize, u64, &mut [u8]) -> Result<(), StorageError> + 'f;
 
 /// A function that verifies the copy of a database. It may modify the copied files, because it has to open
-/// the database.
-pub(crate) type Verify<'f> = dyn FnMut(&StateFolder) -> Result<(), StorageError> + 'f;
+/// the database. If a crash has kept the node from storing the stub for this database, it returns that stub.
+pub(crate) type Verify<'f> =
+    dyn FnMut(&StateFolder) -> Result<Option<SnapshotMeta>, StorageError> + 'f;
 
 impl Target {
     /// Prepares a backup that only its owner can read.
@@ -295,7 +296,9 @@ impl Target {
                 );
             }
             if let Some(verify) = verify.filter(|_| has_database) {
-                verify(&folder)?;
+                if let Some(stub) = verify(&folder)? {
+                    file_list::replace_stub(&**fs, dir, &stub, &mut list)?;
+                }
                 file_list::renew_database(&**fs, dir, &folder, &mut list)?;
             }
             if let Some(marker) = &manifest.marker {

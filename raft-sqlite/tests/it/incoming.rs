@@ -3,8 +3,12 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use raft_rsm::{Begin, Database, StateMachine, StopReason, block_on};
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::storage::fs::StdFileSystem;
+use raft_rsm::storage::{Inspection, Recovery, Restore};
+use raft_rsm::{Begin, Database, NodeId, StateMachine, StopReason, block_on};
 use test_support::eventually;
 
 use crate::cluster::{Nodes, stop, wait_for_stub};
@@ -95,8 +99,8 @@ fn incomplete_image_leaves_the_database_and_no_file() {
     assert_eq!(query(&machine, COUNT), "0");
 }
 
-#[test]
-fn follower_that_stops_before_its_stub_starts_again() {
+/// Returns three stopped nodes. Node 3 has saved the leader's state, but has not stored the stub for it.
+fn stopped_before_the_stub() -> Nodes {
     let nodes = Nodes::new(3);
     let [one, two, three] = [1, 2, 3].map(|id| nodes.start(id, Begin::Anew));
     nodes.add(1..=1);
@@ -108,19 +112,59 @@ fn follower_that_stops_before_its_stub_starts_again() {
     nodes.add(2..=150);
     [&one, &two].into_iter().for_each(wait_for_stub);
     stop([one, two]);
+    interrupt_transfer(&nodes, 1);
+    nodes
+}
 
+/// Node 3 has at most `old_count` notes before the transfer.
+fn interrupt_transfer(nodes: &Nodes, old_count: u32) {
     // This file keeps the node from storing any snapshot. The next start removes it.
     let three = nodes.start(3, Begin::Again);
     fs::write(nodes.path("3/snapshots/0.tmp"), "").unwrap();
     let [one, two] = [1, 2].map(|id| nodes.start(id, Begin::Again));
     eventually("the leader's state", || {
-        nodes.read(3, COUNT)?.parse::<u32>().ok().filter(|it| *it > 1)
+        nodes.read(3, COUNT)?.parse::<u32>().ok().filter(|it| *it > old_count)
     });
     let reason = block_on(three.stopped());
     assert!(matches!(reason, StopReason::Storage { .. }), "{reason}");
-
-    // The node needs no second transfer.
     stop([one, two]);
+}
+
+#[test]
+fn follower_that_stops_before_its_stub_is_backed_up() {
+    let nodes = stopped_before_the_stub();
+    // A backup has the database only if the node has an older stub, so a second transfer is needed.
+    let three = nodes.start(3, Begin::Again);
+    wait_for_stub(&three);
+    stop([three]);
+    let others = [1, 2].map(|id| nodes.start(id, Begin::Again));
+    let before = others.each_ref().map(|it| it.status().last.index.0).into_iter().max().unwrap();
+    nodes.add(151..=300);
+    for node in &others {
+        eventually("a later stub", || node.status().snapshot.filter(|it| it.index.0 > before + 50));
+    }
+    stop(others);
+    interrupt_transfer(&nodes, 150);
+
+    let count: u64 = nodes.read(3, COUNT).unwrap().parse().unwrap();
+    let backup = nodes.path("backup");
+    Inspection::back_up_with(&mut Machine::<1>::default(), &nodes.path("3"), &backup).unwrap();
+
+    let restored = Nodes::new(1);
+    let dir = restored.path("1");
+    Restore::begin(&dir).unwrap().copy(&backup).unwrap();
+    let recovery = Recovery::open(dir, Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+    block_on(block_on(recovery).unwrap().begin_cluster_as(NodeId(1), &restored.cluster)).unwrap();
+    let one = restored.start(1, Begin::Again);
+    restored.add(count..=count + 1);
+    restored.wait_for_file(1, COUNT, &(count + 1).to_string());
+    stop([one]);
+}
+
+#[test]
+fn follower_that_stops_before_its_stub_starts_again() {
+    let nodes = stopped_before_the_stub();
+    // The node needs no second transfer.
     let three = nodes.start(3, Begin::Again);
     wait_for_stub(&three);
     let [one, two] = [1, 2].map(|id| nodes.start(id, Begin::Again));

@@ -205,12 +205,14 @@ fn open_or_replace(
 
 /// Checks that a node with this `log` could start on the database in `folder`, and reads the whole state.
 /// `clusters` has the data directory's current and former cluster ids. The database is closed afterwards.
+///
+/// Returns the stub that the node's next start would store: see [`complete_installation`].
 pub(crate) fn verify(
     machine: &mut dyn Machine,
     folder: &StateFolder,
     log: &Restored,
     clusters: &[ClusterId],
-) -> Result<(), String> {
+) -> Result<Option<SnapshotMeta>, String> {
     let version = machine.version();
     let found = open(machine, version, Some(folder)).map_err(|unusable| match unusable {
         Unusable::Damaged(problem) | Unusable::Other(StartError::Database { problem }) => problem,
@@ -223,12 +225,15 @@ pub(crate) fn verify(
         if bookmark.cut_off_at(log, clusters).is_some() {
             return Err("its node has not started since the recovery".to_owned());
         }
-        bookmark.check(log, None, clusters)?;
+        let lacks_stub = bookmark.awaits_log(clusters) && stub < bookmark.index();
+        bookmark.check(log, lacks_stub.then_some(bookmark.meta.last), clusters)?;
         let read = || machine.verify().and_then(|()| machine.snapshot().write_to(&mut io::sink()));
         let (read, _) = versions::write_in(bookmark.header.version, read);
-        read.map_err(|error| format!("it cannot be read: {}", with_causes(&error)))
+        read.map_err(|error| format!("it cannot be read: {}", with_causes(&error)))?;
+        Ok(lacks_stub.then_some(bookmark.meta))
     });
-    verified.and(machine.open(None).map(drop).map_err(|error| with_causes(&error)))
+    let closed = machine.open(None).map_err(|error| with_causes(&error));
+    verified.and_then(|stub| closed.map(|_| stub))
 }
 
 /// Saves the database with a bookmark that names the entry `meta.last`.

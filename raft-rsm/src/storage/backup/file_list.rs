@@ -15,9 +15,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use raft_core::SnapshotMeta;
+
+use super::super::background::LogTraffic;
 use super::super::data_dir::{FILE_LIST, LOG, Owner, SNAPSHOTS, STATE, SYNC_MARKER};
 use super::super::fs::{File, FileSystem, empty_if_missing, read_up_to};
+use super::super::snapshots::{self, ImageWriter};
 use super::super::{StateFolder, StorageError, zeroes};
+use crate::codec::image::STUB;
 
 const PIECE_BYTES: u64 = 1024 * 1024;
 
@@ -102,6 +107,27 @@ pub(super) fn renew_database(
         list.push(Listed::of(fs, dir, &super::name_within(dir, &path))?);
     }
     fs.sync_dir(&folder.path).map_err(StorageError::io("sync", &folder.path))
+}
+
+/// Replaces the stub of the backup `dir` with one for `meta`, both on the disk and in `list`.
+pub(super) fn replace_stub(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    meta: &SnapshotMeta,
+    list: &mut Vec<Listed>,
+) -> Result<(), StorageError> {
+    for old in list.extract_if(.., |listed| listed.name.starts_with(SNAPSHOTS)) {
+        let path = dir.join(old.name);
+        fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+    }
+    let folder = dir.join(SNAPSHOTS);
+    let path = folder.join(snapshots::name(meta.last));
+    let file = fs.create(&path).map_err(StorageError::io("create", &path))?;
+    let mut stub = ImageWriter::new(file, false, &LogTraffic::default());
+    io::Write::write_all(&mut stub, &STUB).map_err(StorageError::io("write", &path))?;
+    stub.finish(&path, meta)?;
+    list.push(Listed::of(fs, dir, &super::name_within(dir, &path))?);
+    fs.sync_dir(&folder).map_err(StorageError::io("sync", &folder))
 }
 
 /// Fills `piece` from the file at `path`.
