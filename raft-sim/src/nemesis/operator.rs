@@ -212,6 +212,9 @@ impl Nemesis {
             return None;
         }
         let settled = self.settled()?;
+        if self.is_needed_for_repair(id, &settled) {
+            return None;
+        }
         let status = self.cluster.status(id)?;
         let is_itself = |member: &Member| member.incarnation == Some(status.incarnation);
         match settled.member(id) {
@@ -219,6 +222,17 @@ impl Nemesis {
             Some(_) if settled.is_voter(id) => (settled.voters().len() > 2).then_some(true),
             Some(_) | None => Some(false),
         }
+    }
+
+    /// Returns whether damage has taken entries from another voter, and no voter but `id` has them on its disk.
+    /// A wipe would destroy their last copy, and the cluster would rightly elect no leader.
+    fn is_needed_for_repair(&self, id: NodeId, configuration: &Configuration) -> bool {
+        let others = configuration.voters().iter().filter(|voter| voter.id != id);
+        let others: Vec<_> = others.filter_map(|voter| self.cluster.status(voter.id)).collect();
+        let has_copy = |lost: EntryId| {
+            others.iter().any(|it| order(it.last) >= order(lost) && it.durable >= lost.index)
+        };
+        !others.iter().filter_map(|it| it.lost).all(has_copy)
     }
 
     /// Returns the configuration of the cluster, or `None` if a log might contain another
