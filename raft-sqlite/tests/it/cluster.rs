@@ -44,7 +44,11 @@ impl Nodes {
         self.dir.join(name)
     }
 
-    fn serve<const V: usize>(&self, id: u64, begin: Begin) -> Result<Raft<Machine<V>>, ServeError> {
+    pub(crate) fn serve<const V: usize>(
+        &self,
+        id: u64,
+        begin: Begin,
+    ) -> Result<Raft<Machine<V>>, ServeError> {
         let options =
             ServeOptions::new(&self.cluster, NodeId(id), self.path(&id.to_string()), begin);
         let options = options.options(|options| {

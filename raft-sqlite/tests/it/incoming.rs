@@ -104,6 +104,7 @@ fn stopped_before_the_stub() -> Nodes {
     let nodes = Nodes::new(3);
     let [one, two, three] = [1, 2, 3].map(|id| nodes.start(id, Begin::Anew));
     nodes.add(1..=1);
+    nodes.wait_for_file(3, COUNT, "1");
     eventually("the versions", || {
         let status = three.status();
         (status.version == 1 && status.library_version >= 3).then_some(())
@@ -131,7 +132,7 @@ fn interrupt_transfer(nodes: &Nodes, old_count: u32) {
 }
 
 #[test]
-fn follower_that_stops_before_its_stub_is_backed_up() {
+fn follower_that_stops_before_its_stub_is_backed_up_and_recovered() {
     let nodes = stopped_before_the_stub();
     // A backup has the database only if the node has an older stub, so a second transfer is needed.
     let three = nodes.start(3, Begin::Again);
@@ -147,18 +148,44 @@ fn follower_that_stops_before_its_stub_is_backed_up() {
     interrupt_transfer(&nodes, 150);
 
     let count: u64 = nodes.read(3, COUNT).unwrap().parse().unwrap();
-    let backup = nodes.path("backup");
-    Inspection::back_up_with(&mut Machine::<1>::default(), &nodes.path("3"), &backup).unwrap();
+    let dir = nodes.path("3");
+    let [verified, unverified] = ["verified", "unverified"].map(|name| nodes.path(name));
+    Inspection::back_up_with(&mut Machine::<1>::default(), &dir, &verified).unwrap();
+    Inspection::back_up(&dir, &unverified).unwrap();
+    for backup in [verified, unverified] {
+        let restored = nodes.path("restored");
+        Restore::begin(&restored).unwrap().copy(&backup).unwrap();
+        assert_goes_on_from(&recover(&restored), count);
+    }
+    assert_goes_on_from(&recover(&dir), count);
+}
 
-    let restored = Nodes::new(1);
-    let dir = restored.path("1");
-    Restore::begin(&dir).unwrap().copy(&backup).unwrap();
+/// Moves `survivor` into a new cluster, as the directory of its only node.
+fn recover(survivor: &Path) -> Nodes {
+    let nodes = Nodes::new(1);
+    let dir = nodes.path("1");
+    fs::rename(survivor, &dir).unwrap();
     let recovery = Recovery::open(dir, Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
-    block_on(block_on(recovery).unwrap().begin_cluster_as(NodeId(1), &restored.cluster)).unwrap();
-    let one = restored.start(1, Begin::Again);
-    restored.add(count..=count + 1);
-    restored.wait_for_file(1, COUNT, &(count + 1).to_string());
+    block_on(block_on(recovery).unwrap().begin_cluster_as(NodeId(1), &nodes.cluster)).unwrap();
+    nodes
+}
+
+fn assert_goes_on_from(nodes: &Nodes, count: u64) {
+    let one = nodes.start(1, Begin::Again);
+    nodes.wait_for_file(1, COUNT, &count.to_string());
+    nodes.add(count..=count + 1);
+    nodes.wait_for_file(1, COUNT, &(count + 1).to_string());
     stop([one]);
+}
+
+/// If the node kept its database, new nodes would apply the whole log and get another state.
+#[test]
+fn recovery_before_the_first_stub_keeps_only_the_log() {
+    let nodes = recover(&stopped_before_the_stub().path("3"));
+    let error = nodes.serve::<1>(1, Begin::Again).unwrap_err().to_string();
+    assert!(error.contains("which the log does not have; move"), "{error}");
+    fs::rename(nodes.path("1/state"), nodes.path("received")).unwrap();
+    assert_goes_on_from(&nodes, 1);
 }
 
 #[test]
