@@ -135,10 +135,12 @@ impl Node {
                 <= self.options.limits.tail_bytes_max / EARLY_TAIL_PART
     }
 
-    /// Runs at each heartbeat. Returns whether this leader answers its callers without its own disk: it
-    /// applies early, and has applied all entries that were committed at the previous heartbeat. The second
-    /// condition fails if, for example, the state machine uses the same disk as the log.
-    pub(crate) fn check_early_apply(&mut self) -> bool {
+    /// Runs at each heartbeat, and records the commit index if this leader applies early.
+    ///
+    /// Returns whether this leader answers its callers without its own disk: it applies early, and has applied
+    /// all entries that were committed at the previous heartbeat. The second condition fails if, for example,
+    /// the state machine uses the same disk as the log.
+    pub(crate) fn track_early_apply(&mut self) -> bool {
         if self.commit <= self.disk.durable() || !self.may_apply_early() {
             return false;
         }

@@ -110,7 +110,7 @@ impl Node {
     /// A transfer interrupts the callers, so a leader that still answers them gives its disk more time. It
     /// keeps half of `write_stall_max` for transfers, because stepping down interrupts the callers for longer.
     pub(crate) fn transfer_if_disk_is_stalled(&mut self) {
-        let answers_callers = self.check_early_apply();
+        let answers_callers = self.track_early_apply();
         let timeouts = self.options.election_timeout.saturating_mul(STALL_TIMEOUTS_MAX);
         let wait_max = timeouts.min(self.options.write_stall_max / 2);
         if answers_callers && self.write_waits() < wait_max {

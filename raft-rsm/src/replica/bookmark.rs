@@ -184,6 +184,12 @@ impl Bookmark {
         self.installed.is_some() && self.cluster == clusters.first().copied()
     }
 
+    /// Returns whether the state comes from the leader, and a crash has kept the node from storing its stub.
+    pub(crate) fn lacks_stub(&self, log: &Restored, clusters: &[ClusterId]) -> bool {
+        self.awaits_log(clusters)
+            && log.snapshot.as_ref().is_none_or(|it| it.last.index < self.index())
+    }
+
     /// If a recovery has removed this bookmark's entry from the log, but the database is still safe to use,
     /// returns the last entry before that recovery. The caller moves the bookmark to the returned entry.
     ///

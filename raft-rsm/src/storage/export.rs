@@ -1,19 +1,17 @@
 //! Backs up a replica whose data is in a host's shared log or in a user-defined storage. A backup is always
 //! an ordinary data directory, so the data is converted to that format. All functions here block.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::{Entries, Entry, HardState, LogIndex, Write, WriteId};
 
 use super::backup::Source;
-use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, create_dirs};
+use super::data_dir::{DataDir, LOG, Owner, create_dirs};
 use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::log_state::LogState;
-use super::snapshots::{self, ImageWriter};
 use super::wal::Wal;
-use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError};
+use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError, snapshots};
 use crate::codec::image::STUB_BYTES;
 use crate::codec::refusal::IN_DATABASE;
 
@@ -112,7 +110,9 @@ pub(crate) fn write_copy(
             FileStorageOptions { segment_bytes: u64::MAX, preallocate_bytes: 0, ..options };
         let env = Env::new(options, Arc::clone(fs), Arc::clone(runtime));
         is_whole = copy_entries(original, &state, first, &Wal::open(&env, dir, &owner, None)?)?;
-        image.filter(|_| is_whole).map_or(Ok(()), |image| copy_image(&env, image, dir))
+        let Some(image) = image.filter(|_| is_whole) else { return Ok(()) };
+        let meta = image.meta().clone();
+        snapshots::write_to_backup(&*env.fs, dir, &meta, image, &env.log_traffic).map(drop)
     })?;
     Ok(is_whole)
 }
@@ -137,16 +137,4 @@ fn copy_entries(
         read = original.entries(wal.last_index().next(), state.terms.last().index, STEP_BYTES)?;
     }
     write(Entries::new(), Some(state.hard_state)).map(|()| true)
-}
-
-fn copy_image(
-    env: &Env,
-    mut image: Box<dyn SnapshotReader>,
-    dir: &Path,
-) -> Result<(), StorageError> {
-    let path = dir.join(SNAPSHOTS).join(snapshots::name(image.meta().last));
-    let file = env.fs.create(&path).map_err(StorageError::io("create", &path))?;
-    let mut copy = ImageWriter::new(file, false, &env.log_traffic);
-    io::copy(&mut image, &mut copy).map_err(StorageError::io("write", &path))?;
-    copy.finish(&path, image.meta())
 }

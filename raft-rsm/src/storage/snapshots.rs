@@ -15,7 +15,7 @@ use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
 use self::image::ImageReader;
 pub(crate) use self::image::ImageWriter;
-use super::background::remove_old_snapshot;
+use super::background::{LogTraffic, remove_old_snapshot};
 use super::data_dir::{DataDir, SNAPSHOTS, STATE, create_dirs};
 use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
@@ -213,6 +213,23 @@ pub(crate) fn lost_database(folder: &Path) -> StorageError {
     let problem =
         "the database is lost or damaged, or comes from an old copy, or must still be moved here";
     StorageError::damaged(folder, 0, problem)
+}
+
+/// Writes a snapshot into the unfinished backup `dir`, and returns its path. No node starts on such a directory,
+/// so the file needs no temporary name. The caller syncs the folder.
+pub(super) fn write_to_backup(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    meta: &SnapshotMeta,
+    mut image: impl io::Read,
+    log: &LogTraffic,
+) -> Result<PathBuf, StorageError> {
+    let path = dir.join(SNAPSHOTS).join(name(meta.last));
+    let file = fs.create(&path).map_err(StorageError::io("create", &path))?;
+    let mut writer = ImageWriter::new(file, false, log);
+    io::copy(&mut image, &mut writer).map_err(StorageError::io("write", &path))?;
+    writer.finish(&path, meta)?;
+    Ok(path)
 }
 
 /// Returns the file name of the snapshot that ends with entry `last`.

@@ -224,8 +224,8 @@ impl Nemesis {
         }
     }
 
-    /// Returns whether damage has taken entries from another voter, and no voter but `id` has them on its disk.
-    /// A wipe would destroy their last copy, and the cluster would rightly elect no leader.
+    /// Returns whether damage has taken entries from another voter, and only `id` can still have them on its disk.
+    /// A wipe or an old copy of its disk would destroy them, and the cluster would rightly elect no leader.
     fn is_needed_for_repair(&self, id: NodeId, configuration: &Configuration) -> bool {
         let others = configuration.voters().iter().filter(|voter| voter.id != id);
         let others: Vec<_> = others.filter_map(|voter| self.cluster.status(voter.id)).collect();

@@ -156,10 +156,6 @@ impl Hosting for OnHost {
         Settings { is_throttled, log_share_bytes: self.log_share_bytes(), ..round.settings }
     }
 
-    fn is_in_contact(&self, peer: NodeId) -> bool {
-        self.link.host.contacts.session(peer).is_open
-    }
-
     fn answered(&mut self, follower: NodeId, now: Duration) {
         self.sleeper.answered(follower, now);
     }

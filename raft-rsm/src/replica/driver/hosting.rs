@@ -102,9 +102,6 @@ pub(crate) trait Hosting: Send + Sync {
     /// session has ended to `batch.disconnected`.
     fn begin_round(&mut self, round: &mut Round<'_>, batch: &mut Batch) -> Settings;
 
-    /// Returns whether the host session with the host of `peer` is open.
-    fn is_in_contact(&self, peer: NodeId) -> bool;
-
     /// Reports a response of `follower` to this leader.
     fn answered(&mut self, follower: NodeId, now: Duration);
 

@@ -69,7 +69,7 @@ impl Driver {
     ) -> Result<(), StopReason> {
         let is_alive = match &self.hosting {
             // A sleeping leader sends no further heartbeats.
-            Some(hosting) => hosting.is_in_contact(heartbeat.from()),
+            Some(hosting) => hosting.in_contact_since(heartbeat.from()).is_some(),
             None => {
                 self.state.now.saturating_sub(arrived_at)
                     <= self.state.options.core.heartbeat_interval

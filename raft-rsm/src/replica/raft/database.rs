@@ -101,7 +101,7 @@ impl Loaded {
             let checked = bookmark.check(log, awaited, &clusters);
             checked.map_err(|problem| refused(format!("{problem}; {advice}")))?;
             bookmark.raise_commit(log);
-            if bookmark.awaits_log(&clusters) {
+            if bookmark.lacks_stub(log, &clusters) {
                 machine = complete_installation(machine, bookmark, log, for_stub, runtime).await?;
             }
         }
@@ -119,8 +119,7 @@ async fn complete_installation(
     storage: Arc<dyn Storage>,
     runtime: &dyn Runtime,
 ) -> Result<Box<dyn Machine>, StartError> {
-    let lacks_stub = log.snapshot.as_ref().is_none_or(|it| it.last.index < bookmark.index());
-    let Some(base) = bookmark.installed.clone().filter(|_| lacks_stub) else { return Ok(machine) };
+    let Some(base) = bookmark.installed.clone() else { return Ok(machine) };
     let meta = bookmark.meta.clone();
     let work = move || {
         // The crash may have come before the sync of the first save.
@@ -225,7 +224,7 @@ pub(crate) fn verify(
         if bookmark.cut_off_at(log, clusters).is_some() {
             return Err("its node has not started since the recovery".to_owned());
         }
-        let lacks_stub = bookmark.awaits_log(clusters) && stub < bookmark.index();
+        let lacks_stub = bookmark.lacks_stub(log, clusters);
         bookmark.check(log, lacks_stub.then_some(bookmark.meta.last), clusters)?;
         let read = || machine.verify().and_then(|()| machine.snapshot().write_to(&mut io::sink()));
         let (read, _) = versions::write_in(bookmark.header.version, read);

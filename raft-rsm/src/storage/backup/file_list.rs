@@ -20,8 +20,7 @@ use raft_core::SnapshotMeta;
 use super::super::background::LogTraffic;
 use super::super::data_dir::{FILE_LIST, LOG, Owner, SNAPSHOTS, STATE, SYNC_MARKER};
 use super::super::fs::{File, FileSystem, empty_if_missing, read_up_to};
-use super::super::snapshots::{self, ImageWriter};
-use super::super::{StateFolder, StorageError, zeroes};
+use super::super::{StateFolder, StorageError, snapshots, zeroes};
 use crate::codec::image::STUB;
 
 const PIECE_BYTES: u64 = 1024 * 1024;
@@ -120,13 +119,9 @@ pub(super) fn replace_stub(
         let path = dir.join(old.name);
         fs.remove(&path).map_err(StorageError::io("remove", &path))?;
     }
-    let folder = dir.join(SNAPSHOTS);
-    let path = folder.join(snapshots::name(meta.last));
-    let file = fs.create(&path).map_err(StorageError::io("create", &path))?;
-    let mut stub = ImageWriter::new(file, false, &LogTraffic::default());
-    io::Write::write_all(&mut stub, &STUB).map_err(StorageError::io("write", &path))?;
-    stub.finish(&path, meta)?;
+    let path = snapshots::write_to_backup(fs, dir, meta, &STUB[..], &LogTraffic::default())?;
     list.push(Listed::of(fs, dir, &super::name_within(dir, &path))?);
+    let folder = dir.join(SNAPSHOTS);
     fs.sync_dir(&folder).map_err(StorageError::io("sync", &folder))
 }
 
