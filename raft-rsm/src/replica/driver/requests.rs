@@ -59,6 +59,8 @@ impl Driver {
                     duties.change_members(change, respond, state, callers);
                 }
                 Request::Rejoin { member, respond } => {
+                    let silent = &duties.followers.silent;
+                    duties.membership.cancel_stalled_change(member.id, silent, state, callers);
                     duties.membership.rejoin(member, respond, state, callers);
                 }
                 Request::Transfer { to, respond } => {

@@ -39,7 +39,7 @@ struct Watched {
 }
 
 /// A follower is silent after this time without an answer.
-fn silence_max(state: &State) -> Duration {
+pub(super) fn silence_max(state: &State) -> Duration {
     state.election_timeout().saturating_mul(2)
 }
 

@@ -17,6 +17,7 @@ use self::incarnation_lookup::IncarnationLookup;
 use self::new_voters::NewVoters;
 use self::refusals::Refusals;
 use super::NEVER;
+use super::followers::silence_max;
 use super::health::Objection;
 use super::versions::Versions;
 use crate::error::MembershipError;
@@ -37,6 +38,7 @@ pub(crate) struct Membership {
 /// The change that the core carries out.
 struct Current {
     target: Configuration,
+    began_at: Duration,
     new_voters: NewVoters,
     /// The node that has asked for this change itself, to get its place back.
     rejoining: Option<Member>,
@@ -80,6 +82,38 @@ impl Membership {
             .after(state.options.request_timeout.saturating_add(state.options.core.catch_up_max));
         self.lookup = Some(Box::new((IncarnationLookup::new(change, state), caller, deadline)));
         self.begin_if_ready(state, callers, judge);
+    }
+
+    /// Cancels a change that waits for a `silent` new voter, so that the voter `rejoining` can get its place
+    /// back. Otherwise the group would lack that voter for `catch_up_max`.
+    ///
+    /// This applies only on hosts, where a new replica runs before the change begins. A single node may be
+    /// started after its operator has added it, so its silence is no sign of a failure.
+    pub(crate) fn cancel_stalled_change(
+        &mut self,
+        rejoining: NodeId,
+        silent: &[NodeId],
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let Some(current) = &self.current else { return };
+        // A replacement inherits the silence of the lost replica. Without time to answer, two replacements
+        // could keep cancelling each other's changes.
+        let had_time = state.now.saturating_sub(current.began_at) >= silence_max(state);
+        let awaited =
+            state.node.joining_voters().find(|id| *id != rejoining && silent.contains(id));
+        if let Some(host) = awaited
+            && had_time
+            && state.settings.is_on_host
+            && state.node.configuration().is_voter(rejoining)
+            && state.node.cancel_change()
+        {
+            let problem = format!(
+                "the new replica on host {host} does not answer, and host {rejoining} must first replace its \
+                 lost replica; check host {host}, and try again"
+            );
+            self.ended(Err(MembershipError::Invalid { problem }), state, callers);
+        }
     }
 
     /// Gives a member a new incarnation.
@@ -166,7 +200,12 @@ impl Membership {
         match begun {
             Ok(target) => {
                 state.node.hold_change(true);
-                let current = Current { target, new_voters: NewVoters::default(), rejoining: None };
+                let current = Current {
+                    target,
+                    began_at: state.now,
+                    new_voters: NewVoters::default(),
+                    rejoining: None,
+                };
                 self.current = Some(Box::new(current));
                 callers.add_change(caller, deadline);
             }
@@ -305,6 +344,37 @@ mod tests {
             first_receipt.error(),
             Some(MembershipError::NotHeard { id: NodeId(4), .. })
         ));
+    }
+
+    #[test]
+    fn change_with_a_silent_new_voter_gives_way_to_a_lost_voter_on_a_host() {
+        for (is_on_host, rejoining, silent, age, is_cancelled) in [
+            (true, 3, 4, 10 * SECOND, true),
+            (false, 3, 4, 10 * SECOND, false),
+            (true, 5, 4, 10 * SECOND, false),
+            (true, 3, 3, 10 * SECOND, false),
+            (true, 3, 4, MS, false),
+        ] {
+            let mut membership = Membership::default();
+            let mut callers = Callers::default();
+            let (mut state, mut others) = leader_with_followers();
+            state.settings.is_on_host = is_on_host;
+            let add =
+                MembershipChange::AddVoter(Member::of_incarnation(NodeId(4), Incarnation(4), ""));
+            let (operator, mut receipt) = caller();
+            membership.change(add, operator, &mut state, &mut callers, ANY);
+            exchange(&mut state, &mut others);
+
+            state.now += age;
+            membership.cancel_stalled_change(
+                NodeId(rejoining),
+                &[NodeId(silent)],
+                &mut state,
+                &mut callers,
+            );
+            assert_eq!(receipt.error().is_some(), is_cancelled);
+            assert_eq!(state.is_member(NodeId(4)), !is_cancelled);
+        }
     }
 
     #[test]
