@@ -21,6 +21,12 @@ fn groups_survive_the_first_seeds() {
     }
 }
 
+/// In this run, the target of an abandoned move loses its directory, and then a voter loses its disk.
+#[test]
+fn lost_voter_returns_despite_a_stalled_move() {
+    run_groups(Setup::draw(9_005_904), |_| ()).unwrap();
+}
+
 /// In this run, a wiped host receives a snapshot before the leader has added its new replica. The host then
 /// crashes, and the snapshot is damaged, so the replica can neither start nor be repaired.
 #[test]

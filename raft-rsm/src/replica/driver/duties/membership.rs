@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn change_with_a_silent_new_voter_gives_way_to_a_lost_voter_on_a_host() {
+    fn stalled_change_gives_way_to_a_lost_voter_on_a_host() {
         for (is_on_host, rejoining, silent, age, is_cancelled) in [
             (true, 3, 4, 10 * SECOND, true),
             (false, 3, 4, 10 * SECOND, false),
