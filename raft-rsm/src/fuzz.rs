@@ -1,4 +1,4 @@
-//! The checks behind the targets in the workspace's folder `fuzz`. Each takes any bytes, and panics
+//! The checks behind the targets in the folder `dev/fuzz`. Each takes any bytes, and panics
 //! if it finds a fault. The module exists only in tests and under `cargo fuzz`.
 
 #![allow(clippy::unwrap_used, reason = "a check fails by a panic")]
@@ -57,7 +57,7 @@ mod tests {
     use std::path::Path;
 
     fn replay(target: &str, check: impl Fn(&[u8])) {
-        let seeds = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds").join(target);
+        let seeds = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dev/fuzz/seeds").join(target);
         for seed in fs::read_dir(seeds).unwrap() {
             let path = seed.unwrap().path();
             println!("{}", path.display());

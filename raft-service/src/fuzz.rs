@@ -1,4 +1,4 @@
-//! The checks behind the targets `json` and `http` in the workspace's folder `fuzz`. The module exists only in
+//! The checks behind the targets `json` and `http` in the folder `dev/fuzz`. The module exists only in
 //! tests and under `cargo fuzz`.
 
 #![allow(clippy::unwrap_used, reason = "a check fails by a panic")]
@@ -66,7 +66,7 @@ pub fn headers(input: &[u8]) {
 
 #[test]
 fn http_seeds_find_no_fault_in_header_checks() {
-    let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/seeds/http");
+    let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/fuzz/seeds/http");
     for seed in std::fs::read_dir(seeds).unwrap() {
         headers(&std::fs::read(seed.unwrap().path()).unwrap());
     }
@@ -74,7 +74,7 @@ fn http_seeds_find_no_fault_in_header_checks() {
 
 #[test]
 fn json_seeds_find_no_fault() {
-    let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/seeds/json");
+    let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/fuzz/seeds/json");
     for seed in std::fs::read_dir(seeds).unwrap() {
         json(&std::fs::read(seed.unwrap().path()).unwrap());
     }

@@ -1,4 +1,4 @@
-//! The body of the fuzz target `http` in the workspace's folder `fuzz`. This module is compiled
+//! The body of the fuzz target `http` in the folder `dev/fuzz`. This module is compiled
 //! only for tests and for `cargo fuzz`.
 
 use axum::body::Body;
@@ -45,7 +45,7 @@ pub fn http(input: &[u8]) {
 #[test]
 fn http_seeds_find_no_fault() {
     for seed in
-        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/seeds/http")).unwrap()
+        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/fuzz/seeds/http")).unwrap()
     {
         http(&std::fs::read(seed.unwrap().path()).unwrap());
     }

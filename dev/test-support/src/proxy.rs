@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use crate::{Process, eventually, free_address, http, skip};
 
-const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
+const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
 
 /// The address on which a configuration listens. [`Configuration::start`] replaces it with a free one.
 const LISTEN: &str = "127.0.0.1:8080";
