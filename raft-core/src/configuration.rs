@@ -423,10 +423,6 @@ impl Configuration {
     pub(crate) fn every_incarnation(&self) -> impl Iterator<Item = &Member> {
         self.sets.learners.iter().chain(self.all_voters())
     }
-
-    pub(crate) fn addresses_of_sets(&self) -> core::ops::Range<usize> {
-        crate::sleep::memory::addresses_of(&*self.sets)
-    }
 }
 
 fn sorted(mut members: Vec<Member>) -> Vec<Member> {

@@ -28,7 +28,6 @@
 //! Sleep only moves timers. It extends no lease and confirms no read, so it cannot affect safety.
 
 mod contact;
-pub(crate) mod memory;
 
 use alloc::vec::Vec;
 use core::time::Duration;

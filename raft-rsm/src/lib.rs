@@ -171,7 +171,6 @@ mod maps;
 mod membership;
 mod options;
 mod panics;
-mod prefetch;
 mod quoted;
 mod replica;
 pub mod runtime;

@@ -82,7 +82,6 @@ use self::state::State;
 use crate::error::{ProposeError, StopReason};
 use crate::identity::node_span;
 use crate::options::Options;
-use crate::prefetch::{Region, Regions};
 use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
 use crate::replica::intake::{Batch, Intake, Pending};
 use crate::replica::machine::Machine;
@@ -139,9 +138,6 @@ pub(super) struct Visited {
     pub(super) answered: usize,
     /// When the next round must begin, even without an input.
     pub(super) deadline: Duration,
-    /// Whether a review has found a change, such as a new role. [`Driver::list_regions`] may then give
-    /// another result.
-    pub(super) has_new_facts: bool,
 }
 
 /// The driver of one replica. It blocks only while it runs the machine itself (`StateMachine::never_blocks`).
@@ -239,30 +235,6 @@ impl Driver {
         &self.io.handle().intake
     }
 
-    /// Lists the allocations that most visits read. They stay in place until the role or the configuration
-    /// changes. The list of a single node stays empty, because its worker has no next replica to prefetch.
-    pub(super) fn list_regions(&self, regions: &mut Regions) {
-        let Some(hosting) = &self.hosting else { return };
-        let handle = self.io.handle();
-        regions.clear();
-        regions.extend([
-            Region::of(self),
-            Region::of(&*self.io.parts.storage),
-            Region::of(&*self.io.parts.transport),
-            Region::of(&*self.applying.queue),
-            Region::of(&handle.published),
-            Region::of(&*handle.published),
-            Region::of(&*handle.intake),
-            Region::of(&*handle.metrics),
-        ]);
-        regions.extend(self.io.parts.storage.on_host().map(|it| it.0.region()));
-        regions.extend(self.applying.queue.regions_of_applier());
-        hosting.add_regions(&self.state, regions);
-        self.duties.add_regions(regions);
-        regions.retain(|region| !region.is_empty());
-        regions.shrink_to_fit();
-    }
-
     /// Returns the span for the log lines of this replica.
     pub(super) fn span(&self) -> tracing::Span {
         let node = self.state.node.id();
@@ -316,7 +288,9 @@ impl Driver {
         let has_results = must_poll && self.poll_futures(cx, lists).is_ready();
         let has_work =
             has_results || alert.is_due || !lists.batch.is_empty() || self.duties.are_due_at_once();
-        let has_new_facts = has_work && self.round(cx, lists)?;
+        if has_work {
+            self.round(cx, lists)?;
+        }
         // The worker reuses this batch for its next replica. If no round has run, the batch still holds this
         // replica's counts of refusals. The driver takes these counts here, so that they are not added to the
         // counts of the next replica.
@@ -335,20 +309,20 @@ impl Driver {
         } else if self.state.settings.has_many_replicas {
             self.free_lists();
         }
-        Ok(Visited { answered, deadline: self.next_deadline(), has_new_facts })
+        Ok(Visited { answered, deadline: self.next_deadline() })
     }
 
     /// The order of the phases matters. The core gets the time before any other input. The duties follow the
     /// requests, so that they see a new operation at once. The duties precede the effects, so that the
     /// entries which the duties propose are written in the same round.
-    ///
-    /// Returns the value for [`Visited::has_new_facts`].
-    fn round(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Result<bool, StopReason> {
+    fn round(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Result<(), StopReason> {
         self.take_inputs(lists)?;
         self.count_refused(&mut lists.batch);
         self.take_requests(&mut lists.batch.requests);
         let is_review = self.needs_review();
-        let has_new_facts = is_review && self.review();
+        if is_review {
+            self.review();
+        }
         self.start_effects(cx, lists)?;
         self.duties.watch_machine(&mut self.state, self.applying.queue.applied());
         if let Some(hosting) = &mut self.hosting {
@@ -366,7 +340,7 @@ impl Driver {
         {
             self.shrink();
         }
-        Ok(has_new_facts)
+        Ok(())
     }
 
     /// Frees the lists that are empty between two rounds. The allocator can then give their memory to the next

@@ -14,7 +14,6 @@ use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use super::intake::{Batch, KEPT_ITEMS, Queued};
-use crate::prefetch::Region;
 use crate::sync::lock;
 
 /// The maximum number of empty batches that a mailbox keeps, to reuse their allocations.
@@ -45,8 +44,6 @@ pub(super) struct Next {
     pub(super) alert: Alert,
     /// The number of the other replicas that are ready.
     pub(super) others: usize,
-    /// The first three of these replicas.
-    pub(super) following: [Option<Slot>; 3],
 }
 
 #[derive(Default)]
@@ -136,14 +133,7 @@ impl Mailbox {
                 inner.take(slot, batch);
                 // The waker is not needed now, because the worker calls this method again before it sleeps.
                 inner.worker = None;
-                let following = [0, 1, 2].map(|at| inner.ready.get(at).copied());
-                if let [_, Some(second), Some(third)] = following {
-                    Region::of(&inner.compartments[third.0]).prefetch();
-                    if let Some(waiting) = inner.compartments[second.0].batch.as_deref() {
-                        Region::of(waiting).prefetch();
-                    }
-                }
-                return Poll::Ready(Next { slot, alert, others: inner.ready.len(), following });
+                return Poll::Ready(Next { slot, alert, others: inner.ready.len() });
             }
         }
         inner.worker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());

@@ -30,7 +30,6 @@ use self::deadlines::Deadlines;
 use super::driver::{Driver, Lists, Visited};
 use super::intake::Intake;
 use super::mailbox::{Mailbox, Next, Slot};
-use crate::prefetch::{Region, Regions};
 use crate::{Options, Runtime};
 
 /// After this many visits, a worker yields, so that the other tasks of its thread can run, such as the
@@ -71,7 +70,6 @@ struct Replica {
     driver: Box<Driver>,
     waker: Waker,
     span: Span,
-    regions: Regions,
 }
 
 /// The result of a visit.
@@ -149,8 +147,7 @@ impl Worker {
         }
         intake.lock().attach();
         let span = driver.span();
-        let regions = Regions::new();
-        self.replicas[slot.0] = Some(Replica { driver, waker: intake.into(), span, regions });
+        self.replicas[slot.0] = Some(Replica { driver, waker: intake.into(), span });
         self.running += 1;
     }
 
@@ -160,7 +157,6 @@ impl Worker {
         while visits_left > 0 {
             let next = std::task::ready!(self.mailbox.poll_next(cx, &mut self.lists.batch));
             visits_left -= 1;
-            self.prefetch(&next);
             let Some(replica) = self.replicas[next.slot.0].take() else {
                 self.refuse_inputs();
                 continue;
@@ -181,30 +177,12 @@ impl Worker {
         Poll::Ready(())
     }
 
-    /// Prefetches a replica in three steps, one for each earlier visit: its slot, the list to which the slot
-    /// points, and the regions in that list. So no step has to wait for memory.
-    fn prefetch(&self, next: &Next) {
-        let [first, second, third] = next.following;
-        let regions = |slot: Option<Slot>| Some(&self.replicas.get(slot?.0)?.as_ref()?.regions[..]);
-        if let Some(slot) = third {
-            self.replicas.get(slot.0).map(Region::of).unwrap_or_default().prefetch();
-            self.deadlines.region(slot).prefetch();
-        }
-        if let Some(list) = regions(second) {
-            Region::of(list).prefetch();
-        }
-        regions(first).into_iter().flatten().for_each(|region| region.prefetch());
-    }
-
     /// If the visit panics, the driver is dropped.
     fn visit(&mut self, mut replica: Replica, next: &Next) -> Outcome {
-        let Replica { driver, waker, span, regions } = &mut replica;
+        let Replica { driver, waker, span } = &mut replica;
         let cx = &mut Context::from_waker(waker);
         match span.in_scope(|| driver.visit(cx, next.alert, &mut self.lists)) {
-            Ok(Visited { answered, deadline, has_new_facts }) => {
-                if has_new_facts {
-                    driver.list_regions(regions);
-                }
+            Ok(Visited { answered, deadline }) => {
                 self.deadlines.set(next.slot, deadline);
                 self.replicas[next.slot.0] = Some(replica);
                 if answered > 1 { Outcome::AnsweredSeveral } else { Outcome::Runs }

@@ -6,7 +6,6 @@ use raft_core::NodeId;
 use super::StateFolder;
 use super::backup::OpenSource;
 use super::room::Claim;
-use crate::prefetch::Region;
 
 /// The storage of one group within a shared log. The type is public only so that the simulator's storage
 /// wrapper can forward `Storage::on_host`.
@@ -37,7 +36,4 @@ pub(crate) trait SharedStorage: Sync {
 
     /// Returns a function that exports the group in the format of a single node's data directory.
     fn backup_source(&self) -> OpenSource;
-
-    /// Returns the allocation that [`crate::Storage::log_bytes`] reads.
-    fn region(&self) -> Region;
 }

@@ -15,7 +15,6 @@ use super::record::Sections;
 use super::request::IfFull;
 use super::{GroupClaim, SharedLog};
 use crate::codec::entry_codec::decode_entry;
-use crate::prefetch::Region;
 use crate::runtime::blocking;
 use crate::storage::backup::OpenSource;
 use crate::storage::fs::FileSystem;
@@ -192,10 +191,6 @@ impl SharedStorage for ReplicaStorage {
     fn backup_source(&self) -> OpenSource {
         let storage = self.clone();
         Arc::new(move || storage.export())
-    }
-
-    fn region(&self) -> Region {
-        Region::of(&*self.claim)
     }
 }
 

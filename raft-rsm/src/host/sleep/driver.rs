@@ -43,7 +43,6 @@ use self::returns::Returns;
 use self::turn::Turn;
 use crate::Options;
 use crate::host::sleep::link::{Delivered, HostInputs, HostLink, Published};
-use crate::prefetch::{Region, Regions};
 use crate::replica::driver::state::State;
 use crate::replica::driver::{DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits};
 use crate::replica::intake::{Batch, Completion, Intake};
@@ -119,11 +118,6 @@ impl Hosting for OnHost {
 
     fn span(&self, host: NodeId) -> tracing::Span {
         tracing::error_span!(parent: None, "group", id = self.link.group.0, node = host.0)
-    }
-
-    fn add_regions(&self, state: &State, regions: &mut Regions) {
-        regions.extend([Region::of(self), Region::of(&*self.link)]);
-        regions.extend(self.sleeper.allocations(&state.node).map(Region::from));
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -15,7 +15,6 @@ use super::{Applier, Frozen, Installed, Staged};
 use crate::codec::state::UnfitState;
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
-use crate::prefetch::Region;
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::Value;
 use crate::replica::read_scope::{LatestCommit, ReadScope};
@@ -207,12 +206,6 @@ pub(crate) struct Progress {
 
 /// The driver's side.
 impl Queue {
-    /// Returns the regions of the applier and of its machine, which are empty while the applier runs.
-    pub(crate) fn regions_of_applier(&self) -> [Region; 2] {
-        let regions = |applier: &Applier| [Region::of(applier), Region::of(&*applier.machine)];
-        lock(&self.inner).idle.as_deref().map(regions).unwrap_or_default()
-    }
-
     pub(crate) fn push(&self, work: Work) {
         let Inner { work: queued, reads, .. } = &mut *lock(&self.inner);
         match work {

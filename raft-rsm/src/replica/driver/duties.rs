@@ -77,7 +77,6 @@ use super::{Home, Stored};
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
 use crate::membership::MembershipChange;
-use crate::prefetch::Regions;
 use crate::replica::responder::ChangeCaller;
 use crate::replica::snapshot_transfer::receiving::Chunks;
 use crate::status::Status;
@@ -407,10 +406,5 @@ impl Duties {
     pub(super) fn stop(&mut self) {
         self.membership.stop();
         self.transfers.clear();
-    }
-
-    pub(super) fn add_regions(&self, regions: &mut Regions) {
-        regions.extend([self.tick_entries.region(), self.followers.region()]);
-        regions.extend(self.peers.iter().flat_map(|it| it.regions()));
     }
 }

@@ -20,7 +20,6 @@ use raft_core::NodeId;
 pub(crate) use self::round::{DutyTimers, Round};
 use super::state::State;
 use crate::Options;
-use crate::prefetch::Regions;
 use crate::replica::intake::{Batch, Intake};
 use crate::sync::{Pace, Permits};
 
@@ -91,9 +90,6 @@ pub(crate) trait Hosting: Send + Sync {
 
     /// Returns the span that adds the group and the node to the log lines of the driver.
     fn span(&self, node: NodeId) -> tracing::Span;
-
-    /// Adds the allocations of the host and of the core that most rounds of this replica read.
-    fn add_regions(&self, state: &State, regions: &mut Regions);
 
     /// Takes the inputs from the host. Returns `Ready` if they need a round.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;

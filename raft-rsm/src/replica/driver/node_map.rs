@@ -5,8 +5,6 @@ use std::mem;
 
 use raft_core::NodeId;
 
-use crate::prefetch::Region;
-
 /// The entries are in the order of their ids.
 #[derive(Debug)]
 pub(super) struct NodeMap<V>(Vec<(NodeId, V)>);
@@ -64,10 +62,6 @@ impl<V> NodeMap<V> {
 
     pub(super) fn retain(&mut self, mut keeps: impl FnMut(&mut V) -> bool) {
         self.0.retain_mut(|(_, value)| keeps(value));
-    }
-
-    pub(super) fn region(&self) -> Region {
-        Region::of(&self.0[..])
     }
 }
 

@@ -38,7 +38,6 @@ pub(super) struct Facts {
 }
 
 /// The state of the node at the last review.
-#[derive(PartialEq)]
 pub(super) struct Reviewed {
     facts: Facts,
     configuration: Configuration,
@@ -94,16 +93,14 @@ impl Driver {
         is_needed
     }
 
-    /// Returns whether the facts or the configuration have changed since the previous review.
-    pub(super) fn review(&mut self) -> bool {
+    pub(super) fn review(&mut self) {
         // A duty may change the facts or the configuration after another duty has run. Both are taken before
         // the duties, so that such a change causes another review.
         let facts = self.facts();
         let configuration = self.state.node.configuration().clone();
         self.duties.health.run_each_second(|| self.io.parts.transport.tls_status(), &self.state);
         self.duties.run(&mut self.state, &mut self.callers, self.io.chunks(), facts.commit_waits);
-        let previous = self.reviewed.replace(Reviewed { facts, configuration });
-        previous != self.reviewed
+        self.reviewed = Some(Reviewed { facts, configuration });
     }
 
     fn facts(&self) -> Facts {

@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use crate::prefetch::Region;
 use crate::replica::mailbox::Slot;
 
 /// The deadline of a replica that needs no timer.
@@ -77,10 +76,6 @@ impl Deadlines {
         let queued = self.times.iter().enumerate().filter(|(_, times)| times.queued != NEVER);
         entries.extend(queued.map(|(slot, times)| Reverse((times.queued, Slot(slot)))));
         self.queue = entries.into();
-    }
-
-    pub(super) fn region(&self, slot: Slot) -> Region {
-        self.times.get(slot.0).map(Region::of).unwrap_or_default()
     }
 }
 

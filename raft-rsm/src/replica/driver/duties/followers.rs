@@ -8,7 +8,6 @@ use std::time::Duration;
 use raft_core::{Incarnation, NodeId, PeerStatus, Term};
 
 use super::NEVER;
-use crate::prefetch::Region;
 use crate::replica::driver::state::State;
 use crate::status::{FollowerStatus, has_member};
 
@@ -169,10 +168,6 @@ impl Followers {
             })
         };
         state.node.status().peers.into_iter().filter_map(status_of).collect()
-    }
-
-    pub(super) fn region(&self) -> Region {
-        Region::of(&self.watched[..])
     }
 }
 

@@ -25,7 +25,6 @@ pub(super) use self::sole_voter::votes_alone;
 use self::sole_voter::{DIALED_WITHIN, SoleVoter};
 use self::start_check::StartCheck;
 use crate::maps::map_of;
-use crate::prefetch::Region;
 use crate::replica::driver::Stored;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::wait::{Wait, WaitKind};
@@ -285,10 +284,6 @@ impl Peers {
         }
         self.waits_for = text.cloned();
         state.actions.push(Action::SetWaitsFor(wait));
-    }
-
-    pub(super) fn regions(&self) -> [Region; 2] {
-        [Region::of(self), self.history.region()]
     }
 }
 

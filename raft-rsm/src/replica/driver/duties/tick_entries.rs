@@ -9,7 +9,6 @@ use raft_core::{LogIndex, NodeId, Term};
 
 use super::NEVER;
 use crate::codec::payload::Draft;
-use crate::prefetch::Region;
 use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::state::State;
 
@@ -99,10 +98,6 @@ impl TickEntries {
     fn next_at(&self, state: &State) -> Option<Duration> {
         let is_applied = self.proposed.is_none_or(|index| index <= state.applied);
         state.clock.tick_at(self.term).filter(|_| is_applied)
-    }
-
-    pub(super) fn region(&self) -> Region {
-        self.heard_at.region()
     }
 }
 

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 
 use raft_core::{Configuration, EntryId, Envelope, Incarnation, Member, Message, NodeId};
 
-use crate::prefetch::Region;
 use crate::status::Status;
 use crate::transport::Packet;
 
@@ -245,10 +244,6 @@ impl History {
         let was_confirmed = self.suspects.get(&id) == Some(&(incarnation, true));
         self.suspects.insert(id, (incarnation, is_confirmed || was_confirmed));
         is_confirmed && !was_confirmed
-    }
-
-    pub(super) fn region(&self) -> Region {
-        Region::of(&self.related[..])
     }
 }
 
