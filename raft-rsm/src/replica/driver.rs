@@ -98,7 +98,7 @@ const SHRINK_EACH: Duration = Duration::from_secs(1);
 
 /// Where the machine's state is stored so that it survives a restart.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Home {
+pub(crate) enum StateLocation {
     /// In whole snapshots.
     #[default]
     Snapshots,
@@ -115,7 +115,7 @@ pub(crate) struct Stored {
     pub(crate) snapshot: Option<EntryId>,
     /// The machine's own database, if it has one.
     pub(crate) database: Option<Opened>,
-    pub(crate) home: Home,
+    pub(crate) location: StateLocation,
     /// The result of [`crate::Storage::room_bytes`].
     pub(crate) free_bytes: Option<u64>,
     /// The result of [`was_member`].

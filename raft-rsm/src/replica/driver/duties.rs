@@ -13,7 +13,7 @@
 //! | file | duty |
 //! |---|---|
 //! | `storage_check.rs` | stops the node if its files are gone |
-//! | `peers.rs` | notices another cluster with the same id, or that the node runs on an old copy |
+//! | `identity_check.rs` | notices another cluster with the same id, or that the node runs on an old copy |
 //! | `versions.rs` | raises the version of the state machine once all members have it |
 //! | `disk_space.rs` | refuses commands before the disk is full |
 //! | `health.rs` | knows which members can serve; ranks the successors, and judges changes of the voters |
@@ -22,8 +22,9 @@
 //! | `apply_stall.rs` | gives up the leadership if the state machine hangs; runs at the end of each round |
 //! | `leadership.rs` | transfers the leadership for a caller or a shutdown; ends a transfer after the round |
 //! | `priorities.rs` | moves the leadership to a healthy voter with a higher priority |
-//! | `warnings.rs` | logs that the node was removed, or that a member has forgotten entries |
-//! | `transfers.rs` | decides which followers get a snapshot, and when |
+//! | `warnings.rs` | logs that a member has forgotten entries |
+//! | `removal.rs` | notices that the node was removed |
+//! | `snapshot_sending.rs` | decides which followers get a snapshot, and when |
 //! | `snapshots.rs` | decides when the node takes a snapshot |
 //! | `catch_up.rs` | shows the progress of followers that are behind, and warns if one gains nothing |
 //! | `followers.rs` | knows when each follower has last answered, and which ones are silent |
@@ -36,15 +37,16 @@ mod disk_space;
 mod divergence;
 mod followers;
 mod health;
+mod identity_check;
 mod leadership;
 mod membership;
-mod peers;
 mod priorities;
+mod removal;
 mod routes;
+mod snapshot_sending;
 mod snapshots;
 mod storage_check;
 mod tick_entries;
-mod transfers;
 mod versions;
 mod warnings;
 
@@ -59,21 +61,22 @@ use self::disk_space::DiskSpace;
 use self::divergence::Comparison;
 use self::followers::Followers;
 use self::health::{Health, Signs, View};
+use self::identity_check::IdentityCheck;
+pub(crate) use self::identity_check::was_member;
 use self::leadership::LeadershipTransfer;
 use self::membership::Membership;
-use self::peers::Peers;
-pub(crate) use self::peers::was_member;
 use self::priorities::Priorities;
+use self::removal::Removal;
 use self::routes::Routes;
+use self::snapshot_sending::SnapshotSending;
 use self::snapshots::Snapshots;
 use self::storage_check::StorageCheck;
 use self::tick_entries::TickEntries;
-use self::transfers::Transfers;
 use self::versions::Versions;
 use self::warnings::Warnings;
 use super::callers::Callers;
 use super::state::State;
-use super::{Home, Stored};
+use super::{StateLocation, Stored};
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
 use crate::membership::MembershipChange;
@@ -92,7 +95,7 @@ const CLAIMED: &str = "this node has founded a cluster alone, but another cluste
 pub(crate) struct Duties {
     pub(super) storage_check: StorageCheck,
     /// `None` if the node has no connector.
-    pub(crate) peers: Option<Box<Peers>>,
+    pub(crate) identity: Option<Box<IdentityCheck>>,
     pub(crate) versions: Versions,
     pub(crate) disk_space: DiskSpace,
     pub(crate) health: Health,
@@ -102,7 +105,8 @@ pub(crate) struct Duties {
     pub(super) leadership: LeadershipTransfer,
     pub(crate) priorities: Priorities,
     warnings: Warnings,
-    pub(super) transfers: Transfers,
+    removal: Removal,
+    pub(super) sending: SnapshotSending,
     pub(super) snapshots: Snapshots,
     pub(super) catch_ups: CatchUps,
     pub(super) followers: Followers,
@@ -131,11 +135,15 @@ impl Duties {
     ) -> Duties {
         Duties {
             storage_check: StorageCheck::default(),
-            peers: listed.map(|listed| Box::new(Peers::new(listed, stored, state))),
+            identity: listed.map(|listed| Box::new(IdentityCheck::new(listed, stored, state))),
             versions: Versions::default(),
-            disk_space: match stored.home {
-                Home::Folder => DiskSpace::new(stored.free_bytes).with_database(&state.options),
-                Home::Snapshots | Home::OwnDatabase => DiskSpace::new(stored.free_bytes),
+            disk_space: match stored.location {
+                StateLocation::Folder => {
+                    DiskSpace::new(stored.free_bytes).with_database(&state.options)
+                }
+                StateLocation::Snapshots | StateLocation::OwnDatabase => {
+                    DiskSpace::new(stored.free_bytes)
+                }
             }
             .with_claim(claim),
             health: Health::new(state),
@@ -147,7 +155,8 @@ impl Duties {
             leadership: LeadershipTransfer::default(),
             priorities: Priorities::new(state),
             warnings: Warnings::default(),
-            transfers: Transfers::new(random),
+            removal: Removal::default(),
+            sending: SnapshotSending::new(random),
             snapshots: Snapshots::new(stored, program_version, state),
             catch_ups: CatchUps::default(),
             followers: Followers::default(),
@@ -164,14 +173,14 @@ impl Duties {
     pub(super) fn have_work(&mut self, state: &State, callers: &Callers) -> bool {
         self.deadline.is_none_or(|deadline| deadline <= state.now)
             || callers.wait_for_operation()
-            || self.peers.as_ref().is_some_and(|peers| peers.are_checking())
+            || self.identity.as_ref().is_some_and(|identity| identity.are_checking())
             || self.versions.is_raising()
             || self.disk_space.has_work(state)
             || self.health.has_work()
             || self.membership.is_changing(state)
             || self.tick_entries.has_work(state)
             || self.priorities.has_work(state)
-            || self.transfers.has_work()
+            || self.sending.has_work()
             || self.snapshots.has_work(state, &self.disk_space)
             || self.catch_ups.has_work(state)
             || self.followers.has_work(state)
@@ -210,9 +219,8 @@ impl Duties {
         commit_waits: bool,
     ) {
         let check_at = self.storage_check.run(state);
-        let peers_at = self.peers.as_mut().map_or(NEVER, |peers| peers.run(state));
+        let identity_at = self.identity.as_mut().map_or(NEVER, |identity| identity.run(state));
         self.versions_at = self.versions.run(state);
-        let was_removed = self.warnings.is_removed;
         let disk_at = self.disk_space.run(state);
         let followers_at = self.followers.run(state);
         self.review_health(state);
@@ -228,9 +236,9 @@ impl Duties {
             self.leadership.next_deadline(),
             self.priorities.run(state, self.health.own().is_some(), &self.membership),
             self.warnings.run(state),
-            self.transfers.run(state, &self.snapshots),
-            self.snapshots.run(state, callers, &self.disk_space, &self.transfers),
-            self.catch_ups.run(state, &self.transfers, &self.snapshots, chunks),
+            self.sending.run(state, &self.snapshots),
+            self.snapshots.run(state, callers, &self.disk_space, &self.sending),
+            self.catch_ups.run(state, &self.sending, &self.snapshots, chunks),
         ];
         // The core itself hands over when this leader is removed, and when its write takes too long.
         let writes_slowly = |since| state.now.saturating_sub(since) >= state.election_timeout() / 2;
@@ -241,19 +249,17 @@ impl Duties {
             let successor = self.successors(state).first().copied();
             state.node.prefer_successor(successor);
         }
-        if self.warnings.is_removed && !was_removed {
-            callers.queries.send_elsewhere();
-        }
+        self.removal.run(state, callers);
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
         // The node needs regular reviews while it is impaired or plans a snapshot. But the duties concerned set
         // no timer, and rely on the timer of the storage check. So in these cases that timer is set even if
         // there are no files to check.
         let needs_rounds = self.health.own().is_some() || self.snapshots.has_plans;
         let check_at = if needs_rounds || state.has_files { check_at } else { NEVER };
-        self.deadline = Some(firm_at.min(check_at).min(peers_at).min(self.versions_at));
+        self.deadline = Some(firm_at.min(check_at).min(identity_at).min(self.versions_at));
         self.deadline_asleep = firm_at
             .min(if needs_rounds { check_at } else { NEVER })
-            .min(self.peers.as_ref().map_or(NEVER, |peers| peers.next_deadline_asleep()));
+            .min(self.identity.as_ref().map_or(NEVER, |identity| identity.next_deadline_asleep()));
         // A database commit, a snapshot and a shutdown each need the log on disk to catch up with the
         // applier. Under steady load, the log catches up only if early apply is turned off.
         let waits_for_disk =
@@ -305,7 +311,7 @@ impl Duties {
     /// Returns whether the node knows that its removal is committed. The leader then sends this node no more
     /// entries, but still sends it heartbeats for some time.
     pub(super) fn is_removed(&self) -> bool {
-        self.warnings.is_removed
+        self.removal.is_removed()
     }
 
     /// Updates the routes. The driver calls this after each `Node::drain`, because the core can append a
@@ -405,6 +411,6 @@ impl Duties {
 
     pub(super) fn stop(&mut self) {
         self.membership.stop();
-        self.transfers.clear();
+        self.sending.clear();
     }
 }

@@ -76,9 +76,9 @@ impl Driver {
                 Action::AskStatus { peer, timeout } => io.ask_status(peer, timeout),
                 Action::SetWaitsFor(wait) => io.handle().set_wait_of_driver(wait),
                 Action::SendSnapshot { to, transfer, answers } => {
-                    let home = self.duties.snapshots.home;
+                    let location = self.duties.snapshots.location;
                     let freeze = |sender| self.applying.push(Work::Freeze(sender));
-                    io.send_snapshot(to, transfer, answers, home, freeze, &self.state.options);
+                    io.send_snapshot(to, transfer, answers, location, freeze, &self.state.options);
                 }
                 Action::Queue(work) => self.applying.push(*work),
             }
@@ -149,7 +149,7 @@ impl Driver {
         self.fetches.start(fetches, state, |fetch| self.io.fetch(fetch));
         if !snapshots.is_empty() || had_role != state.node.role() {
             duties.request_review();
-            snapshots.drain(..).for_each(|SendSnapshot { to }| duties.transfers.queue(to));
+            snapshots.drain(..).for_each(|SendSnapshot { to }| duties.sending.queue(to));
         }
         if !state.leads() {
             self.meter.forget_proposals();

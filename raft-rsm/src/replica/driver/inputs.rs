@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
-use super::peer_message::{PeerMessage, Program};
+use super::peer_message::{PeerMessage, SupportedVersions};
 use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
 use crate::replica::applier::{Installed, Report, Summary, Work};
@@ -28,9 +28,9 @@ impl Driver {
         self.take_reports(reports)?;
 
         batch.completions.drain(..).try_for_each(|completion| self.take_completion(completion))?;
-        if let Some(peers) = &mut self.duties.peers {
-            peers.limit_votes(&mut self.state);
-            if let Some(held) = peers.take_heartbeat() {
+        if let Some(identity) = &mut self.duties.identity {
+            identity.limit_votes(&mut self.state);
+            if let Some(held) = identity.take_heartbeat() {
                 let (heartbeat, arrived_at) = *held;
                 self.take_held_heartbeat(heartbeat, arrived_at)?;
             }
@@ -39,20 +39,20 @@ impl Driver {
         batch.packets.drain(..).try_for_each(|packet| self.take_packet(packet))?;
         for peer in batch.disconnected.drain(..) {
             self.duties.request_review();
-            self.duties.transfers.disconnected(peer);
+            self.duties.sending.disconnected(peer);
             self.duties.tick_entries.disconnected(peer);
             self.duties.priorities.forget(peer);
             self.duties.health.take_report(peer, None, &self.state);
             self.duties.followers.disconnected(peer);
-            if let Some(peers) = &mut self.duties.peers {
-                peers.disconnected(peer);
+            if let Some(identity) = &mut self.duties.identity {
+                identity.disconnected(peer);
             }
             self.state.node.step(Input::Disconnected(peer));
         }
         // A follower accepts a promise only from its known leader. So the signals stay queued while the
         // heartbeat that names this leader is held.
         if let Some(hosting) = &mut self.hosting
-            && !self.duties.peers.as_ref().is_some_and(|it| it.holds_heartbeat())
+            && !self.duties.identity.as_ref().is_some_and(|it| it.holds_heartbeat())
         {
             let round = &mut Round::new(&mut self.state, &mut self.duties);
             self.state.settings = hosting.take_signals(round);
@@ -220,10 +220,10 @@ impl Driver {
             }
             Completion::SnapshotSent { to, transfer, result } => {
                 let result = result?;
-                if let Some(answers) = duties.transfers.answers_of(to, transfer) {
+                if let Some(answers) = duties.sending.answers_of(to, transfer) {
                     duties.snapshots.transfer_ended(answers, &duties.disk_space, state);
                 }
-                if let Some(received_bytes) = duties.transfers.ended(to, transfer, result, state) {
+                if let Some(received_bytes) = duties.sending.ended(to, transfer, result, state) {
                     duties.catch_ups.transfer_ended(to, result, received_bytes);
                 }
             }
@@ -242,11 +242,11 @@ impl Driver {
             }
             Completion::FreeSpace(bytes) => duties.disk_space.measured(bytes, state),
             Completion::PeerStatus(peer, status) => {
-                if let Some(peers) = &mut duties.peers {
+                if let Some(identity) = &mut duties.identity {
                     if self.hosting.is_some() && status.is_some() {
-                        peers.host_answered(peer, true);
+                        identity.host_answered(peer, true);
                     }
-                    peers.take_status(peer, status.map(|status| *status), state);
+                    identity.take_status(peer, status.map(|status| *status), state);
                 }
             }
             // Only the host needs this input, and `Hosting::begin_round` has already handled it.
@@ -254,9 +254,9 @@ impl Driver {
             Completion::AskFollowers(respond) => drop(respond.send(duties.followers.report(state))),
             Completion::Claimed => state.is_claimed = true,
             Completion::NoReplica(host) => {
-                if let Some(peers) = &mut duties.peers {
-                    peers.host_answered(host, false);
-                    peers.take_status(host, None, state);
+                if let Some(identity) = &mut duties.identity {
+                    identity.host_answered(host, false);
+                    identity.take_status(host, None, state);
                 }
             }
             Completion::Stop(StopReason::Shutdown) => {
@@ -276,7 +276,7 @@ impl Driver {
             state.refused.packets_senseless += 1;
             return Ok(());
         }
-        let is_admitted = self.duties.peers.as_mut().is_none_or(|it| it.admits(&packet, state));
+        let is_admitted = self.duties.identity.as_mut().is_none_or(|it| it.admits(&packet, state));
         let is_routine = matches!(&packet, Packet::Raft(it) if review::is_routine(&it.message));
         if !is_admitted || !is_routine {
             self.duties.request_review();
@@ -285,7 +285,7 @@ impl Driver {
             match packet {
                 Packet::Raft(envelope) => self.take_message(envelope),
                 Packet::SnapshotChunk(chunk) => self.take_chunk(chunk),
-                Packet::SnapshotResponse(response) => self.duties.transfers.take_response(response),
+                Packet::SnapshotResponse(response) => self.duties.sending.take_response(response),
                 Packet::Checksum(packet) => {
                     self.take_peer_message(from, PeerMessage::decode(packet))?
                 }
@@ -308,7 +308,7 @@ impl Driver {
             if self.hosting.as_ref().is_some_and(|it| it.in_contact_since(from).is_none()) {
                 duties.followers.watch_with_timer(from);
             }
-            duties.transfers.alive_until(from, state.after(state.election_timeout()));
+            duties.sending.alive_until(from, state.after(state.election_timeout()));
         }
         let is_of_follower = matches!(
             envelope.message,
@@ -355,7 +355,8 @@ impl Driver {
             PeerMessage::Checksum(_) => state.refused.packets_senseless += 1,
             PeerMessage::VersionQuestion { knows_programs } => {
                 let own = state.program();
-                let told = if knows_programs { own } else { Program::released(own.machine) };
+                let told =
+                    if knows_programs { own } else { SupportedVersions::released(own.machine) };
                 state.send(from, PeerMessage::VersionAnswer(told));
             }
             PeerMessage::VersionAnswer(program) if is_member => {
@@ -404,7 +405,7 @@ impl Driver {
                 status: SnapshotStatus::Done,
             }));
         } else {
-            self.io.receive_chunk(chunk, self.duties.snapshots.home, &state.options);
+            self.io.receive_chunk(chunk, self.duties.snapshots.location, &state.options);
         }
     }
 }

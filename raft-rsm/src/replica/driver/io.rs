@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use raft_core::{Fetch, Fetched, NodeId, Write, WriteId};
 
-use super::Home;
+use super::StateLocation;
 use super::hosting::SnapshotLimits;
 use crate::error::StopReason;
 use crate::options::Options;
@@ -209,7 +209,7 @@ impl Io {
         }));
     }
 
-    /// Starts a task that sends a snapshot. For [`Home::Folder`], the task sends a read view of the database,
+    /// Starts a task that sends a snapshot. For [`StateLocation::Folder`], the task sends a read view of the database,
     /// which `freeze` requests from the applier. Otherwise it sends the newest stored snapshot.
     ///
     /// A database cannot free old data while a read view of it exists, so the view should not be opened long
@@ -221,7 +221,7 @@ impl Io {
         to: NodeId,
         transfer: u64,
         answers: Arc<Answers>,
-        home: Home,
+        location: StateLocation,
         freeze: impl FnOnce(oneshot::Sender<Frozen>),
         options: &Options,
     ) {
@@ -231,14 +231,15 @@ impl Io {
             transfer,
             chunk_bytes_max: options.snapshot_chunk_bytes,
             election_timeout: options.core.election_timeout,
-            has_database: home != Home::Snapshots,
+            has_database: location != StateLocation::Snapshots,
             answers,
             pace: Arc::clone(&self.pace),
             storage: Arc::clone(&self.parts.storage),
             transport: Arc::clone(&self.parts.transport),
             runtime: Arc::clone(&self.parts.runtime),
         };
-        let (mut sender, frozen) = (home == Home::Folder).then(oneshot::channel).unzip();
+        let (mut sender, frozen) =
+            (location == StateLocation::Folder).then(oneshot::channel).unzip();
         if let Some(sender) = sender.take_if(|_| !self.shares_process()) {
             freeze(sender);
         }
@@ -266,14 +267,19 @@ impl Io {
         });
     }
 
-    pub(super) fn receive_chunk(&mut self, chunk: SnapshotChunk, home: Home, options: &Options) {
+    pub(super) fn receive_chunk(
+        &mut self,
+        chunk: SnapshotChunk,
+        location: StateLocation,
+        options: &Options,
+    ) {
         let Io { parts, tasks, chunks, staging, stop, .. } = self;
         let chunks = chunks.get_or_insert_with(|| {
             let chunks = Arc::<Chunks>::default();
             let receiving = Receiving {
                 id: options.core.id,
                 image_bytes_max: options.snapshot_bytes_max,
-                has_folder: home == Home::Folder,
+                has_folder: location == StateLocation::Folder,
                 staging: staging.clone(),
                 chunks: Arc::clone(&chunks),
                 intake: Arc::clone(&stop.handle.intake),

@@ -10,7 +10,7 @@
 
 use raft_core::Term;
 
-use super::peer_message::Program;
+use super::peer_message::SupportedVersions;
 use super::state::{Action, State};
 use crate::deduplication::nanos;
 use crate::replica::applier::Work;
@@ -21,7 +21,7 @@ pub(super) struct Trial {
     /// The term in which this node has begun the trial.
     term: Term,
     /// The versions that are to come into force.
-    target: Program,
+    target: SupportedVersions,
     stage: Stage,
 }
 
@@ -62,7 +62,7 @@ impl State {
     }
 
     /// Returns the part of a member's offer for which a trial at this node is evidence.
-    pub(super) fn covered_by_trial(&self, offer: Program) -> Program {
+    pub(super) fn covered_by_trial(&self, offer: SupportedVersions) -> SupportedVersions {
         let differs = offer.migrations.is_some() && offer.migrations != self.migrations;
         match differs && self.needs_trial(offer.machine.min(self.own_version)) {
             true => offer.held_at(self.active_version),
@@ -71,7 +71,7 @@ impl State {
     }
 
     /// Begins or continues the trial for `target`. Returns whether these versions may come into force.
-    pub(super) fn passes_trial(&mut self, target: Program) -> bool {
+    pub(super) fn passes_trial(&mut self, target: SupportedVersions) -> bool {
         if !self.needs_trial(target.machine) {
             return true;
         }
@@ -110,7 +110,7 @@ impl State {
     }
 
     /// Forgets a trial that no longer matters. `target` holds the versions that this leader wants to activate.
-    pub(super) fn forget_other_trial(&mut self, target: Option<Program>) {
+    pub(super) fn forget_other_trial(&mut self, target: Option<SupportedVersions>) {
         self.trial.take_if(|trial| match trial.stage {
             Stage::Waiting | Stage::Passed => {
                 trial.term != self.node.term() || Some(trial.target) != target

@@ -19,20 +19,20 @@ const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
 const RESEND: LogIndex = LogIndex(u64::MAX - 5);
 const IMPAIRED: LogIndex = LogIndex(u64::MAX - 6);
-/// The 2^33 indexes from this one on encode a [`Program`]. The index is `PROGRAM + 2^17 * migrations +
+/// The 2^33 indexes from this one on encode [`SupportedVersions`]. The index is `PROGRAM + 2^17 * migrations +
 /// 2 * library`, plus 1 if `holds_library_back` is set. Release 0.1.3 reads `migrations` as a part of a high
 /// library version. That is harmless, because it activates no version above its own.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
 const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 
-/// A `VersionQuestion` has this value as its checksum if the sender can read a [`Program`]. Releases up to
+/// A `VersionQuestion` has this value as its checksum if the sender can read [`SupportedVersions`]. Releases up to
 /// 0.1.2 send their state machine version in that field instead. Those releases ignore the field in a
 /// question that they receive.
 const KNOWS_PROGRAMS: u32 = u32::MAX;
 
 /// The state machine version and the library version that a node supports.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Program {
+pub(crate) struct SupportedVersions {
     pub(crate) machine: u32,
     pub(crate) library: u32,
     /// Whether the node keeps its library version from being put in force, so that the operator can still
@@ -51,15 +51,19 @@ fn low_bits(number: u64) -> u16 {
     (number & 0xffff) as u16
 }
 
-impl Program {
-    /// Returns the `Program` for an older release, which has no library version.
-    pub(crate) fn released(machine: u32) -> Program {
-        Program { machine, library: 0, holds_library_back: false, migrations: None }
+impl SupportedVersions {
+    /// Returns the `SupportedVersions` for an older release, which has no library version.
+    pub(crate) fn released(machine: u32) -> SupportedVersions {
+        SupportedVersions { machine, library: 0, holds_library_back: false, migrations: None }
     }
 
-    /// Returns this program without the versions that would prevent a return to the program of version `active`.
-    pub(super) fn held_at(self, active: u32) -> Program {
-        Program { machine: self.machine.min(active.max(FIRST)), holds_library_back: true, ..self }
+    /// Returns these versions without those that would prevent a return to the program of version `active`.
+    pub(super) fn held_at(self, active: u32) -> SupportedVersions {
+        SupportedVersions {
+            machine: self.machine.min(active.max(FIRST)),
+            holds_library_back: true,
+            ..self
+        }
     }
 
     /// Returns the version of the library that this node allows to be put in force.
@@ -74,11 +78,11 @@ pub(crate) enum PeerMessage {
     Checksum(ChecksumPoint),
     /// Asks for the receiver's state machine version and library version.
     VersionQuestion {
-        /// Whether the sender can read a whole [`Program`]. If not, the answer must be a
-        /// [`Program::released`].
+        /// Whether the sender can read all of [`SupportedVersions`]. If not, the answer must be
+        /// [`SupportedVersions::released`].
         knows_programs: bool,
     },
-    VersionAnswer(Program),
+    VersionAnswer(SupportedVersions),
     /// Whether the sender's disk is full.
     DiskFull(bool),
     /// The sender is healthy, and could take over the leadership from the receiver.
@@ -122,13 +126,15 @@ impl PeerMessage {
             VERSION_QUESTION => {
                 PeerMessage::VersionQuestion { knows_programs: checksum == KNOWS_PROGRAMS }
             }
-            VERSION_ANSWER => PeerMessage::VersionAnswer(Program::released(checksum)),
-            LogIndex(index @ PROGRAM..=PROGRAM_LAST) => PeerMessage::VersionAnswer(Program {
-                machine: checksum,
-                library: low_bits((index - PROGRAM) >> 1).into(),
-                migrations: NonZeroU16::new(low_bits((index - PROGRAM) >> 17)),
-                holds_library_back: (index - PROGRAM) % 2 == 1,
-            }),
+            VERSION_ANSWER => PeerMessage::VersionAnswer(SupportedVersions::released(checksum)),
+            LogIndex(index @ PROGRAM..=PROGRAM_LAST) => {
+                PeerMessage::VersionAnswer(SupportedVersions {
+                    machine: checksum,
+                    library: low_bits((index - PROGRAM) >> 1).into(),
+                    migrations: NonZeroU16::new(low_bits((index - PROGRAM) >> 17)),
+                    holds_library_back: (index - PROGRAM) % 2 == 1,
+                })
+            }
             DISK_STATE => PeerMessage::DiskFull(checksum != 0),
             OFFER => PeerMessage::Offer { priority: checksum },
             CHOSEN => PeerMessage::Chosen,
@@ -144,10 +150,10 @@ impl PeerMessage {
             PeerMessage::VersionQuestion { knows_programs } => {
                 (VERSION_QUESTION, if knows_programs { KNOWS_PROGRAMS } else { 1 })
             }
-            PeerMessage::VersionAnswer(Program { machine, library: 0, .. }) => {
+            PeerMessage::VersionAnswer(SupportedVersions { machine, library: 0, .. }) => {
                 (VERSION_ANSWER, machine)
             }
-            PeerMessage::VersionAnswer(Program {
+            PeerMessage::VersionAnswer(SupportedVersions {
                 machine,
                 library,
                 holds_library_back,
@@ -175,14 +181,18 @@ mod tests {
     #[test]
     fn peer_messages_have_their_released_form() {
         let point = ChecksumPoint { index: LogIndex(9), checksum: 7 };
-        let held_back =
-            Program { machine: 3, library: 2, holds_library_back: true, migrations: None };
-        let migrating = Program { migrations: Some(shortened(0x7_0009)), ..held_back };
+        let held_back = SupportedVersions {
+            machine: 3,
+            library: 2,
+            holds_library_back: true,
+            migrations: None,
+        };
+        let migrating = SupportedVersions { migrations: Some(shortened(0x7_0009)), ..held_back };
         for (message, index, checksum) in [
             (PeerMessage::Checksum(point), 9, 7),
             (PeerMessage::VersionQuestion { knows_programs: false }, u64::MAX, 1),
             (PeerMessage::VersionQuestion { knows_programs: true }, u64::MAX, u32::MAX),
-            (PeerMessage::VersionAnswer(Program::released(3)), u64::MAX - 1, 3),
+            (PeerMessage::VersionAnswer(SupportedVersions::released(3)), u64::MAX - 1, 3),
             (PeerMessage::VersionAnswer(held_back), u64::MAX - (1 << 34) + 5, 3),
             (PeerMessage::VersionAnswer(migrating), u64::MAX - (1 << 34) + (9 << 17) + 5, 3),
             (PeerMessage::DiskFull(true), u64::MAX - 2, 1),

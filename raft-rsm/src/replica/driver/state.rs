@@ -12,7 +12,7 @@ use super::hosting::Settings;
 use super::log_clock::LogClock;
 use super::lone_writes::LoneWrites;
 use super::migration_trial::Trial;
-use super::peer_message::{PeerMessage, Program};
+use super::peer_message::{PeerMessage, SupportedVersions};
 use crate::codec::payload::Draft;
 use crate::options::Options;
 use crate::replica::applier::Work;
@@ -61,11 +61,11 @@ pub(crate) struct State {
     pub(super) awaits_rules: bool,
     /// The result of [`crate::Database::dated_versions`].
     pub(super) dated_versions: Box<[u32]>,
-    /// The value of [`Program::migrations`]. If it is set, a version comes into force only after a trial.
+    /// The value of [`SupportedVersions::migrations`]. If it is set, a version comes into force only after a trial.
     pub(super) migrations: Option<NonZeroU16>,
     /// The trial of migrations that is under way at this node, or that has failed here.
     pub(super) trial: Option<Box<Trial>>,
-    /// Whether the cluster can be distinguished from another one with the same id: see `duties/peers.rs`.
+    /// Whether the cluster can be distinguished from another one with the same id: see `duties/identity_check.rs`.
     pub(super) is_founded: bool,
     /// Whether the machine restores its state, hangs or lags: see `duties/health.rs`.
     pub(super) is_machine_behind: bool,
@@ -154,13 +154,13 @@ impl State {
     /// Returns the versions that this node offers. If the node keeps the cluster at an older library version,
     /// entries might lack a date. The node then offers only the state machine versions before the first
     /// version whose migration needs a date. After a failed trial, the node offers no new version.
-    pub(super) fn program(&self) -> Program {
+    pub(super) fn program(&self) -> SupportedVersions {
         let holds_library_back = self.options.holds_library_back();
         let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
         let withheld =
             self.dated_versions.iter().find(|it| lacks_dates && **it > self.active_version);
         let machine = withheld.map_or(self.own_version, |it| self.own_version.min(it - 1));
-        let program = Program {
+        let program = SupportedVersions {
             machine,
             library: versions::LIBRARY,
             holds_library_back,

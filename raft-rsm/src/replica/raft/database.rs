@@ -8,7 +8,7 @@ use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
 use crate::error::{StartError, with_causes};
 use crate::replica::applier::Opened;
 use crate::replica::bookmark::{Bookmark, Frames, Unreadable};
-use crate::replica::driver::{Home, was_member};
+use crate::replica::driver::{StateLocation, was_member};
 use crate::replica::machine::Machine;
 use crate::runtime::Job;
 use crate::storage::{StateFolder, StorageError, has_stub, store_stub};
@@ -18,7 +18,7 @@ use crate::{ClusterId, Runtime, Storage, versions};
 pub(super) struct Loaded {
     pub(super) machine: Box<dyn Machine>,
     pub(super) database: Option<Opened>,
-    pub(super) home: Home,
+    pub(super) location: StateLocation,
 }
 
 /// Why a database's bookmark cannot be read.
@@ -39,27 +39,27 @@ impl Loaded {
         (log, lost): (&mut Restored, Option<EntryId>),
     ) -> Result<Loaded, StartError> {
         let saved = if machine.commits() { None } else { machine.saved_bookmark() };
-        let (home, advice) = match (&saved, &folder) {
+        let (location, advice) = match (&saved, &folder) {
             (None, _) if !machine.commits() => {
-                return Ok(Loaded { machine, database: None, home: Home::Snapshots });
+                return Ok(Loaded { machine, database: None, location: StateLocation::Snapshots });
             }
             (None, Some(folder)) => {
                 let path = folder.path.display();
                 (
-                    Home::Folder,
+                    StateLocation::Folder,
                     format!(
                         "move {path} away, and the node rebuilds it if the log or another node has the state"
                     ),
                 )
             }
-            (None, None) => (Home::Snapshots, KEEP_TOGETHER.to_owned()),
-            (Some(_), _) => (Home::OwnDatabase, KEEP_TOGETHER.to_owned()),
+            (None, None) => (StateLocation::Snapshots, KEEP_TOGETHER.to_owned()),
+            (Some(_), _) => (StateLocation::OwnDatabase, KEEP_TOGETHER.to_owned()),
         };
         // When a host deletes a replica, a database that the machine has opened by itself may remain. If the
         // group later returns to this host, that database contains committed entries which the new replica's
         // log does not have yet. So for a new replica, the bookmark may be ahead of the log.
         let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.0.owner(), log));
-        let may_be_ahead = home == Home::OwnDatabase && is_new_replica;
+        let may_be_ahead = location == StateLocation::OwnDatabase && is_new_replica;
         let for_stub = Arc::clone(storage);
         let storage = Arc::clone(storage);
         // `cut_off_at` checks whether a recovery has removed the bookmark's entry from the log. A log under
@@ -87,7 +87,7 @@ impl Loaded {
         let (mut machine, bookmark, clusters) = done.map_err(|_| StorageError::Stopped)?;
         let refused = |problem| StartError::Database { problem };
         let bookmark = bookmark.map_err(|unusable| match unusable {
-            Unusable::Damaged(problem) if home == Home::Folder => {
+            Unusable::Damaged(problem) if location == StateLocation::Folder => {
                 refused(format!("{problem}; {advice}"))
             }
             Unusable::Damaged(problem) => {
@@ -106,7 +106,7 @@ impl Loaded {
             }
         }
         let database = Some(Opened { bookmark, cluster: clusters.first().copied() });
-        Ok(Loaded { machine, database, home })
+        Ok(Loaded { machine, database, location })
     }
 }
 

@@ -163,7 +163,7 @@ impl Starting {
         let log = (&mut restored, lost);
         let folder = own_storage.as_ref().map(|own| own.state_folder());
         let folder = folder.or_else(|| StateFolder::of(&*storage));
-        let Loaded { machine, database, home } =
+        let Loaded { machine, database, location } =
             Loaded::open(machine, own_version, &storage, folder, &*runtime, log).await?;
         let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
         let mut core = options.core.clone();
@@ -204,7 +204,7 @@ impl Starting {
         let stored = Stored {
             snapshot,
             database,
-            home,
+            location,
             free_bytes,
             was_member,
             known_voter: self.known_voter,

@@ -13,8 +13,8 @@ use raft_core::{Envelope, Incarnation, LogIndex, Message, NodeId, PeerStatus, Re
 use self::follower::{Follower, Sample};
 use self::rounds::Rounds;
 use super::NEVER;
+use super::snapshot_sending::SnapshotSending;
 use super::snapshots::Snapshots;
-use super::transfers::Transfers;
 use crate::replica::driver::state::State;
 use crate::replica::snapshot_transfer::receiving::{Chunks, Reception};
 use crate::replica::snapshot_transfer::sending::TransferResult;
@@ -120,7 +120,7 @@ impl CatchUps {
     pub(super) fn run(
         &mut self,
         state: &State,
-        transfers: &Transfers,
+        sending: &SnapshotSending,
         snapshots: &Snapshots,
         chunks: Option<&Chunks>,
     ) -> Duration {
@@ -132,7 +132,7 @@ impl CatchUps {
             self.sample_at = state.after(SAMPLE_EACH);
             self.has_heartbeat = false;
             self.shown = match leads_in {
-                Some(_) => self.sample_followers(state, transfers, snapshots),
+                Some(_) => self.sample_followers(state, sending, snapshots),
                 None => Vec::from_iter(self.sample_own(state, chunks.and_then(Chunks::reception))),
             };
         } else if !self.shown.is_empty() {
@@ -147,7 +147,7 @@ impl CatchUps {
     fn sample_followers(
         &mut self,
         state: &State,
-        transfers: &Transfers,
+        sending: &SnapshotSending,
         snapshots: &Snapshots,
     ) -> Vec<CatchUp> {
         let incarnation_of = |id| Some(state.node.configuration().member(id)?.incarnation);
@@ -164,8 +164,8 @@ impl CatchUps {
                 last: state.node.last().index,
                 matched: peer.matched,
                 needs_snapshot: peer.replication == Replication::Snapshot,
-                transfer: transfers.progress(peer.id),
-                waits_for_leader: transfers.must_wait(peer.id, state, snapshots),
+                transfer: sending.progress(peer.id),
+                waits_for_leader: sending.must_wait(peer.id, state, snapshots),
                 chunk_bytes: state.options.snapshot_chunk_bytes,
                 lag_max: lag_max(state),
             };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raft_core::NodeId;
 
 use super::NEVER;
-use super::peers::votes_alone;
+use super::identity_check::votes_alone;
 use crate::error::{StopReason, TransferError};
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::peer_message::PeerMessage;

@@ -23,7 +23,7 @@ use super::versions::Versions;
 use crate::error::MembershipError;
 use crate::membership::MembershipChange;
 use crate::replica::driver::callers::Callers;
-use crate::replica::driver::peer_message::Program;
+use crate::replica::driver::peer_message::SupportedVersions;
 use crate::replica::driver::state::State;
 use crate::replica::responder::ChangeCaller;
 
@@ -242,7 +242,12 @@ impl Membership {
         }
     }
 
-    pub(crate) fn heard_version(&mut self, from: NodeId, program: Program, now: Duration) {
+    pub(crate) fn heard_version(
+        &mut self,
+        from: NodeId,
+        program: SupportedVersions,
+        now: Duration,
+    ) {
         if let Some(Current { new_voters, .. }) = self.current.as_deref_mut() {
             new_voters.heard(from, program, now);
         }

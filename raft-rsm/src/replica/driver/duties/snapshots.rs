@@ -20,14 +20,14 @@ use self::database::{Database, Situation};
 use self::refusal::Refusal;
 use super::NEVER;
 use super::disk_space::DiskSpace;
-use super::transfers::Transfers;
+use super::snapshot_sending::SnapshotSending;
 use crate::codec::image::STUB_BYTES;
 use crate::codec::state::UnfitState;
 use crate::error::SnapshotError;
 use crate::replica::applier::Work;
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::state::{Action, State};
-use crate::replica::driver::{Home, Stored};
+use crate::replica::driver::{StateLocation, Stored};
 use crate::replica::snapshot_transfer::sending::Answers;
 use crate::status::Status;
 
@@ -41,7 +41,7 @@ const SKIP_PAUSE: Duration = Duration::from_secs(1);
 /// All times are on the runtime's clock.
 pub(crate) struct Snapshots {
     pub(crate) compaction: Compaction,
-    pub(crate) home: Home,
+    pub(crate) location: StateLocation,
     /// The last entry of the newest snapshot in storage.
     newest: Option<EntryId>,
     /// The size of the newest snapshot's image, which is the serialized state, in bytes. 0 if the
@@ -78,14 +78,14 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     pub(super) fn new(stored: &Stored, program_version: u32, state: &State) -> Snapshots {
         let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
-        let database = (stored.home != Home::Snapshots)
+        let database = (stored.location != StateLocation::Snapshots)
             .then(|| Box::new(Database::new(&state.options, program_version, is_new)));
         // A machine with a database usually stores a stub instead of a whole snapshot. A stub costs little,
         // so there is no reason to let the log grow longer between two stubs. The ratio is therefore 1.
         let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };
         Snapshots {
             compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
-            home: stored.home,
+            location: stored.location,
             newest: stored.snapshot,
             image_bytes: 0,
             is_applied: false,
@@ -109,13 +109,13 @@ impl Snapshots {
         state: &mut State,
         callers: &mut Callers,
         disk: &DiskSpace,
-        transfers: &Transfers,
+        sending: &SnapshotSending,
     ) -> Duration {
         self.waits_for_disk &= state.is_ahead_of_disk();
         if let Some(refusal) = &mut self.refusal {
             refusal.report.room_bytes = disk.known_free_bytes();
         }
-        let mut work = self.begin(state, callers, disk, transfers);
+        let mut work = self.begin(state, callers, disk, sending);
         let wants_save = self.database.as_deref().is_some_and(Database::wants_save);
         if work.is_none() && wants_save && self.may_store(state) {
             work = Some(Work::Save);
@@ -124,7 +124,7 @@ impl Snapshots {
             if work.is_some() {
                 database.saving();
             }
-            if transfers.are_running() && self.home != Home::Folder {
+            if sending.are_running() && self.location != StateLocation::Folder {
                 database.keep(state.now, false);
             }
         }
@@ -169,7 +169,7 @@ impl Snapshots {
         state: &State,
         callers: &mut Callers,
         disk: &DiskSpace,
-        transfers: &Transfers,
+        sending: &SnapshotSending,
     ) -> Option<Work> {
         if self.compaction.is_building() {
             return None;
@@ -182,9 +182,9 @@ impl Snapshots {
             active_version: state.active_version,
             image_bytes: self.is_applied.then_some(self.image_bytes),
             has_grown: self.compaction.is_due(&log),
-            is_awaited: self.home != Home::Folder && transfers.live_follower_waits(now),
+            is_awaited: self.location != StateLocation::Folder && sending.live_follower_waits(now),
             log_bytes: log.bytes,
-            streamed_bytes: transfers.streamed_bytes(),
+            streamed_bytes: sending.streamed_bytes(),
             free_bytes: if disk.is_full() { 0 } else { disk.free_bytes() },
         };
         let (wants_whole, after) = match &self.database {
@@ -193,8 +193,8 @@ impl Snapshots {
         };
         // Only another attempt can show that the cause of a refusal is gone. A streamed transfer is such an
         // attempt too.
-        let streams = self.home == Home::Folder
-            && (transfers.are_running() || transfers.live_follower_waits(now));
+        let streams = self.location == StateLocation::Folder
+            && (sending.are_running() || sending.live_follower_waits(now));
         let wants_whole = wants_whole || (self.refusal.is_some() && !streams);
         self.has_plans =
             wants_whole || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
@@ -386,7 +386,7 @@ impl Snapshots {
 
     /// Whether a follower must wait until the node has written a whole snapshot.
     pub(super) fn has_nothing_to_send(&self) -> bool {
-        self.home != Home::Folder && self.lacks_state()
+        self.location != StateLocation::Folder && self.lacks_state()
     }
 
     /// Returns the last entry in the newest snapshot.
@@ -424,7 +424,7 @@ mod tests {
             snapshots.restored(EntryId::ZERO, 1 << 30, &state);
             state.applied = state.node.last().index;
             state.log_bytes = 3 << 29;
-            snapshots.run(&mut state, &mut Callers::default(), &disk, &Transfers::new(0));
+            snapshots.run(&mut state, &mut Callers::default(), &disk, &SnapshotSending::new(0));
             assert_eq!(state.actions.len(), begun);
         }
     }
@@ -441,7 +441,7 @@ mod tests {
         state.log_bytes = 1 << 40;
         let mut attempts = Vec::new();
         for second in 0..12_000 {
-            snapshots.run(&mut state, &mut callers, &disk, &Transfers::new(0));
+            snapshots.run(&mut state, &mut callers, &disk, &SnapshotSending::new(0));
             if state.actions.pop().is_some() {
                 attempts.push(second);
                 snapshots.refused(&unfit, &disk, &state, &mut callers);
@@ -458,12 +458,12 @@ mod tests {
         let mut callers = Callers::default();
         let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
         let disk = DiskSpace::new(None);
-        let transfers = Transfers::new(0);
+        let sending = SnapshotSending::new(0);
         let (first, mut first_receipt) = caller();
         let (second, mut second_receipt) = caller();
         for caller in [first, second] {
             callers.add_snapshot(caller, &state);
-            snapshots.run(&mut state, &mut callers, &disk, &transfers);
+            snapshots.run(&mut state, &mut callers, &disk, &sending);
             assert_eq!(state.actions.len(), 1);
         }
         snapshots.does_not_fit(9, &state, &mut callers);
@@ -471,7 +471,7 @@ mod tests {
             (first_receipt.error(), second_receipt.result()),
             (Some(SnapshotError::DiskFull), None)
         );
-        snapshots.run(&mut state, &mut callers, &disk, &transfers);
+        snapshots.run(&mut state, &mut callers, &disk, &sending);
         assert_eq!(state.actions.len(), 2);
         snapshots.skipped(&state, &mut callers);
         assert_eq!(second_receipt.error(), Some(SnapshotError::NothingApplied));
@@ -483,16 +483,16 @@ mod tests {
         let mut callers = Callers::default();
         let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
         let mut disk = DiskSpace::new(Some(0));
-        let transfers = Transfers::new(0);
+        let sending = SnapshotSending::new(0);
         let (caller, mut receipt) = caller();
         state.queued = state.queued.next();
         state.writing_since = Some(state.now);
         callers.add_snapshot(caller, &state);
         disk.run(&mut state);
-        snapshots.run(&mut state, &mut callers, &disk, &transfers);
+        snapshots.run(&mut state, &mut callers, &disk, &sending);
         assert_eq!(receipt.result(), None);
         state.now += state.election_timeout() * 2;
-        snapshots.run(&mut state, &mut callers, &disk, &transfers);
+        snapshots.run(&mut state, &mut callers, &disk, &sending);
         assert_eq!(receipt.error(), Some(SnapshotError::DiskFull));
     }
 }

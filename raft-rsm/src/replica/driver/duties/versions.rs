@@ -17,7 +17,7 @@ use super::NEVER;
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
 use crate::replica::driver::node_map::NodeMap;
-use crate::replica::driver::peer_message::{PeerMessage, Program};
+use crate::replica::driver::peer_message::{PeerMessage, SupportedVersions};
 use crate::replica::driver::state::State;
 use crate::versions::{FIRST, LIBRARY_WITH_FINGERPRINTS};
 
@@ -32,7 +32,7 @@ pub(crate) struct Versions {
     /// The versions that each member has reported, and whether the report came after the latest question.
     /// Only a report after the latest question can raise the version, because the member may have restarted
     /// with another program since an earlier report.
-    told: NodeMap<(Program, bool)>,
+    told: NodeMap<(SupportedVersions, bool)>,
     /// When the leader asks next.
     ask_at: Duration,
     /// Until this time, the leader does not conclude from a missing answer that a member lacks a version.
@@ -45,7 +45,7 @@ pub(crate) struct Versions {
 
 impl Versions {
     /// Records the answer of a member.
-    pub(crate) fn heard(&mut self, member: NodeId, program: Program) {
+    pub(crate) fn heard(&mut self, member: NodeId, program: SupportedVersions) {
         self.told.insert(member, (program, true));
     }
 
@@ -208,7 +208,7 @@ impl Versions {
             return self.members_without(state.own_version, state);
         }
         let has_all = |id: NodeId| {
-            let offers = |told: &Program| {
+            let offers = |told: &SupportedVersions| {
                 told.machine >= state.own_version && told.offered_library() >= library
             };
             self.told.get(id).is_some_and(|(told, _)| offers(told))
@@ -222,26 +222,26 @@ impl Versions {
     }
 
     /// Returns the lowest of `own` and the versions of `members`, if all of them have answered.
-    fn lowest(&self, own: Program, members: &[NodeId]) -> Option<Program> {
+    fn lowest(&self, own: SupportedVersions, members: &[NodeId]) -> Option<SupportedVersions> {
         members.iter().try_fold(own, |lowest, id| Some(lower(lowest, self.latest(*id)?)))
     }
 
     /// Like [`Versions::lowest`], but also takes the answers to the previous question. So a trial stays valid
     /// while the latest answers are on their way.
-    fn recent_lowest(&self, state: &State) -> Option<Program> {
+    fn recent_lowest(&self, state: &State) -> Option<SupportedVersions> {
         let with = |lowest, id| Some(lower(lowest, self.told.get(id)?.0));
         state.other_members().into_iter().try_fold(state.program(), with)
     }
 
     /// Returns the answer of a member to the latest question.
-    fn latest(&self, member: NodeId) -> Option<Program> {
+    fn latest(&self, member: NodeId) -> Option<SupportedVersions> {
         self.told.get(member).filter(|(_, is_latest)| *is_latest).map(|(program, _)| *program)
     }
 }
 
 /// Returns the versions that both programs offer.
-fn lower(one: Program, other: Program) -> Program {
-    Program {
+fn lower(one: SupportedVersions, other: SupportedVersions) -> SupportedVersions {
+    SupportedVersions {
         machine: one.machine.min(other.machine),
         library: one.offered_library().min(other.offered_library()),
         holds_library_back: false,
@@ -250,7 +250,7 @@ fn lower(one: Program, other: Program) -> Program {
 }
 
 /// Returns whether `program` offers a version that is not in force yet.
-fn is_ahead(program: Program, state: &State) -> bool {
+fn is_ahead(program: SupportedVersions, state: &State) -> bool {
     program.machine > state.active_version || program.offered_library() > state.library_version
 }
 
@@ -267,9 +267,9 @@ mod tests {
     fn new_leader_forgets_versions_told_in_earlier_term() {
         let mut versions = Versions::default();
         let members = [NodeId(2), NodeId(3)];
-        let own = Program::released(2);
+        let own = SupportedVersions::released(2);
         versions.enter_term(Term(1), Duration::ZERO);
-        members.into_iter().for_each(|id| versions.heard(id, Program::released(2)));
+        members.into_iter().for_each(|id| versions.heard(id, SupportedVersions::released(2)));
         assert_eq!(versions.lowest(own, &members), Some(own));
         versions.enter_term(Term(3), ASK_AGAIN);
         assert_eq!(versions.lowest(own, &members), None);
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn member_lacks_only_versions_above_its_own() {
         let mut versions = Versions::default();
-        versions.told.insert(NodeId(2), (Program::released(2), true));
+        versions.told.insert(NodeId(2), (SupportedVersions::released(2), true));
         assert_eq!(
             [1, 2, 3].map(|version| versions.lacks(NodeId(2), version)),
             [false, false, true]
@@ -296,10 +296,10 @@ mod tests {
             sent(&mut state),
             [2, 3].map(|to| (to, PeerMessage::VersionQuestion { knows_programs: true }))
         );
-        versions.heard(NodeId(2), Program::released(2));
+        versions.heard(NodeId(2), SupportedVersions::released(2));
         versions.run(&mut state);
         assert_eq!(versions.proposed, None);
-        versions.heard(NodeId(3), Program::released(3));
+        versions.heard(NodeId(3), SupportedVersions::released(3));
         versions.run(&mut state);
         assert_eq!(versions.proposed, Some(state.node.last()));
         assert_eq!(versions.members_without(3, &state), [NodeId(2)]);
@@ -314,7 +314,9 @@ mod tests {
         let own = state.program();
         versions.run(&mut state);
         versions.heard(NodeId(2), own);
-        for third in [Program::released(1), Program { holds_library_back: true, ..own }] {
+        for third in
+            [SupportedVersions::released(1), SupportedVersions { holds_library_back: true, ..own }]
+        {
             versions.heard(NodeId(3), third);
             versions.run(&mut state);
             assert_eq!(versions.proposed, None);
@@ -339,7 +341,7 @@ mod tests {
 
     /// Lets both followers answer. Returns the number of trials that the leader has begun so far.
     fn answer(checksum: u32, versions: &mut Versions, state: &mut State) -> usize {
-        let offer = Program { migrations: Some(shortened(checksum)), ..state.program() };
+        let offer = SupportedVersions { migrations: Some(shortened(checksum)), ..state.program() };
         for id in [2, 3] {
             versions.heard(NodeId(id), state.covered_by_trial(offer));
         }

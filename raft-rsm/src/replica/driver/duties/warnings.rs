@@ -1,5 +1,4 @@
-//! Logs two events that an operator must know: the cluster has removed this node, or a member has
-//! started from an old copy of its disk.
+//! Logs that a member has started from an old copy of its disk, and that this node is readmitted.
 
 use std::mem;
 use std::time::Duration;
@@ -8,15 +7,9 @@ use raft_core::NodeId;
 
 use super::NEVER;
 use crate::replica::driver::state::State;
-use crate::status::has_member;
 
 #[derive(Default)]
 pub(super) struct Warnings {
-    /// Set when a configuration in this node's log contains the node. Cleared when the node's removal is
-    /// logged.
-    was_member: bool,
-    /// Whether the node knows that its removal is committed, and has not been added again.
-    pub(super) is_removed: bool,
     /// `None` until a member has been forgetful. That is rare, and a host has many replicas.
     forgetful: Option<Box<Forgetful>>,
 }
@@ -37,15 +30,6 @@ impl Warnings {
     pub(super) fn run(&mut self, state: &State) -> Duration {
         let node = &state.node;
         let id = state.node.id();
-        let is_member = has_member(node.configuration(), id, node.incarnation());
-        if self.was_member && !is_member && node.configuration_is_committed() {
-            tracing::warn!(node = %id, "the cluster has removed this node; stop it");
-            self.was_member = false;
-            self.is_removed = true;
-        }
-        self.is_removed &= !is_member;
-        self.was_member |= is_member;
-
         if node.forgetful().eq(self.forgetful.iter().flat_map(|it| &it.latest).copied()) {
             return NEVER;
         }
@@ -65,25 +49,5 @@ impl Warnings {
             tracing::info!(node = %id, "readmitted: the node has its entries again");
         }
         NEVER
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::replica::driver::fixtures::*;
-
-    #[test]
-    fn removal_is_reported_once_it_is_committed() {
-        let (mut state, mut others) = leader_with_followers();
-        let mut warnings = Warnings::default();
-        warnings.run(&state);
-        let target = raft_core::Configuration::new([NodeId(2), NodeId(3)], []);
-        state.node.change_membership(&target).unwrap();
-        warnings.run(&state);
-        assert!(warnings.was_member);
-        exchange(&mut state, &mut others);
-        warnings.run(&state);
-        assert!(!warnings.was_member);
     }
 }

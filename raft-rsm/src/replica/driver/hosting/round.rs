@@ -67,7 +67,7 @@ impl<'d> Round<'d> {
 
     /// Returns whether a replica that has just started may still lack entries.
     pub(crate) fn may_be_behind(&self) -> bool {
-        self.duties.peers.as_ref().is_some_and(|it| it.may_be_behind(self.state))
+        self.duties.identity.as_ref().is_some_and(|it| it.may_be_behind(self.state))
     }
 
     pub(crate) fn is_impaired(&self) -> bool {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 
-use super::super::transfers::Progress;
+use super::super::snapshot_sending::Progress;
 use super::rounds::Rounds;
 use crate::replica::snapshot_transfer::sending::TransferResult;
 

@@ -6,7 +6,7 @@ use crate::replica::driver::Stored;
 use crate::replica::driver::fixtures::*;
 
 fn run(duty: &mut CatchUps, state: &State) {
-    duty.run(state, &Transfers::new(0), &Snapshots::new(&Stored::default(), 1, state), None);
+    duty.run(state, &SnapshotSending::new(0), &Snapshots::new(&Stored::default(), 1, state), None);
 }
 
 fn from_node_2(state: &State, message: Message) -> Envelope {
@@ -123,8 +123,9 @@ fn follower_is_sampled_again_before_its_group_sleeps() {
     let mut catch_ups = CatchUps::default();
     let mut state = follower();
     let snapshots = Snapshots::new(&Stored::default(), 1, &state);
-    let run =
-        |it: &mut CatchUps, state: &State| it.run(state, &Transfers::default(), &snapshots, None);
+    let run = |it: &mut CatchUps, state: &State| {
+        it.run(state, &SnapshotSending::default(), &snapshots, None)
+    };
     assert_eq!(run(&mut catch_ups, &state), NEVER);
     catch_ups.shown.push(CatchUp {
         id: state.node.id(),

@@ -11,7 +11,7 @@ use raft_core::{LogIndex, NodeId};
 
 use crate::replica::driver::duties::NEVER;
 use crate::replica::driver::duties::versions::Versions;
-use crate::replica::driver::peer_message::{PeerMessage, Program};
+use crate::replica::driver::peer_message::{PeerMessage, SupportedVersions};
 use crate::replica::driver::state::State;
 use crate::versions;
 
@@ -41,7 +41,7 @@ enum Knowledge {
     /// first noticed the acknowledgement.
     Silent(Duration),
     /// The node reported these versions at this time.
-    Told(Program, Duration),
+    Told(SupportedVersions, Duration),
 }
 
 impl NewVoters {
@@ -80,7 +80,7 @@ impl NewVoters {
     }
 
     /// Records the version that a node has reported, if the leader has asked it as a new voter.
-    pub(super) fn heard(&mut self, from: NodeId, told: Program, now: Duration) {
+    pub(super) fn heard(&mut self, from: NodeId, told: SupportedVersions, now: Duration) {
         if let Some(program) = self.programs.get_mut(&from) {
             *program = Knowledge::Told(told, now);
         }
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn program_without_the_library_version_is_refused() {
-        let old = Knowledge::Told(Program::released(1), SECOND);
+        let old = Knowledge::Told(SupportedVersions::released(1), SECOND);
         let voters = NewVoters { programs: [(NodeId(4), old)].into(), ask_at: None };
         assert!(voters.judge(1, 1, SECOND).unwrap_err().contains("version 1 of the library"));
     }
@@ -151,7 +151,10 @@ mod tests {
     #[test]
     fn leader_waits_for_a_node_that_is_down() {
         assert_eq!(judge(Knowledge::Unheard, 2, 59), Ok(false));
-        assert_eq!(judge(Knowledge::Told(Program::released(2), SECOND), 2, 2), Ok(true));
-        assert_eq!(judge(Knowledge::Told(Program::released(2), SECOND), 2, 59), Ok(false));
+        assert_eq!(judge(Knowledge::Told(SupportedVersions::released(2), SECOND), 2, 2), Ok(true));
+        assert_eq!(
+            judge(Knowledge::Told(SupportedVersions::released(2), SECOND), 2, 59),
+            Ok(false)
+        );
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct Situation {
     pub(super) is_awaited: bool,
     /// The size of the log, in bytes.
     pub(super) log_bytes: u64,
-    /// The result of `Transfers::streamed_bytes`.
+    /// The result of `SnapshotSending::streamed_bytes`.
     pub(super) streamed_bytes: Option<u64>,
     /// The free space on the disk, in bytes.
     pub(super) free_bytes: u64,

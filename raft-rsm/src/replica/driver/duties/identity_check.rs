@@ -36,7 +36,7 @@ use crate::transport::Packet;
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 /// This node's knowledge of the other nodes. Only a node with a connector can ask them.
-pub(crate) struct Peers {
+pub(crate) struct IdentityCheck {
     history: History,
     sole_voter: SoleVoter,
     /// Whether the node has led while running on an old copy. If so, it never takes part in Raft again.
@@ -58,9 +58,9 @@ pub(crate) fn was_member(id: NodeId, restored: &Restored) -> bool {
     all.any(|configuration| history::names(configuration, (id, restored.incarnation)))
 }
 
-impl Peers {
+impl IdentityCheck {
     /// `listed` holds the nodes that the connector was created with.
-    pub(super) fn new(listed: Vec<NodeId>, stored: &Stored, state: &mut State) -> Peers {
+    pub(super) fn new(listed: Vec<NodeId>, stored: &Stored, state: &mut State) -> IdentityCheck {
         let node = &state.node;
         let timeout = state.election_timeout();
         let verifies = state.options.verify_start;
@@ -80,7 +80,7 @@ impl Peers {
         state.node.set_vote_limit(last, index);
         let sole_voter = SoleVoter::new(own);
         let calls = CallSchedule::new(timeout / 2);
-        let mut peers = Peers {
+        let mut identity = IdentityCheck {
             history,
             sole_voter,
             has_forked: false,
@@ -89,8 +89,8 @@ impl Peers {
             calls,
             waits_for: None,
         };
-        peers.observe(state);
-        peers
+        identity.observe(state);
+        identity
     }
 
     /// Handles the result of a status call to `peer`, and updates the core. `None` means the call failed.
@@ -121,7 +121,7 @@ impl Peers {
     }
 
     /// Records whether another host has a replica of this group. If that host has answered, the driver calls
-    /// this before [`Peers::take_status`].
+    /// this before [`IdentityCheck::take_status`].
     pub(crate) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
         self.check.host_answered(host, has_replica);
     }
@@ -195,7 +195,7 @@ impl Peers {
             || (state.node.leader().is_some() && state.node.durable() < reported_commit)
     }
 
-    /// Returns the next deadline for a sleeping replica. Unlike the result of [`Peers::run`], it ignores the
+    /// Returns the next deadline for a sleeping replica. Unlike the result of [`IdentityCheck::run`], it ignores the
     /// times at which status calls are retried.
     pub(super) fn next_deadline_asleep(&self) -> Duration {
         self.check.next_deadline()
@@ -304,34 +304,37 @@ mod tests {
     }
 
     /// Returns a node that has asked its two peers, and whose calls have failed.
-    fn unanswered(verify_start: bool) -> (Peers, State) {
+    fn unanswered(verify_start: bool) -> (IdentityCheck, State) {
         let mut state = follower();
         state.options_mut().verify_start = verify_start;
         state.is_founded = false;
-        let mut peers = Peers::new(Vec::new(), &Stored::default(), &mut state);
+        let mut identity = IdentityCheck::new(Vec::new(), &Stored::default(), &mut state);
         assert!(state.is_founded, "the first configuration names the incarnations");
-        peers.run(&mut state);
+        identity.run(&mut state);
         let asks = state.actions.drain(..).filter(|it| matches!(it, Action::AskStatus { .. }));
         assert_eq!(asks.count(), 2);
-        assert!(!peers.admits(&packet_of_node_2(), &mut state));
-        [2, 3].into_iter().for_each(|peer| peers.take_status(NodeId(peer), None, &mut state));
-        peers.limit_votes(&mut state);
-        (peers, state)
+        assert!(!identity.admits(&packet_of_node_2(), &mut state));
+        [2, 3].into_iter().for_each(|peer| identity.take_status(NodeId(peer), None, &mut state));
+        identity.limit_votes(&mut state);
+        (identity, state)
     }
 
     #[test]
     fn node_takes_part_once_its_calls_have_failed() {
-        let (mut peers, mut state) = unanswered(false);
-        assert!(peers.admits(&packet_of_node_2(), &mut state) && state.actions.is_empty());
+        let (mut identity, mut state) = unanswered(false);
+        assert!(identity.admits(&packet_of_node_2(), &mut state) && state.actions.is_empty());
     }
 
     #[test]
     fn leader_names_no_member_because_of_an_acknowledgement() {
         let mut state = leader();
-        let mut peers =
-            Peers::new(Vec::new(), &Stored { was_member: true, ..Stored::default() }, &mut state);
-        [2, 3].into_iter().for_each(|peer| peers.take_status(NodeId(peer), None, &mut state));
-        peers.limit_votes(&mut state);
+        let mut identity = IdentityCheck::new(
+            Vec::new(),
+            &Stored { was_member: true, ..Stored::default() },
+            &mut state,
+        );
+        [2, 3].into_iter().for_each(|peer| identity.take_status(NodeId(peer), None, &mut state));
+        identity.limit_votes(&mut state);
         let target = state.node.configuration().with_learner(Member::new(NodeId(4), "new:1"));
         state.node.change_membership(&target).unwrap();
         state.node.drain(&mut raft_core::Effects::default());
@@ -340,7 +343,7 @@ mod tests {
             let incarnation = Incarnation(0);
             let term = state.node.term();
             let envelope = Envelope { from, incarnation, is_meant: true, to, term, message };
-            peers.admits(&Packet::Raft(envelope), &mut state)
+            identity.admits(&Packet::Raft(envelope), &mut state)
         };
         let accepted = Message::AppendResponse(AppendOutcome::Accepted { matched: LogIndex(2) });
         assert!(admits(NodeId(2), accepted.clone()));
@@ -350,8 +353,8 @@ mod tests {
 
     #[test]
     fn verifying_node_stays_out_and_says_why() {
-        let (mut peers, mut state) = unanswered(true);
-        assert!(!peers.admits(&packet_of_node_2(), &mut state));
+        let (mut identity, mut state) = unanswered(true);
+        assert!(!identity.admits(&packet_of_node_2(), &mut state));
         let [Action::SetWaitsFor(Some(wait))] = &state.actions[..] else { panic!("no reason") };
         assert!(wait.kind.is_of_driver() && wait.text.contains("[2, 3]"), "{wait:?}");
     }
@@ -362,33 +365,37 @@ mod tests {
     fn verifying_node_names_the_holder_of_a_missing_entry() {
         let mut state = follower();
         state.options_mut().verify_start = true;
-        let mut peers =
-            Peers::new(Vec::new(), &Stored { was_member: true, ..Stored::default() }, &mut state);
+        let mut identity = IdentityCheck::new(
+            Vec::new(),
+            &Stored { was_member: true, ..Stored::default() },
+            &mut state,
+        );
         let configuration = state.node.configuration().clone();
         let own_last = state.node.last();
-        let answer = |peers: &mut Peers, state: &mut State, peer: NodeId, more_entries: u64| {
-            let voter = configuration.voters().iter().find(|it| it.id == peer).unwrap();
-            let incarnation = voter.incarnation.unwrap();
-            let last = EntryId::new(own_last.term, LogIndex(own_last.index.0 + more_entries));
-            let status = fixtures::status(peer.0 * 10, &configuration);
-            let status = Status { incarnation, last, term: last.term, ..status };
-            peers.take_status(peer, Some(status), state);
-            peers.limit_votes(state);
-        };
-        answer(&mut peers, &mut state, NodeId(2), 1);
-        answer(&mut peers, &mut state, NodeId(3), 2);
+        let answer =
+            |identity: &mut IdentityCheck, state: &mut State, peer: NodeId, more_entries: u64| {
+                let voter = configuration.voters().iter().find(|it| it.id == peer).unwrap();
+                let incarnation = voter.incarnation.unwrap();
+                let last = EntryId::new(own_last.term, LogIndex(own_last.index.0 + more_entries));
+                let status = fixtures::status(peer.0 * 10, &configuration);
+                let status = Status { incarnation, last, term: last.term, ..status };
+                identity.take_status(peer, Some(status), state);
+                identity.limit_votes(state);
+            };
+        answer(&mut identity, &mut state, NodeId(2), 1);
+        answer(&mut identity, &mut state, NodeId(3), 2);
         state.now = state.after(10 * state.election_timeout());
-        peers.take_status(NodeId(2), None, &mut state);
-        peers.limit_votes(&mut state);
+        identity.take_status(NodeId(2), None, &mut state);
+        identity.limit_votes(&mut state);
         assert!(state.actions.is_empty(), "node 3 still answers, and has all entries");
 
-        answer(&mut peers, &mut state, NodeId(2), 1);
-        peers.take_status(NodeId(3), None, &mut state);
-        peers.limit_votes(&mut state);
+        answer(&mut identity, &mut state, NodeId(2), 1);
+        identity.take_status(NodeId(3), None, &mut state);
+        identity.limit_votes(&mut state);
         let [Action::SetWaitsFor(Some(wait))] = &state.actions[..] else { panic!("no reason") };
         assert!(wait.kind.is_of_driver() && wait.text.contains("[3]"), "{wait:?}");
 
-        answer(&mut peers, &mut state, NodeId(3), 2);
+        answer(&mut identity, &mut state, NodeId(3), 2);
         assert!(matches!(state.actions[..], [_, Action::SetWaitsFor(None)]));
     }
 }

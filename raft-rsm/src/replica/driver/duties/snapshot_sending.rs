@@ -13,13 +13,13 @@ use self::refusals::{Offer, Refusals};
 use self::streamed::Streamed;
 use super::NEVER;
 use super::snapshots::Snapshots;
-use crate::replica::driver::Home;
+use crate::replica::driver::StateLocation;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::snapshot_transfer::sending::{Answers, TransferResult};
 use crate::transport::{SnapshotResponse, SnapshotStatus};
 
 #[derive(Default)]
-pub(crate) struct Transfers {
+pub(crate) struct SnapshotSending {
     /// The transfer in progress to each follower.
     running: BTreeMap<NodeId, Running>,
     /// The followers whose transfer has not begun yet, each at most once.
@@ -61,11 +61,11 @@ struct Waiting {
     alive_until: Duration,
 }
 
-impl Transfers {
+impl SnapshotSending {
     /// The transfer ids begin at a random number, so that a follower does not mistake a transfer for one from
     /// before a restart of this node.
-    pub(super) fn new(random: u64) -> Transfers {
-        Transfers { last_id: random, ..Transfers::default() }
+    pub(super) fn new(random: u64) -> SnapshotSending {
+        SnapshotSending { last_id: random, ..SnapshotSending::default() }
     }
 
     /// Queues a transfer, which replaces an earlier transfer to the same follower.
@@ -154,7 +154,7 @@ impl Transfers {
             self.clear();
         }
         self.streamed.update(state);
-        let is_streamed = snapshots.home == Home::Folder;
+        let is_streamed = snapshots.location == StateLocation::Folder;
         let offer = match is_streamed {
             // `Refusals::holds_back` ends the pause after a refusal early if the offered snapshot is newer. A
             // streamed image is always newer, because each transfer uses a new read view. But the newer image
@@ -256,28 +256,28 @@ mod tests {
 
     #[test]
     fn transfers_take_turns_and_pause_after_a_refusal() {
-        let mut transfers = Transfers::new(10);
+        let mut sending = SnapshotSending::new(10);
         let mut state = leader();
         let snapshots = Snapshots::new(&crate::replica::driver::Stored::default(), 1, &state);
         state.options_mut().snapshots_sending_max = 1;
-        let run = |transfers: &mut Transfers, state: &mut State| {
-            transfers.waiting.iter_mut().for_each(|waiting| waiting.alive_until = NEVER);
-            let deadline = transfers.run(state, &snapshots);
-            (transfers.running.iter().map(|(to, it)| (to.0, it.id)).collect::<Vec<_>>(), deadline)
+        let run = |sending: &mut SnapshotSending, state: &mut State| {
+            sending.waiting.iter_mut().for_each(|waiting| waiting.alive_until = NEVER);
+            let deadline = sending.run(state, &snapshots);
+            (sending.running.iter().map(|(to, it)| (to.0, it.id)).collect::<Vec<_>>(), deadline)
         };
-        [2, 3].into_iter().for_each(|to| transfers.queue(NodeId(to)));
-        assert_eq!(run(&mut transfers, &mut state), (vec![(2, 11)], NEVER));
-        let waits = [2, 3].map(|to| transfers.must_wait(NodeId(to), &state, &snapshots));
+        [2, 3].into_iter().for_each(|to| sending.queue(NodeId(to)));
+        assert_eq!(run(&mut sending, &mut state), (vec![(2, 11)], NEVER));
+        let waits = [2, 3].map(|to| sending.must_wait(NodeId(to), &state, &snapshots));
         assert_eq!(waits, [false, true]);
         let too_long =
             TransferResult::TooLong { last: snapshots.last(), image_bytes: 9, image_bytes_max: 8 };
-        transfers.ended(NodeId(2), 11, too_long, &mut state);
-        transfers.queue(NodeId(2));
-        assert_eq!(run(&mut transfers, &mut state), (vec![(3, 12)], NEVER));
-        transfers.ended(NodeId(3), 12, TransferResult::Failed, &mut state);
-        assert_eq!(run(&mut transfers, &mut state), (vec![], state.after(SECOND)));
+        sending.ended(NodeId(2), 11, too_long, &mut state);
+        sending.queue(NodeId(2));
+        assert_eq!(run(&mut sending, &mut state), (vec![(3, 12)], NEVER));
+        sending.ended(NodeId(3), 12, TransferResult::Failed, &mut state);
+        assert_eq!(run(&mut sending, &mut state), (vec![], state.after(SECOND)));
         state.now += SECOND;
-        assert_eq!(run(&mut transfers, &mut state), (vec![(2, 13)], NEVER));
-        assert_eq!(run(&mut transfers, &mut follower()), (vec![], NEVER));
+        assert_eq!(run(&mut sending, &mut state), (vec![(2, 13)], NEVER));
+        assert_eq!(run(&mut sending, &mut follower()), (vec![], NEVER));
     }
 }
