@@ -265,7 +265,7 @@ impl Driver {
             self.io.tasks.spawn_job(Job::DropMachine, || drop(applier.run(None)));
         }
         self.abandon();
-        let skips_write = self.duties.disk_space.blocks_write(&self.state);
+        let skips_write = self.duties.full_disk_blocks_write(&self.state);
         async move { self.io.end(reason, skips_write, self.state.options.shutdown_timeout).await }
     }
 
@@ -300,7 +300,7 @@ impl Driver {
         // a request by the time its caller gets the answer.
         let has_reports = self.applying.take_answers(cx);
         let answered = self.answer_callers();
-        self.duties.leadership.settle(&self.state, &mut self.callers)?;
+        self.duties.settle(&self.state, &mut self.callers)?;
         self.report_pending(has_requests || answered > 0);
         let needs_visit =
             has_reports || self.duties.are_due_at_once() || (has_work && self.has_futures());

@@ -5,6 +5,9 @@
 //! and returns the time at which it must run again at the latest. `warnings.rs` is a short example, and
 //! `storage_check.rs` is an example that requests I/O.
 //!
+//! The fields of [`Duties`] are private. The rest of the driver tells the duties what has happened through
+//! `duties/events.rs`, and reads their results through `duties/getters.rs`.
+//!
 //! To add a duty, write its file in `duties/`. In this file, add its module, its row in the table, its
 //! field in [`Duties`] and `Duties::new`, and its call in [`Duties::run`]. If entries or reads can give it
 //! work, add it to [`Duties::have_work`] too. A new kind of I/O also needs an `Action` (`state.rs`),
@@ -35,7 +38,9 @@ mod apply_stall;
 mod catch_up;
 mod disk_space;
 mod divergence;
+mod events;
 mod followers;
+mod getters;
 mod health;
 mod identity_check;
 mod leadership;
@@ -78,11 +83,9 @@ use super::callers::Callers;
 use super::state::State;
 use super::{StateLocation, Stored};
 use crate::codec::payload::Draft;
-use crate::error::ProposeError;
-use crate::membership::MembershipChange;
-use crate::replica::responder::ChangeCaller;
+use crate::error::{ProposeError, StopReason};
 use crate::replica::snapshot_transfer::receiving::Chunks;
-use crate::status::Status;
+use crate::status::TlsStatus;
 use crate::storage::room::Claim;
 
 /// The result of a duty that needs no timer.
@@ -93,25 +96,25 @@ const CLAIMED: &str = "this node has founded a cluster alone, but another cluste
                        commands; its log says what to do";
 
 pub(crate) struct Duties {
-    pub(super) storage_check: StorageCheck,
+    storage_check: StorageCheck,
     /// `None` if the node has no connector.
-    pub(crate) identity: Option<Box<IdentityCheck>>,
-    pub(crate) versions: Versions,
-    pub(crate) disk_space: DiskSpace,
-    pub(crate) health: Health,
-    pub(super) membership: Membership,
-    pub(super) tick_entries: TickEntries,
+    identity: Option<Box<IdentityCheck>>,
+    versions: Versions,
+    disk_space: DiskSpace,
+    health: Health,
+    membership: Membership,
+    tick_entries: TickEntries,
     apply_stall: ApplyStall,
-    pub(super) leadership: LeadershipTransfer,
-    pub(crate) priorities: Priorities,
+    leadership: LeadershipTransfer,
+    priorities: Priorities,
     warnings: Warnings,
     removal: Removal,
-    pub(super) sending: SnapshotSending,
-    pub(super) snapshots: Snapshots,
-    pub(super) catch_ups: CatchUps,
-    pub(super) followers: Followers,
-    pub(super) routes: Routes,
-    pub(super) divergence: Comparison,
+    sending: SnapshotSending,
+    snapshots: Snapshots,
+    catch_ups: CatchUps,
+    followers: Followers,
+    routes: Routes,
+    divergence: Comparison,
     /// The earliest deadline that the duties returned in their last run. `None` if the duties must run again at
     /// once.
     deadline: Option<Duration>,
@@ -209,6 +212,25 @@ impl Duties {
         }
     }
 
+    /// Runs the checks that are too costly for each review. The driver calls this before [`Duties::run`].
+    pub(super) fn run_each_second(
+        &mut self,
+        tls: impl FnOnce() -> Option<TlsStatus>,
+        state: &State,
+    ) {
+        self.health.run_each_second(tls, state);
+    }
+
+    /// Answers the caller of a transfer that has ended. Returns [`StopReason::Shutdown`] if the node may stop now.
+    /// The driver calls this after the round, so that the status already shows the new leader to that caller.
+    pub(super) fn settle(
+        &mut self,
+        state: &State,
+        callers: &mut Callers,
+    ) -> Result<(), StopReason> {
+        self.leadership.settle(state, callers)
+    }
+
     /// Runs the duties. `chunks` reports on the snapshot that this node is receiving. `commit_waits` tells
     /// whether a commit of the machine's database waits for the disk.
     pub(super) fn run(
@@ -294,26 +316,6 @@ impl Duties {
         health.successors(state, View { followers, catch_ups, priorities })
     }
 
-    pub(super) fn change_members(
-        &mut self,
-        change: MembershipChange,
-        caller: ChangeCaller,
-        state: &mut State,
-        callers: &mut Callers,
-    ) {
-        self.update_health(state);
-        let judge = |target: &Configuration, state: &State| {
-            self.health.check_change(target, state, &self.followers)
-        };
-        self.membership.change(change, caller, state, callers, &judge);
-    }
-
-    /// Returns whether the node knows that its removal is committed. The leader then sends this node no more
-    /// entries, but still sends it heartbeats for some time.
-    pub(super) fn is_removed(&self) -> bool {
-        self.removal.is_removed()
-    }
-
     /// Updates the routes. The driver calls this after each `Node::drain`, because the core can append a
     /// configuration during that call. The transport must know the new addresses before it gets the core's
     /// messages.
@@ -347,13 +349,6 @@ impl Duties {
         let asks = self.versions_at != NEVER && !self.versions.is_blocked(state, reaches);
         let versions_at = if asks { self.versions_at } else { NEVER };
         self.deadline_asleep.min(versions_at).min(self.apply_stall.next_deadline())
-    }
-
-    /// Records that the host of `peer` has sent a beat at the time `at`. In a sleeping group, this counts as
-    /// an answer to a heartbeat.
-    pub(crate) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
-        self.tick_entries.heard_beat(peer, at);
-        self.followers.heard(peer, at);
     }
 
     /// Checks whether a leader may add this proposal to its log. On any other node, the check passes: the
@@ -391,22 +386,6 @@ impl Duties {
             // During a transfer, the core refuses the command instead, and sends the client to the next leader.
             state.node.transferring().map(drop).ok_or(full)
         })
-    }
-
-    /// Updates the fields of the status that the duties own.
-    pub(super) fn publish(&self, status: &mut Status, state: &State) {
-        status.knows_removal = self.is_removed();
-        status.diverged = self.divergence.found();
-        status.machine_hangs = self.apply_stall.is_late();
-        status.disk_full = self.disk_space.is_full();
-        if *status.impaired != *self.health.shown {
-            status.impaired = self.health.shown.to_vec();
-        }
-        status.version_waits_for = self.versions.awaited(state);
-        state.publish_trial(status);
-        self.warnings.ever_forgetful().clone_into(&mut status.forgetful);
-        self.snapshots.publish(status);
-        self.catch_ups.publish(status);
     }
 
     pub(super) fn stop(&mut self) {

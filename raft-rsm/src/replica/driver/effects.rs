@@ -76,7 +76,7 @@ impl Driver {
                 Action::AskStatus { peer, timeout } => io.ask_status(peer, timeout),
                 Action::SetWaitsFor(wait) => io.handle().set_wait_of_driver(wait),
                 Action::SendSnapshot { to, transfer, answers } => {
-                    let location = self.duties.snapshots.location;
+                    let location = self.duties.state_location();
                     let freeze = |sender| self.applying.push(Work::Freeze(sender));
                     io.send_snapshot(to, transfer, answers, location, freeze, &self.state.options);
                 }
@@ -105,7 +105,7 @@ impl Driver {
             messages.retain(|message| !hosting.ignores(message.to));
         }
         if !messages.is_empty() || self.notices.next_deadline(state) <= state.now {
-            duties.catch_ups.sending(messages);
+            duties.messages_leave(messages);
             self.notices.pass(messages, state, |envelope| self.io.send(Packet::Raft(envelope)));
         }
         let new_write = write.as_ref().map(|write| write.id);
@@ -114,21 +114,19 @@ impl Driver {
             let is_lone = state.lone_writes.includes(&write, state.now);
             self.io.write(write, is_lone);
         }
-        let is_writing = state.writing_since.is_some();
-        duties.snapshots.compaction.drained(new_write, is_writing, state.log_bytes);
+        duties.drained(new_write, state);
 
         // The applier gets a snapshot before the entries that follow it, and entries before the
         // queries that must reflect them.
         if let Some(meta) = restore.take() {
             state.queued = meta.last.index;
             callers.passed_by_snapshot(meta.last);
-            duties.snapshots.restoring(meta.last, state.now);
+            duties.restore_queued(meta.last, state);
             self.applying.push(Work::Restore(meta));
-            duties.request_review();
         }
         if let Some(applies) = applies.take() {
             state.queued = applies.entries.last().map_or(state.queued, |last| last.id.index);
-            duties.snapshots.handed_out(&applies.entries);
+            duties.entries_queued(&applies.entries);
             let with_callers = callers.committed(&applies.entries);
             self.applying.push(Work::Apply(applies, with_callers));
         }
@@ -144,12 +142,12 @@ impl Driver {
         }
 
         if let Some(outcome) = change.take() {
-            duties.membership.ended(outcome.map_err(Into::into), state, callers);
+            duties.change_ended(outcome.map_err(Into::into), state, callers);
         }
         self.fetches.start(fetches, state, |fetch| self.io.fetch(fetch));
         if !snapshots.is_empty() || had_role != state.node.role() {
             duties.request_review();
-            snapshots.drain(..).for_each(|SendSnapshot { to }| duties.sending.queue(to));
+            snapshots.drain(..).for_each(|SendSnapshot { to }| duties.follower_needs_snapshot(to));
         }
         if !state.leads() {
             self.meter.forget_proposals();
@@ -189,12 +187,12 @@ impl Driver {
             status.library_version = state.library_version;
             status.transferring = node.transferring();
             status.counters = *node.counters();
-            let silent = &self.duties.followers.silent;
+            let silent = self.duties.silent_followers();
             let members_changed =
                 status.configuration != *node.configuration() || status.silent != *silent;
             if members_changed {
                 status.configuration = node.configuration().clone();
-                status.silent.clone_from(silent);
+                silent.clone_into(&mut status.silent);
             }
             self.io.publish(status);
             self.duties.publish(status, state);

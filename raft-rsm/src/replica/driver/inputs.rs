@@ -1,11 +1,12 @@
-//! Phase 1 of a round: passes the inputs to the core and to the duties. The inputs are the time, the I/O
-//! results, the applier's reports and the packets.
+//! Phase 1 of a round: passes the inputs to the core. The inputs are the time, the I/O results, the applier's
+//! reports and the packets. Each `Node::step` here is what Raft gets of an input. The calls of `self.duties`
+//! tell the background jobs of it (`duties/events.rs`).
 
 use std::time::Duration;
 
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
-use super::peer_message::{PeerMessage, SupportedVersions};
+use super::peer_message::PeerMessage;
 use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
 use crate::replica::applier::{Installed, Report, Summary, Work};
@@ -28,31 +29,21 @@ impl Driver {
         self.take_reports(reports)?;
 
         batch.completions.drain(..).try_for_each(|completion| self.take_completion(completion))?;
-        if let Some(identity) = &mut self.duties.identity {
-            identity.limit_votes(&mut self.state);
-            if let Some(held) = identity.take_heartbeat() {
-                let (heartbeat, arrived_at) = *held;
-                self.take_held_heartbeat(heartbeat, arrived_at)?;
-            }
+        self.duties.limit_votes(&mut self.state);
+        if let Some(held) = self.duties.take_held_heartbeat() {
+            let (heartbeat, arrived_at) = *held;
+            self.take_held_heartbeat(heartbeat, arrived_at)?;
         }
 
         batch.packets.drain(..).try_for_each(|packet| self.take_packet(packet))?;
         for peer in batch.disconnected.drain(..) {
-            self.duties.request_review();
-            self.duties.sending.disconnected(peer);
-            self.duties.tick_entries.disconnected(peer);
-            self.duties.priorities.forget(peer);
-            self.duties.health.take_report(peer, None, &self.state);
-            self.duties.followers.disconnected(peer);
-            if let Some(identity) = &mut self.duties.identity {
-                identity.disconnected(peer);
-            }
+            self.duties.peer_disconnected(peer, &self.state);
             self.state.node.step(Input::Disconnected(peer));
         }
         // A follower accepts a promise only from its known leader. So the signals stay queued while the
         // heartbeat that names this leader is held.
         if let Some(hosting) = &mut self.hosting
-            && !self.duties.identity.as_ref().is_some_and(|it| it.holds_heartbeat())
+            && !self.duties.holds_heartbeat()
         {
             let round = &mut Round::new(&mut self.state, &mut self.duties);
             self.state.settings = hosting.take_signals(round);
@@ -91,8 +82,7 @@ impl Driver {
         if let Some((written, since)) = written.zip(since) {
             self.meter.written(state.now.saturating_sub(since));
             state.node.step(Input::Persisted(written.id));
-            self.duties.disk_space.written(written.entry_bytes);
-            self.duties.snapshots.compaction.persisted(written.id, state.log_bytes);
+            self.duties.written(written.id, written.entry_bytes, state);
         }
         Ok(())
     }
@@ -142,28 +132,27 @@ impl Driver {
                 }
                 self.applied(last.index, summary);
             }
-            Report::Checksum(point) => duties.divergence.take_own(point, state)?,
+            Report::Checksum(point) => duties.checksum_computed(point, state)?,
             Report::Restored { last, image_bytes, summary } => {
-                duties.divergence.restored(last.index);
-                duties.snapshots.restored(last, image_bytes, state);
+                duties.restored(last, image_bytes, state);
                 self.applied(last.index, summary);
             }
             Report::WaitsForLog(index) => self.applying.resume_at = Some(index),
             Report::SnapshotTaken { meta, image_bytes } => {
-                duties.snapshots.taken(meta, image_bytes, state, &mut self.callers);
+                duties.snapshot_taken(meta, image_bytes, state, &mut self.callers);
             }
-            Report::SnapshotSkipped => duties.snapshots.skipped(state, &mut self.callers),
+            Report::SnapshotSkipped => duties.snapshot_skipped(state, &mut self.callers),
             Report::SnapshotDoesNotFit { written_bytes } => {
-                duties.snapshots.does_not_fit(written_bytes, state, &mut self.callers);
+                duties.snapshot_does_not_fit(written_bytes, state, &mut self.callers);
             }
             Report::SnapshotRefused(unfit) => {
-                duties.snapshots.refused(&unfit, &duties.disk_space, state, &mut self.callers);
+                duties.snapshot_refused(&unfit, state, &mut self.callers);
             }
             Report::DatabaseFull(is_full) => {
                 if let Some(commits) = &mut self.applying.commits {
                     commits.is_full = is_full;
                 }
-                duties.disk_space.set_database_full(is_full, state);
+                duties.set_database_full(is_full, state);
             }
             Report::MigrationsTried(result) => state.end_trial(result),
             Report::Stop(reason) => return Err(reason),
@@ -209,7 +198,7 @@ impl Driver {
             Completion::SnapshotReceived { meta, image_bytes, staged } => {
                 let last = meta.last;
                 let last_before = state.node.last();
-                duties.snapshots.stored(last, image_bytes);
+                duties.snapshot_received(last, image_bytes);
                 state.node.step(Input::SnapshotReceived(meta));
                 // The core asks for a restore only if the snapshot has replaced its log.
                 let will_restore = last_before != last && state.node.last() == last;
@@ -219,13 +208,7 @@ impl Driver {
                 });
             }
             Completion::SnapshotSent { to, transfer, result } => {
-                let result = result?;
-                if let Some(answers) = duties.sending.answers_of(to, transfer) {
-                    duties.snapshots.transfer_ended(answers, &duties.disk_space, state);
-                }
-                if let Some(received_bytes) = duties.sending.ended(to, transfer, result, state) {
-                    duties.catch_ups.transfer_ended(to, result, received_bytes);
-                }
+                duties.snapshot_sent(to, transfer, result?, state);
             }
             Completion::MayFreeze(sender) => self.applying.push(Work::Freeze(sender)),
             Completion::Fetched { id, result } => {
@@ -238,31 +221,22 @@ impl Driver {
             }
             Completion::StorageChecked(result) => {
                 result?;
-                duties.storage_check.passed();
+                duties.storage_checked();
             }
-            Completion::FreeSpace(bytes) => duties.disk_space.measured(bytes, state),
+            Completion::FreeSpace(bytes) => duties.free_space_measured(bytes, state),
             Completion::PeerStatus(peer, status) => {
-                if let Some(identity) = &mut duties.identity {
-                    if self.hosting.is_some() && status.is_some() {
-                        identity.host_answered(peer, true);
-                    }
-                    identity.take_status(peer, status.map(|status| *status), state);
-                }
+                duties.peer_status_arrived(peer, status.map(|status| *status), state);
             }
             // Only the host needs this input, and `Hosting::begin_round` has already handled it.
             Completion::Awaited => {}
-            Completion::AskFollowers(respond) => drop(respond.send(duties.followers.report(state))),
-            Completion::Claimed => state.is_claimed = true,
-            Completion::NoReplica(host) => {
-                if let Some(identity) = &mut duties.identity {
-                    identity.host_answered(host, false);
-                    identity.take_status(host, None, state);
-                }
+            Completion::AskFollowers(respond) => {
+                drop(respond.send(duties.follower_statuses(state)))
             }
+            Completion::Claimed => state.is_claimed = true,
+            Completion::NoReplica(host) => duties.host_lacks_replica(host, state),
             Completion::Stop(StopReason::Shutdown) => {
                 self.propose_all();
-                let successors = self.duties.successors(&mut self.state);
-                self.duties.leadership.shut_down(&successors, &mut self.state, &self.callers)?;
+                self.duties.shut_down(&mut self.state, &self.callers)?;
             }
             Completion::Stop(reason) => return Err(reason),
         }
@@ -276,7 +250,9 @@ impl Driver {
             state.refused.packets_senseless += 1;
             return Ok(());
         }
-        let is_admitted = self.duties.identity.as_mut().is_none_or(|it| it.admits(&packet, state));
+        // The core gets no packet of another cluster with the same id, and none while the node still checks
+        // whether it has started on an old copy of its data.
+        let is_admitted = self.duties.admits_packet(&packet, state);
         let is_routine = matches!(&packet, Packet::Raft(it) if review::is_routine(&it.message));
         if !is_admitted || !is_routine {
             self.duties.request_review();
@@ -285,7 +261,7 @@ impl Driver {
             match packet {
                 Packet::Raft(envelope) => self.take_message(envelope),
                 Packet::SnapshotChunk(chunk) => self.take_chunk(chunk),
-                Packet::SnapshotResponse(response) => self.duties.sending.take_response(response),
+                Packet::SnapshotResponse(response) => self.duties.snapshot_answered(response),
                 Packet::Checksum(packet) => {
                     self.take_peer_message(from, PeerMessage::decode(packet))?
                 }
@@ -298,25 +274,13 @@ impl Driver {
         let state = &mut self.state;
         let duties = &mut self.duties;
         let Envelope { from, incarnation, term, .. } = envelope;
-        duties.membership.heard(from, incarnation);
-        duties.catch_ups.take_message(&envelope, state);
-        if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
-            duties.followers.answered(from, incarnation, state);
-            duties.health.heartbeat_answered(from, state);
-            // A sleeping leader notices a failed follower by the missing beats of the follower's host.
-            // Without a host session, this leader does not watch those beats. So it needs a timer.
-            if self.hosting.as_ref().is_some_and(|it| it.in_contact_since(from).is_none()) {
-                duties.followers.watch_with_timer(from);
-            }
-            duties.sending.alive_until(from, state.after(state.election_timeout()));
-        }
+        duties.message_arrived(&envelope, self.hosting.as_deref(), state);
         let is_of_follower = matches!(
             envelope.message,
             Message::AppendResponse(_) | Message::HeartbeatResponse { .. }
         );
         if is_of_follower && state.leads() && term == state.node.term() && state.is_member(from) {
             state.clock.heard(term, state.now);
-            duties.tick_entries.heard(from, state);
             if let Some(hosting) = &mut self.hosting {
                 // A host that has lost a voter's data may run a new replica with the same id. `hosting` is
                 // not told of that replica's answers. Otherwise `hosting` would credit these answers to the
@@ -325,8 +289,8 @@ impl Driver {
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
                     hosting.answered(from, state.now);
                 }
-                duties.membership.keep_running_voter(from, incarnation, state, &mut self.callers);
             }
+            duties.follower_answered(from, incarnation, state, &mut self.callers);
         }
         let is_of_leader =
             matches!(envelope.message, Message::AppendEntries { .. } | Message::Heartbeat { .. });
@@ -336,56 +300,18 @@ impl Driver {
         }
         state.node.step(Input::Receive(envelope));
         if is_of_leader && term == state.node.term() && state.node.leader() == Some(from) {
-            duties.routes.heard_leader(term, from, incarnation);
             state.clock.heard(term, state.now);
-            if is_round {
-                duties.health.heartbeat_arrived(from, state);
-            }
+            duties.leader_heard(from, incarnation, is_round, state);
         }
     }
 
     fn take_peer_message(&mut self, from: NodeId, message: PeerMessage) -> Result<(), StopReason> {
-        let state = &mut self.state;
-        let duties = &mut self.duties;
-        let is_member = state.is_member(from);
-        match message {
-            PeerMessage::Checksum(point) if is_member => {
-                duties.divergence.take_of_peer(from, point, state)?;
-            }
-            PeerMessage::Checksum(_) => state.refused.packets_senseless += 1,
-            PeerMessage::VersionQuestion { knows_programs } => {
-                let own = state.program();
-                let told =
-                    if knows_programs { own } else { SupportedVersions::released(own.machine) };
-                state.send(from, PeerMessage::VersionAnswer(told));
-            }
-            PeerMessage::VersionAnswer(program) if is_member => {
-                duties.versions.heard(from, state.covered_by_trial(program));
-                duties.membership.heard_version(from, program, state.now);
-            }
-            PeerMessage::VersionAnswer(_) => {}
-            PeerMessage::DiskFull(is_full) => {
-                duties.disk_space.heard_of_disk(from, is_full && is_member, state);
-            }
-            PeerMessage::Offer { priority } => {
-                let since = self.hosting.as_ref().and_then(|it| it.in_contact_since(from));
-                duties.priorities.take_offer(from, priority, since, state, &duties.membership);
-            }
-            PeerMessage::Chosen if is_member => duties.priorities.take_choice(state),
-            PeerMessage::Chosen => {}
+        if message == PeerMessage::Resend && self.state.leads() {
             // The follower asks for entries that it has dropped. `Input::Disconnected` makes the core
             // retransmit all entries that this follower has not acknowledged.
-            PeerMessage::Resend if state.leads() => state.node.step(Input::Disconnected(from)),
-            PeerMessage::Resend => {}
-            PeerMessage::Impaired(impairment) if is_member => {
-                duties.health.take_report(from, impairment, state);
-                if impairment.is_some() {
-                    duties.priorities.forget(from);
-                }
-            }
-            PeerMessage::Impaired(_) => {}
+            self.state.node.step(Input::Disconnected(from));
         }
-        Ok(())
+        self.duties.take_peer_message(from, message, self.hosting.as_deref(), &mut self.state)
     }
 
     fn take_chunk(&mut self, chunk: SnapshotChunk) {
@@ -405,7 +331,7 @@ impl Driver {
                 status: SnapshotStatus::Done,
             }));
         } else {
-            self.io.receive_chunk(chunk, self.duties.snapshots.location, &state.options);
+            self.io.receive_chunk(chunk, self.duties.state_location(), &state.options);
         }
     }
 }

@@ -59,15 +59,9 @@ impl Driver {
                     duties.change_members(change, respond, state, callers);
                 }
                 Request::Rejoin { member, respond } => {
-                    let silent = &duties.followers.silent;
-                    duties.membership.cancel_stalled_change(member.id, silent, state, callers);
-                    duties.membership.rejoin(member, respond, state, callers);
+                    duties.rejoin(member, respond, state, callers)
                 }
-                Request::Transfer { to, respond } => {
-                    let mut able = duties.successors(state);
-                    able.retain(|id| duties.health.of(*id).is_none());
-                    duties.leadership.transfer(to, &able, respond, state, callers);
-                }
+                Request::Transfer { to, respond } => duties.transfer(to, respond, state, callers),
                 Request::Snapshot(respond) => callers.add_snapshot(respond, state),
                 Request::Confirm { fencing_number, respond } => {
                     match state.leadership() == Some(fencing_number) {
@@ -132,7 +126,7 @@ impl Driver {
             self.proposals.count(result.is_ok());
             match result {
                 Ok(id) => {
-                    duties.disk_space.accepted(bytes);
+                    duties.command_accepted(bytes);
                     self.meter.proposed(id.index, arrived_at);
                     self.callers.add_proposal(id, respond, state);
                 }
@@ -186,7 +180,7 @@ impl Driver {
         if self.duties.is_removed() {
             return self.callers.queries.fail(queries, &QueryError::NotLeader { leader: None });
         }
-        let is_blocked = self.duties.disk_space.blocks_write(state);
+        let is_blocked = self.duties.full_disk_blocks_write(state);
         let node = &mut state.node;
         let error = match node.read_index() {
             // The disk is full, so this node can neither store nor apply the entries up to the read index.

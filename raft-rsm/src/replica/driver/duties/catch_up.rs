@@ -29,7 +29,7 @@ const WARN_EACH: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct CatchUps {
+pub(super) struct CatchUps {
     /// The term in which this node leads. `None` while it does not lead.
     leads_in: Option<Term>,
     /// The other members, while this node leads.
@@ -60,7 +60,7 @@ struct Watched {
 
 impl CatchUps {
     /// Records a follower's heartbeat response, or the leader's commit index.
-    pub(crate) fn take_message(&mut self, envelope: &Envelope, state: &State) {
+    pub(super) fn take_message(&mut self, envelope: &Envelope, state: &State) {
         let Envelope { from, incarnation, term, message, .. } = envelope;
         self.has_heartbeat |= matches!(
             message,
@@ -83,7 +83,7 @@ impl CatchUps {
     }
 
     /// Records the sizes of the entries that this node is about to send.
-    pub(crate) fn sending(&mut self, messages: &[Envelope]) {
+    pub(super) fn sending(&mut self, messages: &[Envelope]) {
         for envelope in messages {
             if let Message::AppendEntries { entries, .. } = &envelope.message
                 && let Some(watched) = self.watched(envelope.to)
@@ -94,7 +94,7 @@ impl CatchUps {
     }
 
     /// Records that a snapshot transfer has ended. The follower had confirmed `received_bytes` of the image.
-    pub(crate) fn transfer_ended(
+    pub(super) fn transfer_ended(
         &mut self,
         to: NodeId,
         result: TransferResult,

@@ -28,7 +28,7 @@ const REPORT_LASTS: Duration = Duration::from_secs(2);
 const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 #[derive(Default)]
-pub(crate) struct DiskSpace {
+pub(super) struct DiskSpace {
     /// The latest result of [`crate::Storage::room_bytes`].
     measured_bytes: Option<u64>,
     /// This replica's share of a disk that other replicas use too. If this is `Some`, the replica reads the
@@ -80,12 +80,12 @@ impl DiskSpace {
         }
     }
 
-    pub(crate) fn set_database_full(&mut self, is_full: bool, state: &mut State) {
+    pub(super) fn set_database_full(&mut self, is_full: bool, state: &mut State) {
         self.is_database_full = is_full;
         self.run(state);
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.is_full
     }
 
@@ -101,30 +101,30 @@ impl DiskSpace {
     }
 
     /// Whether the write in progress waits for free space.
-    pub(crate) fn blocks_write(&self, state: &State) -> bool {
+    pub(super) fn blocks_write(&self, state: &State) -> bool {
         let overdue = state.now.saturating_sub(state.election_timeout());
         self.is_full && state.writing_since.is_some_and(|since| since < overdue)
     }
 
-    pub(crate) fn accepted(&mut self, command_bytes: usize) {
+    pub(super) fn accepted(&mut self, command_bytes: usize) {
         self.unwritten_bytes += (Entry::OVERHEAD_BYTES + command_bytes) as u64;
         self.follow_shared_room();
     }
 
-    pub(crate) fn written(&mut self, bytes: u64) {
+    pub(super) fn written(&mut self, bytes: u64) {
         self.written_bytes = self.written_bytes.saturating_add(bytes);
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
         self.follow_shared_room();
     }
 
-    pub(crate) fn measured(&mut self, free_bytes: Option<u64>, state: &mut State) {
+    pub(super) fn measured(&mut self, free_bytes: Option<u64>, state: &mut State) {
         self.measured_bytes = free_bytes.or(self.measured_bytes);
         self.written_bytes -= self.measuring.take().unwrap_or(0);
         // Updates `is_full` at once, so that this round's proposals are checked against the new measurement.
         self.run(state);
     }
 
-    pub(crate) fn heard_of_disk(&mut self, peer: NodeId, is_full: bool, state: &State) {
+    pub(super) fn heard_of_disk(&mut self, peer: NodeId, is_full: bool, state: &State) {
         match is_full {
             true => self.full_peers.insert(peer, state.after(REPORT_LASTS)),
             false => self.full_peers.remove(&peer),

@@ -22,7 +22,7 @@ const POINTS_MAX: usize = 8;
 
 /// The checksums of this node and of the other members.
 #[derive(Debug)]
-pub(crate) struct Comparison {
+pub(super) struct Comparison {
     id: NodeId,
     /// The index of this node's latest checksum. Restoring a snapshot raises it to the index of the
     /// snapshot's last entry.
@@ -82,7 +82,7 @@ impl Comparison {
     }
 
     /// Sends a new checksum of this node to the other members, and compares it with theirs.
-    pub(crate) fn take_own(
+    pub(super) fn take_own(
         &mut self,
         own: ChecksumPoint,
         state: &mut State,
@@ -92,7 +92,7 @@ impl Comparison {
     }
 
     /// Compares the checksum of the member `peer` with that of this node.
-    pub(crate) fn take_of_peer(
+    pub(super) fn take_of_peer(
         &mut self,
         peer: NodeId,
         told: ChecksumPoint,
@@ -144,7 +144,7 @@ impl Comparison {
     }
 
     /// Forgets all earlier checksums of this node, because its state was replaced by a snapshot.
-    pub(crate) fn restored(&mut self, last: LogIndex) {
+    pub(super) fn restored(&mut self, last: LogIndex) {
         self.last = self.last.max(last);
         self.own.clear();
         self.agreed = None;

@@ -12,7 +12,7 @@ use crate::replica::driver::state::State;
 use crate::status::{FollowerStatus, has_member};
 
 #[derive(Default)]
-pub(crate) struct Followers {
+pub(super) struct Followers {
     /// The term in which this node leads. `None` while it does not lead.
     leads_in: Option<Term>,
     /// The other members, sorted by id.
@@ -22,7 +22,7 @@ pub(crate) struct Followers {
     /// The earliest time at which a follower with `is_in_contact == false` will count as silent.
     deadline: Duration,
     /// The value of [`crate::Status::silent`].
-    pub(crate) silent: Vec<NodeId>,
+    pub(super) silent: Vec<NodeId>,
 }
 
 struct Watched {
@@ -45,13 +45,13 @@ pub(super) fn silence_max(state: &State) -> Duration {
 impl Followers {
     /// Records the response to a heartbeat. The response is ignored if the sender's incarnation differs from
     /// the one in the configuration, because such a sender has lost the member's data.
-    pub(crate) fn answered(&mut self, from: NodeId, incarnation: Incarnation, state: &State) {
+    pub(super) fn answered(&mut self, from: NodeId, incarnation: Incarnation, state: &State) {
         if has_member(state.node.configuration(), from, incarnation) {
             self.heard(from, state.now);
         }
     }
 
-    pub(crate) fn heard(&mut self, from: NodeId, at: Duration) {
+    pub(super) fn heard(&mut self, from: NodeId, at: Duration) {
         let Some(watched) = self.watched.iter_mut().find(|it| it.id == from) else { return };
         if at < watched.heard_at {
             return;
@@ -68,14 +68,14 @@ impl Followers {
         };
     }
 
-    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+    pub(super) fn disconnected(&mut self, peer: NodeId) {
         if let Some(watched) = self.watched.iter_mut().find(|it| it.id == peer) {
             watched.is_connected = false;
         }
         self.watch_with_timer(peer);
     }
 
-    pub(crate) fn watch_with_timer(&mut self, peer: NodeId) {
+    pub(super) fn watch_with_timer(&mut self, peer: NodeId) {
         if let Some(watched) = self.watched.iter_mut().find(|it| it.id == peer) {
             watched.is_in_contact = false;
         }
@@ -155,7 +155,7 @@ impl Followers {
     }
 
     /// Returns the result of [`crate::Raft::followers`].
-    pub(crate) fn report(&mut self, state: &State) -> Vec<FollowerStatus> {
+    pub(super) fn report(&mut self, state: &State) -> Vec<FollowerStatus> {
         self.run(state);
         let status_of = |peer: PeerStatus| {
             let watched = self.watched.iter().find(|watched| watched.id == peer.id)?;

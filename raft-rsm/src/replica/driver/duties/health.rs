@@ -32,7 +32,7 @@ use crate::status::{Impairment, TlsStatus};
 /// The number of election timeouts between two attempts of a leader to hand over because of its impairment.
 const TRANSFER_EACH_TIMEOUTS: u32 = 4;
 
-pub(crate) struct Health {
+pub(super) struct Health {
     own: Option<Impairment>,
     /// The last entry that was committed before the node started.
     replays_until: LogIndex,
@@ -120,19 +120,19 @@ impl Health {
         }
     }
 
-    pub(crate) fn own(&self) -> Option<Impairment> {
+    pub(super) fn own(&self) -> Option<Impairment> {
         self.own
     }
 
     /// Repeats the report. The driver sends it before the answer to the heartbeat.
-    pub(crate) fn heartbeat_arrived(&mut self, leader: NodeId, state: &mut State) {
+    pub(super) fn heartbeat_arrived(&mut self, leader: NodeId, state: &mut State) {
         self.sample_lag(state);
         if self.own.is_some() {
             state.send(leader, PeerMessage::Impaired(self.own));
         }
     }
 
-    pub(crate) fn heartbeat_answered(&mut self, follower: NodeId, state: &State) {
+    pub(super) fn heartbeat_answered(&mut self, follower: NodeId, state: &State) {
         self.sample_lag(state);
         self.has_news |= self.reports.answered(follower);
     }
@@ -143,7 +143,7 @@ impl Health {
         self.has_news |= was_long != self.lag.is_long;
     }
 
-    pub(crate) fn take_report(
+    pub(super) fn take_report(
         &mut self,
         follower: NodeId,
         impairment: Option<Impairment>,
@@ -157,7 +157,7 @@ impl Health {
     }
 
     /// Does nothing if it has already run in this second. An impaired node has a review each second, even asleep.
-    pub(crate) fn run_each_second(
+    pub(super) fn run_each_second(
         &mut self,
         tls: impl FnOnce() -> Option<TlsStatus>,
         state: &State,
@@ -227,7 +227,7 @@ impl Health {
     }
 
     /// Returns why the member cannot serve, as far as this leader knows.
-    pub(crate) fn of(&self, id: NodeId) -> Option<Impairment> {
+    pub(super) fn of(&self, id: NodeId) -> Option<Impairment> {
         self.shown.iter().find(|(member, _)| *member == id).map(|(_, impairment)| *impairment)
     }
 

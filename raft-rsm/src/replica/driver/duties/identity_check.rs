@@ -36,7 +36,7 @@ use crate::transport::Packet;
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 /// This node's knowledge of the other nodes. Only a node with a connector can ask them.
-pub(crate) struct IdentityCheck {
+pub(super) struct IdentityCheck {
     history: History,
     sole_voter: SoleVoter,
     /// Whether the node has led while running on an old copy. If so, it never takes part in Raft again.
@@ -94,7 +94,7 @@ impl IdentityCheck {
     }
 
     /// Handles the result of a status call to `peer`, and updates the core. `None` means the call failed.
-    pub(crate) fn take_status(&mut self, peer: NodeId, status: Option<Status>, state: &mut State) {
+    pub(super) fn take_status(&mut self, peer: NodeId, status: Option<Status>, state: &mut State) {
         self.calls.ended(peer, state.now);
         let Some(status) = status.filter(|status| status.id == peer) else {
             return self.check.failed(peer);
@@ -122,12 +122,12 @@ impl IdentityCheck {
 
     /// Records whether another host has a replica of this group. If that host has answered, the driver calls
     /// this before [`IdentityCheck::take_status`].
-    pub(crate) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
+    pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
         self.check.host_answered(host, has_replica);
     }
 
     /// Returns whether the node may handle `packet`.
-    pub(crate) fn admits(&mut self, packet: &Packet, state: &mut State) -> bool {
+    pub(super) fn admits(&mut self, packet: &Packet, state: &mut State) -> bool {
         if self.check.is_waiting() {
             self.check.heard(packet.from(), state.now);
             if let Packet::Raft(envelope) = packet
@@ -161,16 +161,16 @@ impl IdentityCheck {
         admission == Admission::Admitted
     }
 
-    pub(crate) fn holds_heartbeat(&self) -> bool {
+    pub(super) fn holds_heartbeat(&self) -> bool {
         self.held.is_some()
     }
 
     /// Returns the held heartbeat and the time of its arrival, once the node has stopped waiting.
-    pub(crate) fn take_heartbeat(&mut self) -> Option<Box<(Packet, Duration)>> {
+    pub(super) fn take_heartbeat(&mut self) -> Option<Box<(Packet, Duration)>> {
         self.held.take_if(|_| !self.check.is_waiting())
     }
 
-    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+    pub(super) fn disconnected(&mut self, peer: NodeId) {
         self.held.take_if(|held| held.0.from() == peer);
     }
 
@@ -189,7 +189,7 @@ impl IdentityCheck {
     /// Whether this node may lack committed entries. That is the case while it waits for the other nodes'
     /// statuses, and then while its leader has yet to send the entries that those nodes have reported as
     /// committed.
-    pub(crate) fn may_be_behind(&self, state: &State) -> bool {
+    pub(super) fn may_be_behind(&self, state: &State) -> bool {
         let (_, reported_commit) = self.check.vote_limit();
         self.check.is_waiting()
             || (state.node.leader().is_some() && state.node.durable() < reported_commit)
@@ -204,7 +204,7 @@ impl IdentityCheck {
     /// Advances the [`StartCheck`], and passes its vote limit to the core. In each round, the driver also calls
     /// this after it has taken the statuses of other nodes, and before it takes the packets. So the vote limit
     /// reflects the latest statuses when the core gets a vote request.
-    pub(crate) fn limit_votes(&mut self, state: &mut State) {
+    pub(super) fn limit_votes(&mut self, state: &mut State) {
         let node = &mut state.node;
         if self.check.advance(node.last(), node.leader().is_some(), state.now) {
             let (last, index) = self.check.vote_limit();

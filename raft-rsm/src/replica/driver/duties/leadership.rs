@@ -13,7 +13,7 @@ use crate::replica::driver::state::State;
 use crate::replica::responder::TransferCaller;
 
 #[derive(Default)]
-pub(crate) struct LeadershipTransfer {
+pub(super) struct LeadershipTransfer {
     /// The transfer that a caller has requested.
     transfer: Option<Transfer>,
     /// The latest time at which the node stops. Set only during a shutdown.
@@ -37,7 +37,7 @@ impl Transfer {
 
 impl LeadershipTransfer {
     /// Begins a transfer for a caller. `able` holds the voters that can serve, the best one first.
-    pub(crate) fn transfer(
+    pub(super) fn transfer(
         &mut self,
         chosen: Option<NodeId>,
         able: &[NodeId],
@@ -70,7 +70,7 @@ impl LeadershipTransfer {
     /// election timeout, and keeps answering callers during this time. A node that has applied entries early
     /// also uses this time to write them to its disk. The only voter answers the commands in its log itself.
     /// A former leader answers the commands that it has accepted. A node with none of these tasks stops at once.
-    pub(crate) fn shut_down(
+    pub(super) fn shut_down(
         &mut self,
         successors: &[NodeId],
         state: &mut State,
@@ -104,7 +104,7 @@ impl LeadershipTransfer {
     /// Answers the caller of a transfer that has ended. Returns [`StopReason::Shutdown`] if the node is
     /// shutting down and may stop now. The driver calls this after the round, so that the status already
     /// shows the new leader when the caller gets its answer.
-    pub(crate) fn settle(
+    pub(super) fn settle(
         &mut self,
         state: &State,
         callers: &mut Callers,

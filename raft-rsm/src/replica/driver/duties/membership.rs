@@ -28,7 +28,7 @@ use crate::replica::driver::state::State;
 use crate::replica::responder::ChangeCaller;
 
 #[derive(Default)]
-pub(crate) struct Membership {
+pub(super) struct Membership {
     /// The change that has not been passed to the core yet, with its caller and the caller's deadline.
     lookup: Option<Box<(IncarnationLookup, ChangeCaller, Duration)>>,
     current: Option<Box<Current>>,
@@ -89,7 +89,7 @@ impl Membership {
     ///
     /// This applies only on hosts, where a new replica runs before the change begins. A single node may be
     /// started after its operator has added it, so its silence is no sign of a failure.
-    pub(crate) fn cancel_stalled_change(
+    pub(super) fn cancel_stalled_change(
         &mut self,
         rejoining: NodeId,
         silent: &[NodeId],
@@ -117,7 +117,7 @@ impl Membership {
     }
 
     /// Gives a member a new incarnation.
-    pub(crate) fn rejoin(
+    pub(super) fn rejoin(
         &mut self,
         member: Member,
         caller: ChangeCaller,
@@ -215,7 +215,7 @@ impl Membership {
     }
 
     /// Records that a message has arrived from the node `from`.
-    pub(crate) fn heard(&mut self, from: NodeId, incarnation: Incarnation) {
+    pub(super) fn heard(&mut self, from: NodeId, incarnation: Incarnation) {
         if let Some((lookup, ..)) = self.lookup.as_deref_mut() {
             lookup.heard(from, incarnation);
         }
@@ -225,7 +225,7 @@ impl Membership {
     /// runs. The driver calls this when a replica on `host` has answered. A host has only one replica of a
     /// group. So if the old incarnation is running, the new incarnation cannot be running, and the change is
     /// outdated. If the change went on, the leader would ignore the running voter for `catch_up_max`.
-    pub(crate) fn keep_running_voter(
+    pub(super) fn keep_running_voter(
         &mut self,
         host: NodeId,
         incarnation: Incarnation,
@@ -242,7 +242,7 @@ impl Membership {
         }
     }
 
-    pub(crate) fn heard_version(
+    pub(super) fn heard_version(
         &mut self,
         from: NodeId,
         program: SupportedVersions,
@@ -289,7 +289,7 @@ impl Membership {
     }
 
     /// Handles the result that the core reports for a membership change.
-    pub(crate) fn ended(
+    pub(super) fn ended(
         &mut self,
         result: Result<Configuration, MembershipError>,
         state: &State,

@@ -28,7 +28,7 @@ use crate::replica::driver::state::State;
 /// For this many election timeouts, a leader that an operator has chosen ignores the priorities.
 const CHOSEN_TIMEOUTS: u32 = 120;
 
-pub(crate) struct Priorities {
+pub(super) struct Priorities {
     offers: Offers,
     attempts: Attempts,
     /// The voters whose offers this leader gets.
@@ -97,7 +97,7 @@ impl Priorities {
     }
 
     /// Returns when this node may send its first offer, if it stays healthy.
-    pub(crate) fn silent_until(&self) -> Duration {
+    pub(super) fn silent_until(&self) -> Duration {
         self.offers.silent_until
     }
 
@@ -125,7 +125,7 @@ impl Priorities {
 
     /// Takes an offer. Begins a trial if the sender has waited long enough, and no better candidate is nearly
     /// ready.
-    pub(crate) fn take_offer(
+    pub(super) fn take_offer(
         &mut self,
         id: NodeId,
         priority: u32,
@@ -196,7 +196,7 @@ impl Priorities {
 
     /// Forgets the peer's offers, because the peer may have crashed, or cannot serve. The peer's wait for the
     /// leadership starts over with its next offer.
-    pub(crate) fn forget(&mut self, peer: NodeId) {
+    pub(super) fn forget(&mut self, peer: NodeId) {
         self.candidates.retain(|candidate| candidate.id != peer);
     }
 
@@ -207,7 +207,7 @@ impl Priorities {
         self.candidates.iter().filter(is_ready).find(|it| it.id == id).map(|it| it.priority)
     }
 
-    pub(crate) fn take_choice(&mut self, state: &State) {
+    pub(super) fn take_choice(&mut self, state: &State) {
         self.chosen_until = state.after(state.election_timeout().saturating_mul(CHOSEN_TIMEOUTS));
     }
 }

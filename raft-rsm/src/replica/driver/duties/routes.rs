@@ -16,7 +16,7 @@ const LINGERS: Duration = Duration::from_secs(5);
 
 /// Remembers the members and the leader on which the transport's current list of peers is based.
 #[derive(Debug, Default)]
-pub(crate) struct Routes {
+pub(super) struct Routes {
     configuration: Configuration,
     /// Members that have left recently, and until when each of them stays reachable.
     leaving: Vec<(Member, Duration)>,
@@ -37,7 +37,7 @@ type Leader = (NodeId, Option<Incarnation>);
 
 impl Routes {
     /// Records a message from the current leader.
-    pub(crate) fn heard_leader(&mut self, term: Term, id: NodeId, incarnation: Incarnation) {
+    pub(super) fn heard_leader(&mut self, term: Term, id: NodeId, incarnation: Incarnation) {
         self.heard = Some((term, id, incarnation));
     }
 

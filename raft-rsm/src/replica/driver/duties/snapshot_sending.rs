@@ -19,7 +19,7 @@ use crate::replica::snapshot_transfer::sending::{Answers, TransferResult};
 use crate::transport::{SnapshotResponse, SnapshotStatus};
 
 #[derive(Default)]
-pub(crate) struct SnapshotSending {
+pub(super) struct SnapshotSending {
     /// The transfer in progress to each follower.
     running: BTreeMap<NodeId, Running>,
     /// The followers whose transfer has not begun yet, each at most once.
@@ -69,7 +69,7 @@ impl SnapshotSending {
     }
 
     /// Queues a transfer, which replaces an earlier transfer to the same follower.
-    pub(crate) fn queue(&mut self, to: NodeId) {
+    pub(super) fn queue(&mut self, to: NodeId) {
         if let Some(replaced) = self.running.remove(&to) {
             replaced.answers.cancel();
         }
@@ -77,7 +77,7 @@ impl SnapshotSending {
         self.waiting.push_back(Waiting { to, alive_until: Duration::ZERO });
     }
 
-    pub(crate) fn alive_until(&mut self, follower: NodeId, until: Duration) {
+    pub(super) fn alive_until(&mut self, follower: NodeId, until: Duration) {
         if let Some(waiting) = self.waiting.iter_mut().find(|waiting| waiting.to == follower) {
             waiting.alive_until = until;
         }
@@ -87,13 +87,13 @@ impl SnapshotSending {
     }
 
     /// The peer may restart with a higher limit for snapshots, so its refusals are forgotten.
-    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+    pub(super) fn disconnected(&mut self, peer: NodeId) {
         self.refusals.forget(peer);
         self.alive_until(peer, Duration::ZERO);
     }
 
     /// Passes a follower's answer to the task that sends it the snapshot, unless the transfer has ended.
-    pub(crate) fn take_response(&mut self, response: SnapshotResponse) {
+    pub(super) fn take_response(&mut self, response: SnapshotResponse) {
         let running = self.running.get_mut(&response.from);
         let Some(running) = running.filter(|it| it.id == response.transfer) else { return };
         if let SnapshotStatus::Continue { offset, .. } = response.status {
@@ -107,13 +107,13 @@ impl SnapshotSending {
     }
 
     /// Returns the values that the task of a running transfer shares with the driver.
-    pub(crate) fn answers_of(&self, to: NodeId, transfer: u64) -> Option<&Answers> {
+    pub(super) fn answers_of(&self, to: NodeId, transfer: u64) -> Option<&Answers> {
         self.running.get(&to).filter(|running| running.id == transfer).map(|it| &*it.answers)
     }
 
     /// Tells the core how a transfer has ended, and returns the number of bytes that the follower has
     /// confirmed. Returns `None` if a later transfer has replaced this one.
-    pub(crate) fn ended(
+    pub(super) fn ended(
         &mut self,
         to: NodeId,
         transfer: u64,

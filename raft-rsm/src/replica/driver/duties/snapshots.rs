@@ -39,9 +39,9 @@ const TRY_EACH: Duration = Duration::from_secs(30);
 const SKIP_PAUSE: Duration = Duration::from_secs(1);
 
 /// All times are on the runtime's clock.
-pub(crate) struct Snapshots {
-    pub(crate) compaction: Compaction,
-    pub(crate) location: StateLocation,
+pub(super) struct Snapshots {
+    pub(super) compaction: Compaction,
+    pub(super) location: StateLocation,
     /// The last entry of the newest snapshot in storage.
     newest: Option<EntryId>,
     /// The size of the newest snapshot's image, which is the serialized state, in bytes. 0 if the
@@ -243,7 +243,7 @@ impl Snapshots {
     }
 
     /// Records that the snapshot in progress is durable.
-    pub(crate) fn taken(
+    pub(super) fn taken(
         &mut self,
         meta: SnapshotMeta,
         image_bytes: u64,
@@ -270,7 +270,7 @@ impl Snapshots {
     }
 
     /// Records that no snapshot was taken, because there was nothing new to store.
-    pub(crate) fn skipped(&mut self, state: &State, callers: &mut Callers) {
+    pub(super) fn skipped(&mut self, state: &State, callers: &mut Callers) {
         self.compaction.skipped();
         if let Some(database) = &mut self.database {
             // The applier may have skipped the snapshot because the database is ahead of the entries that are
@@ -286,7 +286,7 @@ impl Snapshots {
     }
 
     /// Records that the snapshot in progress does not fit on the disk. It needs at least `unfit_bytes`.
-    pub(crate) fn does_not_fit(&mut self, unfit_bytes: u64, state: &State, callers: &mut Callers) {
+    pub(super) fn does_not_fit(&mut self, unfit_bytes: u64, state: &State, callers: &mut Callers) {
         warn_of_full_disk(state);
         let took = state.now.saturating_sub(self.building_since);
         let paused_until = state.after(FULL_PAUSE.saturating_add(took));
@@ -302,7 +302,7 @@ impl Snapshots {
     }
 
     /// Records that the snapshot in progress was discarded, because the state could not be restored from it.
-    pub(crate) fn refused(
+    pub(super) fn refused(
         &mut self,
         unfit: &UnfitState,
         disk: &DiskSpace,
@@ -320,7 +320,7 @@ impl Snapshots {
     }
 
     /// If the transfer was to stream its image from the database, records whether the view has written it.
-    pub(crate) fn transfer_ended(&mut self, answers: &Answers, disk: &DiskSpace, state: &State) {
+    pub(super) fn transfer_ended(&mut self, answers: &Answers, disk: &DiskSpace, state: &State) {
         if let Some(unfit) = answers.refusal.get() {
             self.image_refused(unfit, disk, state);
         } else if answers.streamed_bytes().is_some() {
@@ -334,7 +334,7 @@ impl Snapshots {
     }
 
     /// Records that the snapshot up to `last` is durable. `image_bytes` is 0 if it is not known.
-    pub(crate) fn stored(&mut self, last: EntryId, image_bytes: u64) {
+    pub(super) fn stored(&mut self, last: EntryId, image_bytes: u64) {
         if last.index >= self.last().index {
             self.newest = Some(last);
             if image_bytes > 0 {
@@ -344,14 +344,14 @@ impl Snapshots {
     }
 
     /// Records that the applier gets these entries.
-    pub(crate) fn handed_out(&mut self, entries: &Entries) {
+    pub(super) fn handed_out(&mut self, entries: &Entries) {
         if let Some(database) = &mut self.database {
             database.handed_out(entries);
         }
     }
 
     /// Records that the applier must restore the snapshot up to `last`.
-    pub(crate) fn restoring(&mut self, last: EntryId, now: Duration) {
+    pub(super) fn restoring(&mut self, last: EntryId, now: Duration) {
         self.restoring = Some((last, self.restoring.map_or(now, |(_, since)| since)));
         if let Some(database) = &mut self.database {
             database.saving();
@@ -360,7 +360,7 @@ impl Snapshots {
 
     /// Records that the applier has restored the snapshot up to `last`. If the applier did not need to
     /// read the image, `image_bytes` is 0, or [`STUB_BYTES`] if the stored snapshot is a stub.
-    pub(crate) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &State) {
+    pub(super) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &State) {
         self.stored(last, image_bytes);
         self.compaction.restored(image_bytes, state.log_bytes);
         let Some((wanted, since)) = self.restoring.take() else { return };

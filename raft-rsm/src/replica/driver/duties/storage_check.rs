@@ -8,7 +8,7 @@ use crate::replica::driver::state::{Action, State};
 const CHECK_EACH: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(crate) struct StorageCheck {
+pub(super) struct StorageCheck {
     is_running: bool,
     /// The earliest time of the next check, on the runtime's clock.
     next_at: Duration,
@@ -26,7 +26,7 @@ impl StorageCheck {
         if self.is_running { NEVER } else { self.next_at }
     }
 
-    pub(crate) fn passed(&mut self) {
+    pub(super) fn passed(&mut self) {
         self.is_running = false;
     }
 }

@@ -13,7 +13,7 @@ use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::state::State;
 
 #[derive(Default)]
-pub(crate) struct TickEntries {
+pub(super) struct TickEntries {
     /// When each connected follower last answered this leader, on the runtime's clock.
     heard_at: NodeMap<Duration>,
     /// Whether, since the last run, a follower has answered again after a silence or a lost connection. Such
@@ -29,7 +29,7 @@ pub(crate) struct TickEntries {
 
 impl TickEntries {
     /// Records that a member has answered this leader.
-    pub(crate) fn heard(&mut self, follower: NodeId, state: &State) {
+    pub(super) fn heard(&mut self, follower: NodeId, state: &State) {
         let is_recent = |at: &Duration| state.now.saturating_sub(*at) < state.election_timeout();
         let heard_before = self.heard_at.insert(follower, state.now);
         if !heard_before.is_some_and(|at| is_recent(&at)) {
@@ -45,7 +45,7 @@ impl TickEntries {
         }
     }
 
-    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+    pub(super) fn disconnected(&mut self, peer: NodeId) {
         self.heard_at.remove(peer);
     }
 

@@ -26,7 +26,7 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The versions of the members, as far as this leader knows them.
 #[derive(Debug, Default)]
-pub(crate) struct Versions {
+pub(super) struct Versions {
     /// The term in which this node has asked the other members.
     term: Term,
     /// The versions that each member has reported, and whether the report came after the latest question.
@@ -45,16 +45,16 @@ pub(crate) struct Versions {
 
 impl Versions {
     /// Records the answer of a member.
-    pub(crate) fn heard(&mut self, member: NodeId, program: SupportedVersions) {
+    pub(super) fn heard(&mut self, member: NodeId, program: SupportedVersions) {
         self.told.insert(member, (program, true));
     }
 
-    pub(crate) fn forget(&mut self, member: NodeId) {
+    pub(super) fn forget(&mut self, member: NodeId) {
         self.told.remove(member);
     }
 
     /// Repeats the question at once. A host may have restarted with another program while this leader slept.
-    pub(crate) fn ask_again(&mut self, now: Duration) {
+    pub(super) fn ask_again(&mut self, now: Duration) {
         self.ask_at = now;
         self.young_until = now.saturating_add(ASK_AGAIN);
     }

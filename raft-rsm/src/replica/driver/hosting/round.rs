@@ -48,16 +48,15 @@ impl<'d> Round<'d> {
 
     /// Reports that a host session has begun or ended.
     pub(crate) fn contacts_changed(&mut self) {
-        self.duties.versions.ask_again(self.state.now);
-        self.duties.request_review();
+        self.duties.contacts_changed(self.state);
     }
 
     pub(crate) fn forget_version_of(&mut self, peer: NodeId) {
-        self.duties.versions.forget(peer);
+        self.duties.forget_version_of(peer);
     }
 
     pub(crate) fn heard_of_full_disk(&mut self, host: NodeId) {
-        self.duties.disk_space.heard_of_disk(host, self.state.is_member(host), self.state);
+        self.duties.heard_of_full_disk(host, self.state);
     }
 
     /// Asks the leader for the entries that the host has dropped.
@@ -67,16 +66,16 @@ impl<'d> Round<'d> {
 
     /// Returns whether a replica that has just started may still lack entries.
     pub(crate) fn may_be_behind(&self) -> bool {
-        self.duties.identity.as_ref().is_some_and(|it| it.may_be_behind(self.state))
+        self.duties.may_be_behind(self.state)
     }
 
     pub(crate) fn is_impaired(&self) -> bool {
-        self.duties.health.own().is_some()
+        self.duties.is_impaired()
     }
 
     /// Returns the earliest time at which this follower may offer to take over the leadership.
     pub(crate) fn may_offer_at(&self) -> Duration {
-        self.duties.priorities.silent_until()
+        self.duties.may_offer_at()
     }
 }
 

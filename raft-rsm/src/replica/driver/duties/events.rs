@@ -1,0 +1,371 @@
+//! Passes each event of a round to the duties that it concerns.
+//!
+//! These are plain methods, and not a trait or a queue, so that the order of the calls stays visible.
+
+use std::time::Duration;
+
+use raft_core::{
+    Configuration, Entries, EntryId, Envelope, Incarnation, Member, Message, NodeId, SnapshotMeta,
+    WriteId,
+};
+
+use super::Duties;
+use crate::codec::state::UnfitState;
+use crate::error::{MembershipError, StopReason};
+use crate::membership::MembershipChange;
+use crate::replica::checksum::ChecksumPoint;
+use crate::replica::driver::callers::Callers;
+use crate::replica::driver::hosting::Hosting;
+use crate::replica::driver::peer_message::{PeerMessage, SupportedVersions};
+use crate::replica::driver::state::State;
+use crate::replica::responder::{ChangeCaller, TransferCaller};
+use crate::replica::snapshot_transfer::sending::TransferResult;
+use crate::status::Status;
+use crate::transport::{Packet, SnapshotResponse};
+
+/// Events from other nodes.
+impl Duties {
+    /// `None` means that the call has failed.
+    pub(crate) fn peer_status_arrived(
+        &mut self,
+        peer: NodeId,
+        status: Option<Status>,
+        state: &mut State,
+    ) {
+        let Some(identity) = &mut self.identity else { return };
+        if state.settings.is_on_host && status.is_some() {
+            identity.host_answered(peer, true);
+        }
+        identity.take_status(peer, status, state);
+    }
+
+    /// Is called after the statuses of a round, and before its packets.
+    pub(crate) fn limit_votes(&mut self, state: &mut State) {
+        if let Some(identity) = &mut self.identity {
+            identity.limit_votes(state);
+        }
+    }
+
+    pub(crate) fn admits_packet(&mut self, packet: &Packet, state: &mut State) -> bool {
+        self.identity.as_mut().is_none_or(|it| it.admits(packet, state))
+    }
+
+    /// Returns a heartbeat that came too early for [`Duties::admits_packet`], with the time of its arrival.
+    pub(crate) fn take_held_heartbeat(&mut self) -> Option<Box<(Packet, Duration)>> {
+        self.identity.as_mut()?.take_heartbeat()
+    }
+
+    /// Is called before the core gets the message.
+    pub(crate) fn message_arrived(
+        &mut self,
+        envelope: &Envelope,
+        hosting: Option<&dyn Hosting>,
+        state: &mut State,
+    ) {
+        let Envelope { from, incarnation, .. } = *envelope;
+        self.membership.heard(from, incarnation);
+        self.catch_ups.take_message(envelope, state);
+        if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
+            self.followers.answered(from, incarnation, state);
+            self.health.heartbeat_answered(from, state);
+            // A sleeping leader notices a failed follower by the missing beats of the follower's host.
+            // Without a host session, this leader does not watch those beats. So it needs a timer.
+            if hosting.is_some_and(|it| it.in_contact_since(from).is_none()) {
+                self.followers.watch_with_timer(from);
+            }
+            self.sending.alive_until(from, state.after(state.election_timeout()));
+        }
+    }
+
+    /// A member has answered this leader's entries or heartbeat in the current term.
+    pub(crate) fn follower_answered(
+        &mut self,
+        follower: NodeId,
+        incarnation: Incarnation,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        self.tick_entries.heard(follower, state);
+        if state.settings.is_on_host {
+            self.membership.keep_running_voter(follower, incarnation, state, callers);
+        }
+    }
+
+    /// The core has accepted a message of its leader. `is_round` is set for a heartbeat that wants an answer.
+    pub(crate) fn leader_heard(
+        &mut self,
+        leader: NodeId,
+        incarnation: Incarnation,
+        is_round: bool,
+        state: &mut State,
+    ) {
+        self.routes.heard_leader(state.node.term(), leader, incarnation);
+        if is_round {
+            self.health.heartbeat_arrived(leader, state);
+        }
+    }
+
+    pub(crate) fn take_peer_message(
+        &mut self,
+        from: NodeId,
+        message: PeerMessage,
+        hosting: Option<&dyn Hosting>,
+        state: &mut State,
+    ) -> Result<(), StopReason> {
+        let is_member = state.is_member(from);
+        match message {
+            PeerMessage::Checksum(point) if is_member => {
+                self.divergence.take_of_peer(from, point, state)?;
+            }
+            PeerMessage::Checksum(_) => state.refused.packets_senseless += 1,
+            PeerMessage::VersionQuestion { knows_programs } => {
+                let own = state.program();
+                let told =
+                    if knows_programs { own } else { SupportedVersions::released(own.machine) };
+                state.send(from, PeerMessage::VersionAnswer(told));
+            }
+            PeerMessage::VersionAnswer(program) if is_member => {
+                self.versions.heard(from, state.covered_by_trial(program));
+                self.membership.heard_version(from, program, state.now);
+            }
+            PeerMessage::VersionAnswer(_) => {}
+            PeerMessage::DiskFull(is_full) => {
+                self.disk_space.heard_of_disk(from, is_full && is_member, state);
+            }
+            PeerMessage::Offer { priority } => {
+                let since = hosting.and_then(|it| it.in_contact_since(from));
+                self.priorities.take_offer(from, priority, since, state, &self.membership);
+            }
+            PeerMessage::Chosen if is_member => self.priorities.take_choice(state),
+            PeerMessage::Chosen => {}
+            // This message concerns only the core: see `inputs.rs`.
+            PeerMessage::Resend => {}
+            PeerMessage::Impaired(impairment) if is_member => {
+                self.health.take_report(from, impairment, state);
+                if impairment.is_some() {
+                    self.priorities.forget(from);
+                }
+            }
+            PeerMessage::Impaired(_) => {}
+        }
+        Ok(())
+    }
+
+    pub(crate) fn peer_disconnected(&mut self, peer: NodeId, state: &State) {
+        self.request_review();
+        self.sending.disconnected(peer);
+        self.tick_entries.disconnected(peer);
+        self.priorities.forget(peer);
+        self.health.take_report(peer, None, state);
+        self.followers.disconnected(peer);
+        if let Some(identity) = &mut self.identity {
+            identity.disconnected(peer);
+        }
+    }
+
+    pub(crate) fn snapshot_answered(&mut self, response: SnapshotResponse) {
+        self.sending.take_response(response);
+    }
+
+    pub(crate) fn snapshot_sent(
+        &mut self,
+        to: NodeId,
+        transfer: u64,
+        result: TransferResult,
+        state: &mut State,
+    ) {
+        if let Some(answers) = self.sending.answers_of(to, transfer) {
+            self.snapshots.transfer_ended(answers, &self.disk_space, state);
+        }
+        if let Some(received_bytes) = self.sending.ended(to, transfer, result, state) {
+            self.catch_ups.transfer_ended(to, result, received_bytes);
+        }
+    }
+
+    pub(crate) fn snapshot_received(&mut self, last: EntryId, image_bytes: u64) {
+        self.snapshots.stored(last, image_bytes);
+    }
+}
+
+/// Events from the storage and the applier.
+impl Duties {
+    pub(crate) fn written(&mut self, write: WriteId, entry_bytes: u64, state: &State) {
+        self.disk_space.written(entry_bytes);
+        self.snapshots.compaction.persisted(write, state.log_bytes);
+    }
+
+    pub(crate) fn storage_checked(&mut self) {
+        self.storage_check.passed();
+    }
+
+    pub(crate) fn free_space_measured(&mut self, bytes: Option<u64>, state: &mut State) {
+        self.disk_space.measured(bytes, state);
+    }
+
+    pub(crate) fn set_database_full(&mut self, is_full: bool, state: &mut State) {
+        self.disk_space.set_database_full(is_full, state);
+    }
+
+    pub(crate) fn checksum_computed(
+        &mut self,
+        point: ChecksumPoint,
+        state: &mut State,
+    ) -> Result<(), StopReason> {
+        self.divergence.take_own(point, state)
+    }
+
+    pub(crate) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &mut State) {
+        self.divergence.restored(last.index);
+        self.snapshots.restored(last, image_bytes, state);
+    }
+
+    pub(crate) fn snapshot_taken(
+        &mut self,
+        meta: SnapshotMeta,
+        image_bytes: u64,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        self.snapshots.taken(meta, image_bytes, state, callers);
+    }
+
+    pub(crate) fn snapshot_skipped(&mut self, state: &State, callers: &mut Callers) {
+        self.snapshots.skipped(state, callers);
+    }
+
+    pub(crate) fn snapshot_does_not_fit(
+        &mut self,
+        written_bytes: u64,
+        state: &State,
+        callers: &mut Callers,
+    ) {
+        self.snapshots.does_not_fit(written_bytes, state, callers);
+    }
+
+    pub(crate) fn snapshot_refused(
+        &mut self,
+        unfit: &UnfitState,
+        state: &State,
+        callers: &mut Callers,
+    ) {
+        self.snapshots.refused(unfit, &self.disk_space, state, callers);
+    }
+}
+
+/// Requests of callers.
+impl Duties {
+    pub(crate) fn command_accepted(&mut self, bytes: usize) {
+        self.disk_space.accepted(bytes);
+    }
+
+    pub(crate) fn change_members(
+        &mut self,
+        change: MembershipChange,
+        caller: ChangeCaller,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        self.update_health(state);
+        let judge = |target: &Configuration, state: &State| {
+            self.health.check_change(target, state, &self.followers)
+        };
+        self.membership.change(change, caller, state, callers, &judge);
+    }
+
+    pub(crate) fn rejoin(
+        &mut self,
+        member: Member,
+        caller: ChangeCaller,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        self.membership.cancel_stalled_change(member.id, &self.followers.silent, state, callers);
+        self.membership.rejoin(member, caller, state, callers);
+    }
+
+    pub(crate) fn transfer(
+        &mut self,
+        to: Option<NodeId>,
+        caller: TransferCaller,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let mut able = self.successors(state);
+        able.retain(|id| self.health.of(*id).is_none());
+        self.leadership.transfer(to, &able, caller, state, callers);
+    }
+
+    /// Returns [`StopReason::Shutdown`] if the node may stop at once.
+    pub(crate) fn shut_down(
+        &mut self,
+        state: &mut State,
+        callers: &Callers,
+    ) -> Result<(), StopReason> {
+        let successors = self.successors(state);
+        self.leadership.shut_down(&successors, state, callers)
+    }
+}
+
+/// Effects of the core.
+impl Duties {
+    pub(crate) fn messages_leave(&mut self, messages: &[Envelope]) {
+        self.catch_ups.sending(messages);
+    }
+
+    /// Is called after each `Node::drain`, with the write that the driver has just started.
+    pub(crate) fn drained(&mut self, new_write: Option<WriteId>, state: &State) {
+        let is_writing = state.writing_since.is_some();
+        self.snapshots.compaction.drained(new_write, is_writing, state.log_bytes);
+    }
+
+    pub(crate) fn restore_queued(&mut self, last: EntryId, state: &State) {
+        self.snapshots.restoring(last, state.now);
+        self.request_review();
+    }
+
+    pub(crate) fn entries_queued(&mut self, entries: &Entries) {
+        self.snapshots.handed_out(entries);
+    }
+
+    pub(crate) fn change_ended(
+        &mut self,
+        result: Result<Configuration, MembershipError>,
+        state: &State,
+        callers: &mut Callers,
+    ) {
+        self.membership.ended(result, state, callers);
+    }
+
+    pub(crate) fn follower_needs_snapshot(&mut self, follower: NodeId) {
+        self.sending.queue(follower);
+    }
+}
+
+/// Events that occur only on hosts.
+impl Duties {
+    /// Records that the host of `peer` has sent a beat at the time `at`. In a sleeping group, this counts as
+    /// an answer to a heartbeat.
+    pub(crate) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
+        self.tick_entries.heard_beat(peer, at);
+        self.followers.heard(peer, at);
+    }
+
+    pub(crate) fn contacts_changed(&mut self, state: &State) {
+        self.versions.ask_again(state.now);
+        self.request_review();
+    }
+
+    pub(crate) fn forget_version_of(&mut self, peer: NodeId) {
+        self.versions.forget(peer);
+    }
+
+    pub(crate) fn heard_of_full_disk(&mut self, host: NodeId, state: &State) {
+        self.disk_space.heard_of_disk(host, state.is_member(host), state);
+    }
+
+    pub(crate) fn host_lacks_replica(&mut self, host: NodeId, state: &mut State) {
+        let Some(identity) = &mut self.identity else { return };
+        identity.host_answered(host, false);
+        identity.take_status(host, None, state);
+    }
+}

@@ -1,0 +1,66 @@
+//! The results of the duties that the rest of the driver reads.
+
+use std::time::Duration;
+
+use raft_core::NodeId;
+
+use super::Duties;
+use crate::replica::driver::StateLocation;
+use crate::replica::driver::state::State;
+use crate::status::{FollowerStatus, Status};
+
+impl Duties {
+    /// Returns whether the node knows that its removal is committed. The leader then sends this node no more
+    /// entries, but still sends it heartbeats for some time.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.removal.is_removed()
+    }
+
+    pub(crate) fn is_impaired(&self) -> bool {
+        self.health.own().is_some()
+    }
+
+    pub(crate) fn full_disk_blocks_write(&self, state: &State) -> bool {
+        self.disk_space.blocks_write(state)
+    }
+
+    pub(crate) fn holds_heartbeat(&self) -> bool {
+        self.identity.as_ref().is_some_and(|it| it.holds_heartbeat())
+    }
+
+    pub(crate) fn may_be_behind(&self, state: &State) -> bool {
+        self.identity.as_ref().is_some_and(|it| it.may_be_behind(state))
+    }
+
+    pub(crate) fn may_offer_at(&self) -> Duration {
+        self.priorities.silent_until()
+    }
+
+    pub(crate) fn state_location(&self) -> StateLocation {
+        self.snapshots.location
+    }
+
+    pub(crate) fn silent_followers(&self) -> &[NodeId] {
+        &self.followers.silent
+    }
+
+    pub(crate) fn follower_statuses(&mut self, state: &State) -> Vec<FollowerStatus> {
+        self.followers.report(state)
+    }
+
+    /// Updates the fields of the status that the duties own.
+    pub(crate) fn publish(&self, status: &mut Status, state: &State) {
+        status.knows_removal = self.is_removed();
+        status.diverged = self.divergence.found();
+        status.machine_hangs = self.apply_stall.is_late();
+        status.disk_full = self.disk_space.is_full();
+        if *status.impaired != *self.health.shown {
+            status.impaired = self.health.shown.to_vec();
+        }
+        status.version_waits_for = self.versions.awaited(state);
+        state.publish_trial(status);
+        self.warnings.ever_forgetful().clone_into(&mut status.forgetful);
+        self.snapshots.publish(status);
+        self.catch_ups.publish(status);
+    }
+}
